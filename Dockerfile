@@ -22,7 +22,7 @@ RUN groupadd --gid 999 postgres \
  && if [ "$POSTGRES_VERSIONS" != 17 ]; then /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y; fi \
  && apt-get install --yes --no-install-recommends \
       $(for version in $POSTGRES_VERSIONS; do echo "postgresql-$version postgresql-$version-cron"; done) \
-      age bind9-dnsutils git gnupg kubectl libgomp1 locales-all nats-server openssh-client openssl pgbackrest \
+      age bind9-dnsutils bubblewrap git gnupg kubectl libgomp1 locales-all nats-server openssh-client openssl pgbackrest \
       redis-server redis-tools rocksdb-tools sqlite3 tini valkey-server zstd \
  && rm -rf /var/lib/apt/lists/* /etc/ssl/private/ssl-cert-snakeoil.key
 

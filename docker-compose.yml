@@ -16,6 +16,8 @@ services:
   server:
     <<: *image
     build: .
+    # The default profiles forbid the sandbox that keeps restored data away from the keys. See docs/containers.md#the-sandbox.
+    security_opt: [no-new-privileges, seccomp=unconfined, apparmor=unconfined]
     depends_on:
       sample: { condition: service_healthy }
     # The sign-in link contains the host name.

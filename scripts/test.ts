@@ -7,6 +7,7 @@
 import { readdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../src/core/errors.ts'
+import { MARK_FOLDER_PREFIX } from '../src/process/circuit-breaker.ts'
 import { launch, terminate } from '../src/process/launch.ts'
 import { bundleWorkflows } from '../workers/workflow-bundle.ts'
 import { TARBALL_DIR_VARIABLE } from './package/install.ts'
@@ -67,7 +68,9 @@ async function runTests(args: readonly string[]): Promise<TestCounts> {
     // servers.
     const leftovers = [
       ...(await stopLeftovers(folder.tests, stop.signal.aborted ? 500 : 10_000)),
-      ...(await readdir(folder.tests)).map((name) => `${name} was left in the temporary folder`),
+      ...(await readdir(folder.tests))
+        .filter((name) => !name.startsWith(MARK_FOLDER_PREFIX) && !name.startsWith('.holdfast-worker-'))
+        .map((name) => `${name} was left in the temporary folder`),
     ]
     stop.signal.throwIfAborted()
     const counts = readTestCounts(folder.report, exitCode)

@@ -11,6 +11,7 @@ export interface RunIdentity {
 
 interface Lease<T> extends RunIdentity {
   generation: T
+  scope: object
   activeCount: number
   expiry?: NodeJS.Timeout
 }
@@ -46,14 +47,17 @@ export class ConfigGenerations<T extends { close(): Promise<void> }> {
     return this.#findLease(run)?.generation ?? this.#current
   }
 
-  /** Executes one activity of a run. The run keeps its generation until `IDLE_MS` after the activity. */
-  async hold<R>(run: RunIdentity, activity: () => Promise<R>): Promise<R> {
-    const lease = this.#findLease(run) ?? { ...run, generation: this.#current, activeCount: 0 }
+  /**
+   * Executes one activity of a run. The run keeps its generation until `IDLE_MS` after the activity. For that long, its activities also get
+   * the same `scope`, which starts as an empty object.
+   */
+  async hold<R>(run: RunIdentity, activity: (scope: object) => Promise<R>): Promise<R> {
+    const lease = this.#findLease(run) ?? { ...run, generation: this.#current, scope: {}, activeCount: 0 }
     this.#leases.add(lease)
     clearTimeout(lease.expiry)
     lease.activeCount++
     try {
-      return await activity()
+      return await activity(lease.scope)
     } finally {
       if (--lease.activeCount === 0) lease.expiry = setTimeout(() => this.#release(lease), IDLE_MS).unref()
     }

@@ -11,6 +11,8 @@ import {
 } from '../activities/backup/source-host.ts'
 import { getSourceConfig, type RepositoryDriver, type RepositoryLimits, type Services } from '../activities/runtime/services.ts'
 import { createCatalog } from '../src/repository/catalog/catalog.ts'
+import { witnessWrites } from '../src/repository/catalog/completeness.ts'
+import { createRecordWitness } from '../src/temporal/record-witness.ts'
 import { type CatalogCache, createCatalogCache } from '../src/repository/catalog/memory-cache.ts'
 import { createVerifier, type Signer } from '../src/repository/catalog/signing.ts'
 import { openSigner } from '../src/config/keys.ts'
@@ -19,8 +21,10 @@ import { applyRestoreLogin, type RestoreAccess, type SourceLogin } from '../src/
 import { type Config, isPostgres, type RepositoryConfig, type SiteConfig, type SourceConfig } from '../src/config/schema.ts'
 import type { BandwidthConfig } from '../src/config/schema/windows-and-bandwidth.ts'
 import { resolveSecret } from '../src/config/secrets.ts'
+import { removeSite } from '../src/config/without-site.ts'
+import type { SiteOutage } from '../src/contract/drills.ts'
 import { parseSizeBytes } from '../src/core/format.ts'
-import { HoldfastError } from '../src/core/errors.ts'
+import { errors, HoldfastError } from '../src/core/errors.ts'
 import { createLocalClock, isInWeeklyWindow, parseWeeklyWindow } from '../src/core/time-windows.ts'
 import { openSource, type Source } from '../src/drivers/source.ts'
 import { formatConnection, parseConnection } from '../src/postgres/client.ts'
@@ -36,13 +40,21 @@ export interface WiredServices extends Services {
 }
 
 /** Creates the services of a worker. Stores are opened on first use and stay open until `close`. */
-export const createServices = (config: Config, client: Client): WiredServices => ({ ...openServices(config), client })
+export const createServices = (config: Config, client: Client): WiredServices => ({ ...openServices(config, client), client })
+
+/** Creates the services of a drill that simulates the outage of a site. They know nothing of that site, and reach no live source. */
+export function createOutageServices({ config, client, limits }: Services, outage: SiteOutage): WiredServices {
+  const refuse = async (source: string) => {
+    throw errors.notReady(`A drill without ${outage.site} may not connect to the live source ${source}`, { object: source })
+  }
+  return { ...createServices(removeSite(config, outage), client), limits, driver: refuse, liveConnection: refuse }
+}
 
 /** Services with the same configuration object share their catalog caches, as the worker and the web UI of `holdfast up` do. */
 const cachesByConfig = new WeakMap<Config, Map<string, CatalogCache>>()
 
-/** Creates the services without a Temporal client, for commands that read a repository directly. */
-export function openServices(config: Config): Omit<WiredServices, 'client'> {
+/** Creates the services for direct access to repositories. With `client`, Temporal learns of each record that they write or delete. */
+export function openServices(config: Config, client?: Client): Omit<WiredServices, 'client'> {
   const stores = new Map<string, Promise<Store>>()
   const signers = new Map<string, Promise<Signer | undefined>>()
   const caches = cachesByConfig.get(config) ?? new Map(Object.keys(config.repositories).map((name) => [name, createCatalogCache()]))
@@ -55,8 +67,15 @@ export function openServices(config: Config): Omit<WiredServices, 'client'> {
     created.catch(() => cache.delete(key))
     return created
   }
+  const identify = (repository: string) => {
+    const repositoryId = config.repositories[repository]?.id
+    return { repositoryId, witness: client && repositoryId ? createRecordWitness(client, repositoryId) : undefined }
+  }
   const store = (repository: string) =>
-    memoize(stores, repository, async () => openStore(repository, getConfigEntry('repository', config.repositories, repository)))
+    memoize(stores, repository, async () => {
+      const opened = await openStore(repository, getConfigEntry('repository', config.repositories, repository))
+      return witnessWrites({ store: opened, ...identify(repository) })
+    })
   // Reading needs no private key, so an unusable key fails only the writes. A failure is not cached: the next call loads the key again.
   const signingKey = () =>
     memoize(signers, config.signing.keyId, () => openSigner(config.signing)).then(
@@ -72,10 +91,10 @@ export function openServices(config: Config): Omit<WiredServices, 'client'> {
     async catalog(repository) {
       const key = await signingKey()
       const verifier = createVerifier(config.signing.publicKeys)
-      return createCatalog({ store: await store(repository), ...key, verifier, cache: caches.get(repository) })
+      return createCatalog({ store: await store(repository), ...key, ...identify(repository), verifier, cache: caches.get(repository) })
     },
-    driver: (source, host, restore) => createDriver(config, source, host, restore),
-    repositoryDriver: (source, host) => createRepositoryDriver(config, source, host),
+    driver: (...args) => createDriver(config, ...args),
+    repositoryDriver: (...args) => createRepositoryDriver(config, ...args),
     liveConnection: async (source, restore) =>
       resolveLiveConnection(config, source, await selectLogin(config, source, getSourceConfig(config, source), restore)),
     limits: createLimits(config.repositories),
@@ -87,9 +106,9 @@ export function openServices(config: Config): Omit<WiredServices, 'client'> {
 }
 
 /** Opens the driver of a source. In a failover group, the driver connects to the site on `host`, or else to the current primary. */
-async function createDriver(config: Config, name: string, host: string | undefined, restore?: RestoreAccess): Promise<Source> {
+async function createDriver(config: Config, name: string, host?: string, restore?: RestoreAccess, repository?: string): Promise<Source> {
   const site = findSiteOnHost(config, name, host)
-  const source = getSourceConfigOnHost(config, name, site?.host ?? (await resolveLiveHost(config, name)))
+  const source = getSourceConfigOnHost(config, name, site?.host ?? (await resolveLiveHost(config, name)), repository)
   const login = await selectLogin(config, name, source, restore)
   const connection = await (site ? resolveSiteConnection(site, login) : resolveLiveConnection(config, name, login))
   return openConfiguredSource(config, name, login, connection)
@@ -104,18 +123,31 @@ const selectLogin = async ({ access }: Config, name: string, source: SourceConfi
  * Opens a source's driver for operations that read only the backup repository, and so work while the source's server is down. The
  * configured connection string only supplies the role and database name.
  */
-export async function createRepositoryDriver(config: Config, name: string, host: string | undefined): Promise<RepositoryDriver> {
-  const source = getSourceConfigOnHost(config, name, host ?? (await resolveRepositoryHost(config, name)))
+export async function createRepositoryDriver(
+  config: Config,
+  name: string,
+  host?: string,
+  repository?: string,
+  walRepository?: string,
+): Promise<RepositoryDriver> {
+  const source = getSourceConfigOnHost(config, name, host ?? (await resolveRepositoryHost(config, name)), repository)
   const login = await selectLogin(config, name, source)
-  return openConfiguredSource(config, name, login, await resolveConfiguredConnection(login))
+  return openConfiguredSource(config, name, login, await resolveConfiguredConnection(login), walRepository)
 }
 
-async function openConfiguredSource(config: Config, name: string, login: SourceLogin, connection: string): Promise<Source> {
+async function openConfiguredSource(
+  config: Config,
+  name: string,
+  login: SourceLogin,
+  connection: string,
+  walRepository?: string,
+): Promise<Source> {
   return openSource(await loadDriver(login.config), {
     ...login,
     source: name,
     connection,
-    archive: (archive, options) => openWalArchive(config, archive, options),
+    archive: (archive, options) =>
+      openWalArchive((options?.isPresent && config.present) || config, archive, { ...options, only: walRepository }),
     orchestrator: config.temporal,
   })
 }

@@ -65,7 +65,7 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
   await ensureBackupPrograms({ signal })
   const temporal = await startEmbeddedServer({ ...config.temporal, stateDir, uiPort, signal })
   cleanups.push(temporal.stop)
-  const { client, stateFile, uiUrl } = temporal
+  const { client, stateFile, uiUrl, sandboxProblem } = temporal
   if (options.hasSchedules) await reconcileSchedules(client, config, { dryRun: false })
   signal.throwIfAborted()
   installRuntime()
@@ -78,7 +78,7 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
   signal.throwIfAborted()
   const installation = { config, temporal, worker, page }
   await (rejection ? recordRejection(installation, options, rejection) : recordAppliedConfig(installation, options, text))
-  await options.onReady({ config, pageUrl: page.url, stateFile, uiUrl })
+  await options.onReady({ config, pageUrl: page.url, stateFile, uiUrl, sandboxProblem })
 
   const getConfig = () => installation.config
   const hasRecoveryPoint = async (source: string) => (await countRecoveryPoints(getConfig(), source)) > 0

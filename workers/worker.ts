@@ -1,4 +1,6 @@
 /** Starts and stops a worker process: one Temporal connection, and one Temporal worker for each task queue of its roles. */
+import { randomBytes } from 'node:crypto'
+import { hostname } from 'node:os'
 import { isDeepStrictEqual } from 'node:util'
 import { Context } from '@temporalio/activity'
 import { Client } from '@temporalio/client'
@@ -9,9 +11,11 @@ import { createBackupActivities } from '../activities/backup/backup.ts'
 import { HeartbeatInterceptor } from '../activities/runtime/heartbeat-context.ts'
 import { createReplicationActivities } from '../activities/replicas/replicate.ts'
 import { createCopyBackActivities } from '../activities/restore/copy-back.ts'
-import { createInstanceActivities, startInstanceExpiry } from '../activities/restore/instances.ts'
+import { createInstanceActivities, startCleanupTimer, startInstanceExpiry } from '../activities/restore/instances.ts'
+import { runScope, suggestUndeleteOnce } from '../activities/runtime/hidden-objects.ts'
 import { ErrorInterceptor } from '../activities/runtime/error-interceptor.ts'
-import { createAuditActivities } from '../activities/runtime/audit-log.ts'
+import { type AuditActivities, createAuditActivities, startAuditCatchUp } from '../activities/runtime/audit-log.ts'
+import { limitRetriesOnSilence } from '../activities/runtime/silent-repository.ts'
 import { createKeyActivities } from '../activities/keys/check-and-rotate.ts'
 import { createLockActivities } from '../activities/runtime/lock-client.ts'
 import { ConcurrencyLimitInterceptor } from '../activities/runtime/concurrency-limit.ts'
@@ -24,19 +28,28 @@ import { createPitrActivities } from '../activities/restore/point-in-time.ts'
 import { createRestoreActivities } from '../activities/restore/restore.ts'
 import { createRetentionActivities } from '../activities/retention/prune-and-hold-points.ts'
 import { createSetActivities } from '../activities/backup/sets.ts'
+import { openScratchDisks, type ScratchDisk } from '../activities/runtime/scratch-disk.ts'
+import { removeLeftovers, runOnScratchDisk } from '../activities/runtime/scratch-journal.ts'
 import { StaleAttemptInterceptor } from '../activities/runtime/stale-attempt.ts'
 import { createHostActivities } from '../activities/failover/host-steps.ts'
+import { createWatchActivities } from '../activities/failover/watch-groups.ts'
 import { createRehearsalActivities } from '../activities/rehearsal/clone-group.ts'
 import { createScratchGroupActivities } from '../activities/rehearsal/scratch-steps.ts'
 import { WatchdogInterceptor } from '../activities/runtime/watchdog-interceptor.ts'
+import { viewConfigAsOf } from '../src/config/as-of.ts'
 import type { Config } from '../src/config/schema.ts'
 import { BULK_QUEUE, CONTROL_QUEUE, DATA_QUEUE, hostOfQueue, hostQueue, type LongActivityName } from '../src/contract/queues-and-roles.ts'
 import { errors } from '../src/core/errors.ts'
+import type { SiteOutage } from '../src/contract/drills.ts'
 import { logger } from '../src/observability/logger.ts'
+import { findSandboxProblem } from '../src/process/sandbox.ts'
 import { createSemaphore, type Semaphore } from '../src/repository/stream/semaphore.ts'
+import { explainHiddenObjects } from '../src/repository/undelete.ts'
+import { NO_SANDBOX_RISK, NO_SANDBOX_SUFFIX } from '../src/status/task-queues.ts'
 import { connectionSettings, temporalUnreachableError } from '../src/temporal/connection.ts'
 import { ConfigGenerations, type RunIdentity } from './config-generations.ts'
-import { createServices, type WiredServices } from './services.ts'
+import { startGroupWatch } from './group-watch.ts'
+import { createOutageServices, createServices, openServices, type WiredServices } from './services.ts'
 import { openTracing, type Tracing } from './tracing.ts'
 import { loadWorkflowBundle } from './workflow-bundle.ts'
 
@@ -73,6 +86,9 @@ const WORKER_SETTINGS = {
 const LONG_ACTIVITY_LIMITS = { data: 2, host: 4, restores: 2 }
 /** The number of tasks that a worker accepts from the bulk queue. Those without a slot report which runs they wait for. */
 const BULK_TASK_LIMIT = 8
+const LEFTOVER_INTERVAL_MS = 10_000
+/** Identifies this process among the pollers of a task queue. Containers repeat both process IDs and host names. */
+const PROCESS_IDENTITY = `${process.pid}@${hostname()}/${randomBytes(4).toString('hex')}`
 
 /**
  * Parses a list of roles such as `control,data,host:db1`.
@@ -99,57 +115,86 @@ export function parseRoles(text: string): WorkerRoles {
  * @throws INPUT_INVALID if no role is given.
  */
 export async function startWorker(config: Config, roles: WorkerRoles): Promise<RunningWorker> {
-  const connection = await NativeConnection.connect(connectionSettings(config.temporal.address)).catch((error: unknown) => {
+  const settings = connectionSettings(config.temporal.address)
+  // A worker must start even if the probe fails. Each later use of the sandbox then repeats the probe, and reports its error.
+  const sandboxProblem = await findSandboxProblem().catch(() => undefined)
+  if (sandboxProblem) logger('worker').warn(sandboxProblem, `This worker has no sandbox. ${NO_SANDBOX_RISK}`)
+  const identity = `${PROCESS_IDENTITY}${sandboxProblem ? NO_SANDBOX_SUFFIX : ''}`
+  // Starts first, because an old primary must be fenced even if Temporal is unreachable.
+  let stopGroupWatch = startGroupWatch(config, roles)
+  const connection = await NativeConnection.connect(settings).catch(async (error: unknown) => {
+    await stopGroupWatch()
     throw temporalUnreachableError(config.temporal.address, error)
   })
   const client = new Client({ connection, namespace: config.temporal.namespace })
   const tracing = await openTracing()
-  const generations = new ConfigGenerations(createGeneration(createServices(config, client)))
+  const openGeneration = async (services: WiredServices, { data }: WorkerRoles) =>
+    createGeneration(services, data ? await openScratchDisks(services) : new Map())
+  const generations = new ConfigGenerations(await openGeneration(createServices(config, client), roles))
+  const dataSlots = createSemaphore(LONG_ACTIVITY_LIMITS.data, LONG_ACTIVITY_LIMITS.restores)
   const workers = new Map<string, { worker: Worker; running: Promise<void> }>()
   const stopping = Promise.withResolvers<void>()
+  const shutdown = new AbortController()
+  const watchActivities = createWatchActivities(client, () => generations.current.services.config, shutdown.signal)
   const stop = () => {
     stopping.resolve()
+    shutdown.abort()
     for (const { worker } of workers.values()) if (worker.getState() === 'RUNNING') worker.shutdown()
   }
   const pollQueues = async (queues: TaskQueue[]) => {
-    const shared = { ...WORKER_SETTINGS, connection, namespace: config.temporal.namespace }
-    const create = async (queue: TaskQueue) => Worker.create({ ...shared, ...(await buildQueueOptions(queue, generations, tracing)) })
-    const creating = queues.filter(({ name }) => !workers.has(name)).map(create)
+    const shared = { ...WORKER_SETTINGS, connection, identity, namespace: config.temporal.namespace }
+    const create = async (queue: TaskQueue) => {
+      const { activities, ...options } = await buildQueueOptions(queue, generations, tracing)
+      return Worker.create({ ...shared, ...options, activities: { ...activities, ...watchActivities } })
+    }
+    const missing = queues.filter(({ name, identity = name }) => !workers.has(identity))
+    const creating = missing.map(async (queue) => ({ key: queue.identity ?? queue.name, worker: await create(queue) }))
     // Run the created workers even if another one failed, because the SDK can release only a worker that has run.
     for (const result of await Promise.allSettled(creating))
       if (result.status === 'fulfilled')
-        workers.set(result.value.options.taskQueue, { worker: result.value, running: result.value.run().finally(stop) })
+        workers.set(result.value.key, { worker: result.value.worker, running: result.value.worker.run().finally(stop) })
     await Promise.all(creating)
   }
   const closeWhenStopped = async () => {
     const running = [...workers.values()].map(({ running }) => running)
-    await Promise.allSettled(running)
+    await Promise.allSettled([...running, stopGroupWatch()])
     await generations.close()
     // Closing fails if a failed worker was not released, but that must not hide the cause.
     await connection.close().catch(() => {})
     await tracing?.close()
     await Promise.all(running)
   }
-  await pollQueues(listQueues(roles)).catch(async (error: unknown) => {
+  await pollQueues(listQueues(roles, generations.current, dataSlots, identity)).catch(async (error: unknown) => {
     stop()
     await closeWhenStopped().catch(() => {})
     throw error
   })
   const stopExpiry = startInstanceExpiry(() => ({
     services: generations.current.services,
-    hosts: [...workers.keys()].filter((queue) => queue !== CONTROL_QUEUE && queue !== BULK_QUEUE).map(hostOfQueue),
+    hosts: [...workers.values()]
+      .map(({ worker }) => worker.options.taskQueue)
+      .filter((queue) => queue !== CONTROL_QUEUE && queue !== BULK_QUEUE)
+      .map(hostOfQueue),
   }))
-  const ended = stopping.promise.then(stopExpiry).then(closeWhenStopped)
+  const stopRemoval = startCleanupTimer(LEFTOVER_INTERVAL_MS, () =>
+    removeLeftovers(generations.current.services, generations.current.disks),
+  )
+  const isControl = () => [...workers.values()].some(({ worker }) => worker.options.taskQueue === CONTROL_QUEUE)
+  const stopCatchUp = startAuditCatchUp(() => (isControl() ? generations.current.services : undefined))
+  const ended = stopping.promise.then(stopCatchUp).then(stopExpiry).then(stopRemoval).then(closeWhenStopped)
   // The worker may fail before the caller awaits `ended`.
   ended.catch(() => {})
   return {
     ended,
     async reload(next, nextRoles) {
-      await pollQueues(listQueues(nextRoles))
       const previous = generations.current.services
       // Transfers of old and new runs must count against the same bandwidth and concurrency limits.
       const keptLimits = isDeepStrictEqual(previous.config.repositories, next.repositories) && { limits: previous.limits }
-      generations.replace(createGeneration({ ...createServices(next, client), ...keptLimits }))
+      const generation = await openGeneration({ ...createServices(next, client), ...keptLimits }, nextRoles)
+      await pollQueues(listQueues(nextRoles, generation, dataSlots, identity))
+      generations.replace(generation)
+      await stopGroupWatch()
+      if (!shutdown.signal.aborted) stopGroupWatch = startGroupWatch(next, nextRoles)
     },
     async stop() {
       stop()
@@ -163,17 +208,22 @@ interface TaskQueue {
   role: 'control' | 'data' | 'host'
   /** The concurrency limit of its long activities. */
   slots?: Semaphore
+  /** The identity with which the worker polls. On the data queue it ends with a name of the worker, so that clients can find its own queue. */
+  identity?: string
 }
 
-function listQueues({ control, data, hosts }: WorkerRoles): TaskQueue[] {
-  const createSlots = (role: 'data' | 'host') => ({
-    role,
-    slots: createSemaphore(LONG_ACTIVITY_LIMITS[role], LONG_ACTIVITY_LIMITS.restores),
-  })
-  const queues: TaskQueue[] = hosts.map((host) => ({ name: hostQueue(host), ...createSlots('host') }))
+function listQueues({ control, data, hosts }: WorkerRoles, { disks }: Generation, dataSlots: Semaphore, processName: string): TaskQueue[] {
+  const createSlots = () => createSemaphore(LONG_ACTIVITY_LIMITS.host, LONG_ACTIVITY_LIMITS.restores)
+  const queues: TaskQueue[] = hosts.map((host) => ({ name: hostQueue(host), role: 'host', slots: createSlots() }))
   if (control) queues.push({ name: CONTROL_QUEUE, role: 'control' })
-  const shared = createSlots('data')
-  if (data) queues.push({ name: DATA_QUEUE, ...shared }, { name: BULK_QUEUE, ...shared })
+  const shared = { role: 'data', slots: dataSlots } as const
+  const names = [...new Set([...disks.values()].map(({ name }) => name))]
+  // One poller for each name, because Temporal limits the length of an identity, and a reload can add names.
+  const identities = names.length > 0 ? names.map((name) => `${processName} ${name}`) : [processName]
+  if (data) {
+    queues.push(...identities.map((identity) => ({ name: DATA_QUEUE, identity, ...shared })))
+    queues.push(...[BULK_QUEUE, ...names.map(hostQueue)].map((name) => ({ name, ...shared })))
+  }
   if (queues.length === 0) throw errors.inputInvalid('A worker needs at least one role', { next: 'holdfast worker --roles control,data' })
   return queues
 }
@@ -181,8 +231,31 @@ function listQueues({ control, data, hosts }: WorkerRoles): TaskQueue[] {
 type Generation = ReturnType<typeof createGeneration>
 type ActivitiesByName = Record<string, (input: never) => Promise<unknown>>
 
-/** Creates the activities of each role for one version of the configuration. */
-function createGeneration(services: WiredServices) {
+/** Creates the activities for one version of the configuration. A drill that simulates the outage of a site gets its own. */
+function createGeneration(services: WiredServices, disks: ReadonlyMap<string, ScratchDisk>) {
+  const audit = createAuditActivities(services)
+  const usual = createActivities(services, audit)
+  const simulations = new Map<string, typeof usual>()
+  return {
+    ...usual,
+    disks,
+    /** The caller must close the services that it gets for `asOf`. */
+    select(outage: SiteOutage | undefined, asOf?: string) {
+      // The view is not compared with the records that Temporal expects, which are those of the present.
+      if (asOf) return createActivities({ ...openServices(viewConfigAsOf(services.config, asOf)), client: services.client }, audit)
+      if (!outage) return usual
+      const key = JSON.stringify(outage)
+      // The audit record is no part of the recovery, and belongs in every repository.
+      const simulation = simulations.get(key) ?? createActivities(createOutageServices(services, outage), audit)
+      simulations.set(key, simulation)
+      return simulation
+    },
+    close: async () => void (await Promise.all([usual, ...simulations.values()].map((created) => created.services.close()))),
+  }
+}
+
+/** Creates the activities of each role. */
+function createActivities(services: WiredServices, audit: AuditActivities) {
   const { config } = services
   const interruptible = {
     ...createImportActivities(services),
@@ -196,7 +269,6 @@ function createGeneration(services: WiredServices) {
     ...createRestoreActivities(services),
     ...createSetActivities(services),
   } satisfies Record<LongActivityName, unknown>
-  const audit = createAuditActivities(services)
   // The watchdog does not interrupt activities that change a live system: commits, copy-backs, migrations, application control and
   // failovers.
   const watched = new Set(Object.keys({ ...interruptible, ...audit }))
@@ -219,20 +291,37 @@ function createGeneration(services: WiredServices) {
   }
   const host = { ...data, ...createHostActivities(services), ...createScratchGroupActivities(services) }
   const activities: Record<TaskQueue['role'], ActivitiesByName> = { control, data, host }
-  return { services, activities, watchdog, close: services.close }
+  return { services, activities, watchdog }
 }
 
 const identifyRun = ({ info }: Context): RunIdentity => info.workflowExecution ?? { workflowId: info.activityId, runId: info.activityId }
 
 /** Returns the worker options for a task queue. Its activities delegate to the generation of the calling run. */
 async function buildQueueOptions(
-  { name, role, slots }: TaskQueue,
+  { name, role, slots, identity }: TaskQueue,
   generations: ConfigGenerations<Generation>,
   tracing: Tracing | undefined,
 ): Promise<WorkerOptions> {
-  const delegate = (type: string) => (input: never) => generations.get(identifyRun(Context.current())).activities[role][type]?.(input)
+  const delegate = (type: string) => async (input: never, outage?: SiteOutage, asOf?: string) => {
+    const generation = generations.get(identifyRun(Context.current()))
+    const { services, activities } = generation.select(outage, asOf)
+    const activity = async () => activities[role][type]?.(input)
+    try {
+      return await (role === 'data' ? runOnScratchDisk(generation.services, generation.disks, input, activity) : activity())
+    } catch (error) {
+      const explained = await explainHiddenObjects(error, () => suggestUndeleteOnce(services.config))
+      throw limitRetriesOnSilence(services.config, type, input, explained)
+    } finally {
+      if (asOf) await services.close()
+    }
+  }
   const options = {
     taskQueue: name,
+    // The SDK refuses a second worker on a task queue unless the build IDs differ. Without versioning, they do not affect routing.
+    ...(identity && {
+      identity,
+      workerDeploymentOptions: { version: { deploymentName: name, buildId: identity }, useWorkerVersioning: false as const },
+    }),
     activities: Object.fromEntries(Object.keys(generations.current.activities[role]).map((type) => [type, delegate(type)])),
     interceptors: { activity: listInterceptors(tracing, generations, slots) },
     ...(name === BULK_QUEUE && { maxConcurrentActivityTaskExecutions: BULK_TASK_LIMIT }),
@@ -251,7 +340,9 @@ function listInterceptors(
 ): ActivityInterceptorsFactory[] {
   return [
     ...(tracing?.activity ?? []),
-    (context) => ({ inbound: { execute: (input, next) => generations.hold(identifyRun(context), () => next(input)) } }),
+    (context) => ({
+      inbound: { execute: (input, next) => generations.hold(identifyRun(context), (scope) => runScope.run(scope, next, input)) },
+    }),
     () => ({ inbound: new HeartbeatInterceptor() }),
     () => ({ inbound: new ErrorInterceptor() }),
     ...(semaphore ? [() => ({ inbound: new ConcurrencyLimitInterceptor(semaphore) })] : []),

@@ -59,9 +59,9 @@ function markBarrier({ name: source, host }: PlannedSetMember, label: string): P
 function backUpMember(run: Run, member: SetMemberBackup, kind: ParsedInput<'backupSet'>['kind']): Promise<SetMemberBackup> {
   const { source } = member
   const backUp = async () => {
-    const { id, warnings, omissions } = await runChild('backup', source, { source, kind })
+    const { id, storedIn, warnings, omissions } = await runChild('backup', source, { source, kind })
     run.warn(...[...warnings, ...omissionWarnings(omissions)].map((warning) => `${source}: ${warning}`))
-    return { ...member, id }
+    return { ...member, id, storedIn }
   }
   return run.step(source, backUp, { describe: ({ id }) => id }).catch(tolerate(({ message }) => ({ ...member, problem: message })))
 }

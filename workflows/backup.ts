@@ -5,14 +5,15 @@ import type { OperationKind } from '../src/contract/queues-and-roles.ts'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { BackupResult, PruneSummary } from '../src/contract/results.ts'
 import { formatBytes } from '../src/core/format.ts'
-import type { PointKind } from '../src/core/ids.ts'
+import { FALLBACK_TAG, type PointKind } from '../src/core/ids.ts'
 import { isDegrading } from '../src/core/omissions.ts'
 import type { VerificationDepth } from '../src/core/records.ts'
 import { shrinkWarning } from '../src/core/shrink.ts'
-import { cleanupWorker, control, controlCleanup, dataWorker, lookup } from './lib/activity-options.ts'
+import { backupWorkers, lookup } from './lib/activity-options.ts'
 import { describeMissingRecord } from './lib/audit.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
-import { rootFailure, tolerate, workflowFailure } from './lib/failure.ts'
+import { rootFailure, toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
+import { isWorkerLost, type Placement, withWorkerFallback } from './lib/retry-on-worker.ts'
 import { withLocks } from './lib/with-locks.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
 import { listPruned } from './retention.ts'
@@ -27,8 +28,12 @@ const PRIORITY_BY_KIND: Partial<Record<PointKind, OperationKind>> = {
   post_failover: 'restore',
 }
 
+/** Errors after which a backup goes to the next repository. The last two result from a missing folder or an unmounted disk. */
+const UNAVAILABLE_REPOSITORY_CODES = ['STORE_UNREACHABLE', 'STORE_DENIED', 'NOT_FOUND', 'REPOSITORY_MISMATCH']
+
 /**
- * Backs up a source as one recovery point. If a step fails after the recovery point is published, the run ends as degraded instead of
+ * Backs up a source as one recovery point, or as one for each pgBackRest repository. If the source's own repository is unavailable, the
+ * backup goes to a replica repository. That fallback, and any failure after a recovery point is published, make the run degraded instead of
  * failed.
  *
  * @throws BUSY if another run holds the source.
@@ -38,40 +43,100 @@ export const backup = defineWorkflow('backup', {
   kind: ({ kind }) => kind,
   async execute(input, run) {
     const { source, kind } = input
-    const { point, resolved, isRetentionDue } = await withinBackupWindow(run, source, () =>
+    const { first, others, resolved } = await withinBackupWindow(run, source, () =>
       withLocks(run, { resources: [`source/${source}`], operation: 'backup', wait: input.wait, description: `backup of ${source}` }, () =>
-        backUpOrDiscard(run, input),
+        backUpToRepositories(run, input),
       ),
     )
+    const { isRetentionDue, ...point } = first
+    const points = [first, ...others]
     // A restore is waiting for its safety backup, and holds the lock that retention needs.
     const isSafetyBackup = kind === 'pre_restore'
     const depth = input.verify ?? (resolved.autoVerify && !isSafetyBackup ? 'full' : undefined)
-    const verification = depth && (await verify(run, point, depth))
-    // Restores and migrations do not wait for the replication of their backup.
-    const { replicas, pruned } = await replicate(run, point, isSafetyBackup || kind === 'pre_migration' ? [] : resolved.replicas)
+    const verification = depth && (await verify(run, points, depth))
+    // Replication reads the source's own repository.
+    const { replicas, pruned } = await replicate(run, point, isAwaited(kind) || point.repository ? [] : resolved.replicas)
     // A verification or a new replica can change the retention plan.
     const mayPrune = isRetentionDue !== false || verification !== undefined || replicas.length > 0
-    if (!isSafetyBackup && mayPrune) pruned.push(...(await applyRetention(run, source)))
+    // Copies in a replica repository are pruned only by the replication, which first brings their holds up to date.
+    const prunable = points.filter(({ repository }) => !repository || resolved.isBackedUpSeparately)
+    if (!isSafetyBackup && mayPrune) for (const { repository } of prunable) pruned.push(...(await applyRetention(run, source, repository)))
     run.degradeIf(point.omissions?.some(isDegrading))
-    const { seconds, warnings, notes } = run
-    return { ...point, verification, replicas: unlessEmpty(replicas), pruned: unlessEmpty(pruned), seconds, warnings, notes }
+    const storedIn = [
+      ...points.map(({ id, repository = resolved.repositories?.[0] ?? '' }) => ({ repository, id })),
+      ...replicas.map((repository) => ({ repository, id: point.id })),
+    ]
+    const { seconds, warnings } = run
+    const notes = [...new Set(run.notes)]
+    return { ...point, storedIn, verification, replicas: unlessEmpty(replicas), pruned: unlessEmpty(pruned), seconds, warnings, notes }
   },
 })
 
-type PublishedPoint = Omit<BackupResult, 'seconds' | 'warnings'>
+type PublishedPoint = Omit<BackupResult, 'seconds' | 'warnings' | 'storedIn'> & { isRetentionDue?: boolean }
+
+/** Returns true if a restore or migration waits for a backup of this kind. Such a backup is stored in only one repository. */
+const isAwaited = (kind: PointKind): boolean => kind === 'pre_restore' || kind === 'pre_migration'
+
+/** Names a step for the progress display. Steps in the source's own repository have no suffix. */
+const nameStep = (step: string, repository: string | undefined): string => (repository ? `${step} in ${repository}` : step)
+
+const nameChild = (child: string, repository: string | undefined): string => (repository ? `${repository}/${child}` : child)
+
+/**
+ * Creates a recovery point in the first repository that is available, and in all further ones if each takes its own backups.
+ *
+ * @throws The errors of all repositories, with the code of the first, if none has received a backup.
+ */
+async function backUpToRepositories(run: Run, input: ParsedInput<'backup'>) {
+  run.phase('backup')
+  const resolved = await lookup.resolveSource({ source: input.source })
+  const { repositories: [own, ...replicas] = [], isBackedUpSeparately } = resolved
+  const candidates = input.repository ? [input.repository] : [own, ...replicas]
+  const points: PublishedPoint[] = []
+  const failures: RepositoryFailure[] = []
+  for (const name of candidates) {
+    const repository = name === own ? undefined : name
+    const tags = repository && points.length === 0 ? [...input.tags, FALLBACK_TAG] : input.tags
+    const hasAlternative = points.length > 0 || name !== candidates.at(-1)
+    try {
+      points.push(await run.withRollback(() => backUpOrDiscard(run, { ...input, repository, tags }, resolved, hasAlternative)))
+      if (!isBackedUpSeparately || isAwaited(input.kind)) break
+    } catch (error) {
+      if (isCancellation(error)) throw error
+      failures.push({ name, error })
+      // pgBackRest also fails for one repository only if that repository lacks the stanza or receives no WAL.
+      const { code } = rootFailure(error)
+      if (isBackedUpSeparately ? code === 'WORKER_UNREACHABLE' : !UNAVAILABLE_REPOSITORY_CODES.includes(code)) break
+    }
+  }
+  const [first, ...others] = points
+  if (!first) throw combineFailures(failures)
+  for (const { name, error } of failures) run.warn(`The repository ${name} did not receive this backup: ${rootFailure(error).message}`)
+  return { first, others, resolved }
+}
+
+type RepositoryFailure = { name?: string; error: unknown }
+
+/** Returns the first error, extended by the reasons of the other repositories if they differ. */
+function combineFailures(failures: RepositoryFailure[]): unknown {
+  const [first, ...rest] = failures.map(({ name, error }) => ({ name, ...rootFailure(error) }))
+  const others = rest.filter(({ reason }) => reason !== first?.reason)
+  if (!first || others.length === 0) return failures[0]?.error
+  const reasons = [first, ...others].map(({ name, reason }) => `in ${name}: ${reason}`).join('; ')
+  return workflowFailure(toErrorCode(first.code, 'UNEXPECTED'), `The backup failed ${reasons}`, first)
+}
 
 /**
  * Creates a recovery point, and discards its partial data if the backup fails. A failed cleanup does not change the run's error, because
  * later backups remove the leftovers.
  */
-async function backUpOrDiscard(run: Run, input: ParsedInput<'backup'>) {
-  run.phase('backup')
+async function backUpOrDiscard(run: Run, input: ParsedInput<'backup'>, resolved: ResolvedSource, hasAlternative: boolean) {
   try {
-    const resolved = await lookup.resolveSource({ source: input.source })
-    return { resolved, ...(await createRecoveryPoint(run, input, resolved)) }
+    return await withWorkerFallback(run, resolved.host, (placement) => createRecoveryPoint(run, input, resolved, placement, hasAlternative))
   } catch (error) {
     const failures = (await run.rollBack()).map(({ name, message }) => `${name} failed: ${message}`)
-    if (failures.length > 0) run.setStep('backup', 'failed', [rootFailure(error).message, ...failures].join('; '))
+    if (failures.length > 0)
+      run.setStep(nameStep('backup', input.repository), 'failed', [rootFailure(error).message, ...failures].join('; '))
     throw error
   }
 }
@@ -80,26 +145,35 @@ async function createRecoveryPoint(
   run: Run,
   input: ParsedInput<'backup'>,
   { host, driver, staged }: ResolvedSource,
-): Promise<{ point: PublishedPoint; isRetentionDue?: boolean }> {
-  const { source, kind } = input
+  placement: Placement,
+  hasAlternative: boolean,
+): Promise<PublishedPoint> {
+  const { source, kind, repository } = input
   const { workflowId, runId } = workflowInfo()
-  const worker = dataWorker(host, PRIORITY_BY_KIND[kind] ?? 'backup')
+  const workersOn = (name: string | undefined) => backupWorkers(name, PRIORITY_BY_KIND[kind] ?? 'backup', hasAlternative)
+  const { control, worker: sourceWorker, cleanup, controlCleanup } = workersOn(host)
+  const step: Run['step'] = (name, ...args) => run.step(nameStep(name, repository), ...args)
 
-  const { id } = await control.reserveId({ source, kind, at: new Date().toISOString() }, `${source} ${kind}`)
+  const { id } = await control.reserveId({ source, repository, kind, at: new Date().toISOString() }, `${source} ${kind}`)
+  const point = { source, id, repository }
   // Rollback runs in reverse order: `discard` first prevents publishing, and then the engine's backup is removed.
-  if (host !== undefined) run.onRollback('discardBackup', () => cleanupWorker(host).discardBackup({ source, id }, id))
-  run.onRollback('discard', () => controlCleanup.discard({ source, id }, `remove the unfinished ${id}`))
+  if (host !== undefined) run.onRollback('discardBackup', () => cleanup.discardBackup(point, id))
+  run.onRollback('discard', () => controlCleanup.discard(point, `remove the unfinished ${id}`))
 
-  const preflight = await run.step('preflight', () => worker.preflight({ source, kind }, source))
+  const preflight = await step('preflight', () => sourceWorker.preflight({ source, kind, repository }, source))
 
   const summary = `${driver} ${id}`
-  if (staged) run.onRollback('removeSnapshot', () => cleanupWorker(host).removeSnapshot({ source, id }, id))
-  const { snapshot } = staged ? await run.step('snapshot', () => worker.snapshot({ source, id, kind }, summary)) : {}
+  if (staged) run.onRollback('removeSnapshot', () => workersOn(placement.host).cleanup.removeSnapshot({ source, id }, id))
+  const { snapshot, host: snapshotHost = host } = staged
+    ? await step('snapshot', () => sourceWorker.snapshot({ source, id, kind }, summary))
+    : {}
+  placement.host = snapshotHost
+  const { worker } = workersOn(snapshotHost)
 
   const transfer = staged ? 'upload' : 'dump'
-  const stored = await run.step(
+  const stored = await step(
     transfer,
-    () => worker[transfer]({ source, id, kind, versions: preflight.versions, estimateBytes: preflight.estimateBytes, snapshot }, summary),
+    () => worker[transfer]({ ...point, kind, versions: preflight.versions, estimateBytes: preflight.estimateBytes, snapshot }, summary),
     {
       describe: ({ storedBytes }) => `${formatBytes(storedBytes)} stored`,
     },
@@ -107,26 +181,35 @@ async function createRecoveryPoint(
 
   const { attempt, digest, sizeBytes, storedBytes, omissions } = stored
   const manifest = { ...input, id, attempt, digest, preflightWarnings: preflight.warnings, workflowId, runId }
-  const { parents = [], shrink, isRetentionDue, lockWarning } = await run.step('publish', () => control.publish(manifest, id))
+  const { parents = [], shrink, isRetentionDue, lockWarning } = await step('publish', () => control.publish(manifest, id))
 
   run.notes.push(...(preflight.notes ?? []), ...(stored.note ? [stored.note] : []))
   run.warn(preflight.quotaWarning, ...preflight.warnings, ...stored.warnings, lockWarning)
   if (shrink && kind !== 'pre_restore') run.warn(shrinkWarning(source, shrink))
   if (staged)
-    await run
-      .step('removeSnapshot', () => worker.removeSnapshot({ source, id }, id))
-      .catch(tolerate(({ message }) => run.warn(`Cannot remove the temporary files of ${id}: ${message}`)))
-  return { point: { source, id, driver, kind, sizeBytes, storedBytes, omissions, parents: unlessEmpty(parents) }, isRetentionDue }
+    await step('removeSnapshot', () =>
+      worker.removeSnapshot({ source, id }, id).catch((error: unknown) => {
+        // Another worker can remove a snapshot from the source's server. The lost worker removes its own files when it returns.
+        if (!isWorkerLost(error)) throw error
+        return sourceWorker.removeSnapshot({ source, id }, id)
+      }),
+    ).catch(tolerate(({ message }) => run.warn(`Cannot remove the temporary files of ${id}: ${message}`)))
+  return { ...point, driver, kind, sizeBytes, storedBytes, omissions, parents: unlessEmpty(parents), isRetentionDue }
 }
 
-async function verify(run: Run, { source, id }: PublishedPoint, depth: VerificationDepth): Promise<BackupResult['verification']> {
+async function verify(run: Run, points: PublishedPoint[], depth: VerificationDepth): Promise<BackupResult['verification']> {
   run.phase('verification')
-  const result = await run
-    .step('verification', () => runChild('verifyRestore', 'verification', { source, recoveryPoint: id, depth }))
-    .catch(tolerate(({ message }) => run.warn(`the verification failed: ${message}`)))
-  if (result) run.warn(describeMissingRecord(result))
-  run.notes.push(...(result?.notes ?? []))
-  return { ok: result?.ok ?? false, depth }
+  let ok = true
+  for (const { source, id, repository } of points) {
+    const step = nameStep('verification', repository)
+    const result = await run
+      .step(step, () => runChild('verifyRestore', nameChild('verification', repository), { source, recoveryPoint: id, depth, repository }))
+      .catch(tolerate(({ message }) => run.warn(`the ${step} failed: ${message}`)))
+    if (result) run.warn(describeMissingRecord(result))
+    run.notes.push(...(result?.notes ?? []))
+    ok &&= result?.ok ?? false
+  }
+  return { ok, depth }
 }
 
 /**
@@ -154,15 +237,17 @@ async function replicate(run: Run, { source, id }: PublishedPoint, repositories:
   return { replicas, pruned }
 }
 
-async function applyRetention(run: Run, source: string): Promise<PruneSummary[]> {
+async function applyRetention(run: Run, source: string, repository: string | undefined): Promise<PruneSummary[]> {
+  const step = nameStep('retention', repository)
   run.phase('retention')
   try {
-    const prune = () => CancellationScope.nonCancellable(() => runChild('retention', 'retention', { source }))
-    return listPruned(await run.step('retention', prune))
+    const prune = () =>
+      CancellationScope.nonCancellable(() => runChild('retention', nameChild('retention', repository), { source, repository }))
+    return listPruned(await run.step(step, prune))
   } catch (error) {
     const { code, message } = rootFailure(error)
-    if (code === 'BUSY') run.setStep('retention', 'skipped', `postponed to the next run: ${message}`)
-    else run.warn(`retention: ${message}`)
+    if (code === 'BUSY') run.setStep(step, 'skipped', `postponed to the next run: ${message}`)
+    else run.warn(`${step}: ${message}`)
     return []
   }
 }

@@ -1,5 +1,5 @@
 /** The workflows that delete one recovery point, and place or release a hold on it. */
-import { control, findRepositoryWorker } from './lib/activity-options.ts'
+import { control, dataWorker, findRepositoryWorker } from './lib/activity-options.ts'
 import { awaitConfirmation } from './lib/await-decision.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { workflowFailure } from './lib/failure.ts'
@@ -31,10 +31,21 @@ export const deleteRecoveryPoint = defineWorkflow('deleteRecoveryPoint', {
       })
     run.phase('retention')
     return withLocks(run, { resources: [`points/${source}`], operation: 'retention', description: `delete ${id}` }, async () => {
-      const { label, ownRepository } = await control.checkDeletable({ source, id, repository })
-      const { worker } = await findRepositoryWorker(source, 'retention')
+      const { label, ownRepository, ...located } = await control.checkDeletable({ source, id, repository })
+      const worker = located.pruneHost
+        ? dataWorker(located.pruneHost, 'retention')
+        : (await findRepositoryWorker(source, 'retention')).worker
       const point = { id, reason: `requested by ${requestedBy}`, label }
-      const plan = { source, repository, ownRepository: shownRepository ?? ownRepository, keep: [], delete: [point], locked: [], held: [] }
+      const plan = {
+        source,
+        repository,
+        ...located,
+        ownRepository: shownRepository ?? ownRepository,
+        keep: [],
+        delete: [point],
+        locked: [],
+        held: [],
+      }
       run.passPointOfNoReturn()
       const report = await run.step('delete', () => worker.deletePoints(plan, id))
       run.degradeIf(report.locked.length + report.held.length > 0 || report.withDependents !== undefined)

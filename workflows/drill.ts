@@ -18,7 +18,7 @@ import { runTabletopDrill } from './drill-scopes/tabletop.ts'
 import { type Announce, createAnnouncer } from './drill-steps/announce.ts'
 import { awaitStart } from './drill-steps/await-start.ts'
 import { handleDrillUpdate } from './drill-steps/updates.ts'
-import { control } from './lib/activity-options.ts'
+import { control, simulateOutage } from './lib/activity-options.ts'
 import { withAuditRecord } from './lib/audit.ts'
 import { parseInput } from './lib/define-workflow.ts'
 import { getFailureOutcome, rootFailure, workflowFailure } from './lib/failure.ts'
@@ -78,7 +78,9 @@ async function findScheduledDrill(drill: string | undefined) {
   return control.findDueDrill({ drill, scheduledAt: scheduledAt.toISOString() })
 }
 
-const identifyPlan = ({ settings: { scope, scenario }, target, planHash }: ResolvedDrill) => ({ scope, target, scenario, planHash })
+function identifyPlan({ settings: { scope, scenario }, target, planHash, outage }: ResolvedDrill) {
+  return { scope, target, scenario, planHash, lose: outage?.site }
+}
 
 async function runAndAnnounce(job: DrillJob): Promise<object> {
   const { run, report } = job
@@ -87,8 +89,8 @@ async function runAndAnnounce(job: DrillJob): Promise<object> {
   handleDrillUpdate(
     'abort',
     () => (hasEnded ? 'the drill has ended' : undefined),
-    ({ actor, reason }) => {
-      run.view.log.push({ at: new Date().toISOString(), actor, action: 'cancel', reason })
+    ({ actor, authentication, reason }) => {
+      run.view.log.push({ at: new Date().toISOString(), actor, authentication, action: 'cancel', reason })
       report.cancelledBy ??= `${actor}: ${reason}`
       scope.cancel()
       return run.view.phase === 'notice' ? 'the drill is cancelled' : 'the drill is cancelled, and ends when it has cleaned up'
@@ -132,9 +134,16 @@ async function runWhenDue(job: DrillJob): Promise<DrillFindings> {
     Object.assign(report, identifyPlan(job.resolved))
   }
   handleDrillUpdate('postpone', () => 'the drill has started, so it can only be cancelled')
-  const { settings } = job.resolved
+  const { settings, outage, untested = [] } = job.resolved
+  if (settings.scenario !== undefined && settings.scope !== 'tabletop') await control.checkScenario(settings)
+  simulateOutage(outage)
   const runScope = SCOPES[settings.scope] as ScopeRunner<DrillConfig>
-  return runScope(run, settings, job.request, job)
+  const findings = await runScope(run, settings, job.request, job).catch((error: unknown) => {
+    const { code, reason, details } = rootFailure(error)
+    throw outage && code === 'NOT_FOUND' ? workflowFailure(code, `Cannot recover without ${outage.site}: ${reason}`, details) : error
+  })
+  const summary = outage ? `${findings.summary} The recovery used no repository, host or server of ${outage.site}.` : findings.summary
+  return { ...findings, summary, skipped: [...untested, ...findings.skipped] }
 }
 
 /** Tells the people who received a notice or a question how the drill has ended. The cancellation of a scheduled drill is always sent. */

@@ -28,8 +28,10 @@ export const failback = defineWorkflow('failback', {
       withLocks(run, { ...lock, resources: sources.map((name) => `source/${name}`), wait: true }, async () => {
         const rebuilt = await rebuildSite({ run, steps, plan: await probeAndPlan(group, sites, 'failback') })
         run.phase('readiness')
-        const plan = await awaitApprovedPlan(run, operator, request, await buildReadyPlan(request))
-        const job = { run, operator, steps, plan, mode: request.mode, acceptLoss: request.acceptLoss, objectives }
+        const firstPlan = await buildReadyPlan(request)
+        run.phase('approval')
+        const plan = await awaitApprovedPlan(run, operator, request, firstPlan)
+        const job = { ...request, run, operator, steps, plan, objectives }
         const result = await switchOver(job, createPhaseTimer(run))
         return { job, group, from: plan.from, to: plan.to, ...rebuilt, switch: result, streaming: result.isStandbyStreaming, slot }
       }),
@@ -44,7 +46,7 @@ export const failback = defineWorkflow('failback', {
       backup = (await steps.skippable('backup', 'the new primary has no backup yet', takeBackup, undefined, EXPENSIVE_STEP))?.id
     }
     run.phase('ended')
-    run.degradeIf(!report.lostWrites.known)
+    run.degradeIf(!report.lostWrites.known || !report.switch.fenceVerified)
     return { ...report, backup, seconds: run.seconds, approvals: run.view.plan?.approvals ?? [], guaranteesLost: steps.guaranteesLost }
   },
 })

@@ -2,6 +2,7 @@
 import { createPhaseTimer } from './failover-steps/measure-switch.ts'
 import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { awaitApprovedPlan, buildReadyPlan } from './failover-steps/probe-and-plan.ts'
+import { protectNewPrimary } from './failover-steps/protect-primary.ts'
 import { openOldSite } from './failover-steps/rejoin.ts'
 import { createStepRunner } from './failover-steps/step-runner.ts'
 import { switchOver } from './failover-steps/switch-over.ts'
@@ -10,8 +11,8 @@ import { defineWorkflow } from './lib/define-workflow.ts'
 import { withLocks } from './lib/with-locks.ts'
 
 /**
- * Fences the primary, promotes the standby and redirects clients. The outcome is degraded if operators skipped a step, accepted missing
- * WAL, or had to confirm the fence manually.
+ * Fences the primary, promotes the standby and redirects clients. A new primary without a standby is then backed up. The outcome is
+ * degraded if a step was skipped, or if operators accepted missing WAL or had to confirm the fence manually.
  *
  * @throws NOT_READY or LAG_TOO_LARGE if the plan is refused.
  * @throws BUSY if the lock of the group cannot be taken.
@@ -32,19 +33,25 @@ export const failover = defineWorkflow('failover', {
       const firstPlan = await buildReadyPlan(request)
 
       // The sources are locked only after the plan has passed, so that a refused failover does not cancel running backups.
-      return withLocks(run, { ...lock, resources: sources.map((name) => `source/${name}`), wait: true }, async () => {
-        clock.mark('detect')
-        const plan = await awaitApprovedPlan(run, operator, request, firstPlan)
-        clock.mark('approval')
-        for (const name of skipSteps ?? []) steps.waive(name, `left out at the request of ${requestedBy}`)
-        const job = { run, operator, steps, plan, mode, acceptLoss, objectives }
-        return { job, result: await switchOver(job, clock) }
-      })
+      return withLocks(
+        run,
+        { ...lock, resources: sources.map((name) => `source/${name}`), wait: true, isHostLost: !firstPlan.fromReachable },
+        async () => {
+          clock.mark('detect')
+          run.phase('approval')
+          const plan = await awaitApprovedPlan(run, operator, request, firstPlan)
+          clock.mark('approval')
+          for (const name of skipSteps ?? []) steps.waive(name, `left out at the request of ${requestedBy}`)
+          const job = { ...request, run, operator, steps, plan, objectives }
+          return { job, result: await switchOver(job, clock) }
+        },
+      )
     })
 
-    if (mode === 'planned') await openOldSite(job, result.dnsCacheExpiresAt)
+    await openOldSite(job, result.dnsCacheExpiresAt)
+    const protection = await protectNewPrimary(job)
     run.phase('ended')
     run.degradeIf(!result.fenceVerified)
-    return { ...result, approvals: run.view.plan?.approvals ?? [], guaranteesLost: steps.guaranteesLost }
+    return { ...result, protection, approvals: run.view.plan?.approvals ?? [], guaranteesLost: steps.guaranteesLost }
   },
 })

@@ -2,8 +2,9 @@
 import { workflowInfo } from '@temporalio/workflow'
 import type { ImportScan } from '../activities/backup/import.ts'
 import type { ImportedBackup } from '../src/contract/results.ts'
-import { control, controlCleanup, type DataWorker, findRepositoryWorker } from './lib/activity-options.ts'
+import { control, controlCleanup, type DataWorker, dataWorker, findRepositoryWorker } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
+import { withWorkerFallback } from './lib/retry-on-worker.ts'
 import type { Run } from './lib/run-state.ts'
 
 /**
@@ -17,17 +18,28 @@ export const importBackups = defineWorkflow('importBackups', {
   lock: ({ source }) => ({ resources: [`source/${source}`], operation: 'backup', description: `import into ${source}` }),
   async execute({ source, from, dryRun }, run) {
     run.phase('scan')
-    const { worker } = await findRepositoryWorker(source, 'replicate')
-    const { backups, ...scan } = await run.step('scan', () => worker.findBackups({ source, from }, from.join(', ') || source), {
+    const { host, worker } = await findRepositoryWorker(source, 'replicate')
+    const {
+      backups,
+      host: scannedOn = host,
+      ...scan
+    } = await run.step('scan', () => worker.findBackups({ source, from }, from.join(', ') || source), {
       describe: ({ backups, alreadyImported, skippedCount }) =>
         `${backups.length} to import, ${alreadyImported} imported before, ${skippedCount} skipped`,
     })
 
     if (!dryRun) run.phase('import')
     const imported: ImportedBackup[] = []
+    // The files may exist only on the worker that found them.
+    let importHost = scannedOn
     for (const backup of backups) {
       const { kind, createdAt, sizeBytes, warnings } = backup
-      const id = dryRun ? undefined : await run.withRollback(() => importBackup(run, worker, source, backup))
+      const importOne = () =>
+        withWorkerFallback(run, host, ({ restarts }) => {
+          if (restarts > 0) importHost = host
+          return importBackup(run, dataWorker(importHost, 'replicate'), source, backup)
+        })
+      const id = dryRun ? undefined : await run.withRollback(importOne)
       imported.push({ id, from: backup.from, kind, createdAt, sizeBytes, warnings })
     }
     run.degradeIf(scan.remaining + scan.damagedCount > 0)

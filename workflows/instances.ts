@@ -43,11 +43,16 @@ export async function listInstances({ queues }: { queues: string[] }): Promise<I
   const problems: string[] = []
   const listings = queues.map((queue) => {
     const host = hostOfQueue(queue)
-    return dataWorker(host, undefined, { scheduleToStartTimeout: '10s', startToCloseTimeout: '20s', retry: { maximumAttempts: 1 } })
+    return dataWorker(host, undefined, {
+      scheduleToStartTimeout: '8s',
+      heartbeatTimeout: '8s',
+      startToCloseTimeout: '20s',
+      retry: { maximumAttempts: 1 },
+    })
       .listHostInstances({})
       .catch(
         tolerate(({ code, reason }) => {
-          const cause = code === 'WORKER_UNREACHABLE' ? 'no worker answers there' : reason
+          const cause = ['WORKER_UNREACHABLE', 'TimeoutFailure'].includes(code) ? 'no worker answers there' : reason
           problems.push(`the instances on ${host ?? 'the data worker'} are unknown: ${cause}`)
           return []
         }),

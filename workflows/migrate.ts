@@ -26,9 +26,8 @@ export const migrate = defineWorkflow('migrate', {
     const { source, run: name, schemaVersion, from, description = `Pre-migration to v${schemaVersion}` } = input
     const migration = { source, run: name, schemaVersion }
     const { host } = await control.resolveSource({ source })
-    const worker = dataWorker(host, 'migrate')
-    const withAttempts = (maximumAttempts: number) => dataWorker(host, 'migrate', { retry: { maximumAttempts } })
-    const { checked } = await worker.planMigration(migration, name)
+    const plan = () => dataWorker(host, 'migrate').planMigration(migration, name)
+    const { checked, host: plannedOn } = await plan()
 
     run.phase('backup')
     const backup = await runChild('backup', 'backup', { source, kind: 'pre_migration', description, schemaVersion: from })
@@ -40,6 +39,10 @@ export const migrate = defineWorkflow('migrate', {
     run.warn(...backup.warnings, ...omissionWarnings(backup.omissions))
 
     run.phase('migration')
+    // Only the worker that runs the migration can stop its processes. It is chosen now, because the backup may have taken hours.
+    const migrationHost = plannedOn === undefined ? host : (await plan()).host
+    const worker = dataWorker(migrationHost, 'migrate')
+    const withAttempts = (maximumAttempts: number) => dataWorker(migrationHost, 'migrate', { retry: { maximumAttempts } })
     try {
       const { output } = await run.step('runMigration', () => withAttempts(1).runMigration(migration, name), { detail: name })
       if (checked) await run.step('checkMigration', () => withAttempts(2).checkMigration(migration, name))

@@ -1,6 +1,12 @@
 /** The workflow that sends notifications about incidents. A schedule starts it every minute, unless it is still running. */
-import { sleep, workflowInfo } from '@temporalio/workflow'
-import type { BackupPing, DeliveryFailure, NotificationMessage, NotifyState } from '../src/contract/notify.ts'
+import { condition, defineSignal, setHandler, workflowInfo } from '@temporalio/workflow'
+import {
+  type BackupPing,
+  CHECK_NOW_SIGNAL,
+  type DeliveryFailure,
+  type NotificationMessage,
+  type NotifyState,
+} from '../src/contract/notify.ts'
 import { parseDurationSeconds } from '../src/core/format.ts'
 import { control, controlWith } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
@@ -23,7 +29,8 @@ const SEND_BUDGET_MS = 30_000
  * Sends the notifications and monitoring pings that are due. Returns the notification state, which the next run reads.
  *
  * While there is nothing to send, the run repeats its check for `repeatFor`, so that quiet minutes do not fill Temporal's list of runs. It
- * ends as soon as it has sent something, because only the result of a completed run prevents duplicate messages.
+ * ends as soon as it has sent something, because only the result of a completed run prevents duplicate messages. The signal `checkNow`
+ * causes one more check at once.
  */
 export const notify = defineWorkflow('notify', {
   kind: 'notify',
@@ -32,9 +39,14 @@ export const notify = defineWorkflow('notify', {
     const intervalMs = parseDurationSeconds(interval) * 1000
     const end = Date.now() + parseDurationSeconds(repeatFor) * 1000
     let due = Date.now() + intervalMs
+    let isRequested = false
+    setHandler(defineSignal(CHECK_NOW_SIGNAL), () => {
+      isRequested = true
+    })
     let last = await checkAndSend(run, (workflowInfo().lastResult as NotifyState) ?? null)
-    while (last.isQuiet && due < end) {
-      await sleep(Math.max(1, due - Date.now()))
+    while (isRequested || (last.isQuiet && due < end)) {
+      await condition(() => isRequested, Math.max(1, due - Date.now()))
+      isRequested = false
       due = Date.now() + intervalMs
       // After a failed check, the run returns the previous state. If the problem persists, the next run fails.
       last = await checkAndSend(run, last.state).catch(tolerate(() => ({ ...last, isQuiet: false })))

@@ -2,13 +2,14 @@
 import type { PlannedSetMember, SetLookupResult } from '../activities/backup/sets.ts'
 import type { Preview } from '../src/contract/decisions.ts'
 import type { ParsedInput, WorkflowInput } from '../src/contract/inputs.ts'
-import type { RecoveredMember, RestoreReport } from '../src/contract/results.ts'
+import type { RecoveredMember, RestoreReport, WorkflowResult } from '../src/contract/results.ts'
+import { FALLBACK_ERROR_CODES } from '../src/core/errors.ts'
 import { NEW_INSTANCE_FINGERPRINT } from '../src/core/ids.ts'
 import type { SetMember } from '../src/core/sets.ts'
 import { control, dataWorker } from './lib/activity-options.ts'
 import { awaitConfirmation } from './lib/await-decision.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
-import { explainMissingWorker, tolerate, workflowFailure } from './lib/failure.ts'
+import { explainMissingWorker, rootFailure, tolerate, workflowFailure } from './lib/failure.ts'
 import { measureSetRestore } from './lib/measure-restore.ts'
 import type { Run } from './lib/run-state.ts'
 import { withLocks } from './lib/with-locks.ts'
@@ -43,14 +44,15 @@ export const recoverSite = defineWorkflow('recoverSite', {
 })
 
 async function restoreSet(run: Run, input: ParsedInput<'recoverSite'>, record: SetLookupResult) {
-  const { set, confirm, requestedBy, scenario } = input
+  const { set, confirm, requestedBy, scenario, asOf } = input
   const started = Date.now()
   const { warnings = [] } = record
   const { targets, digest, findPlanned, objectives } = await identifyTargets(input, record)
   if (confirm !== digest) {
     const list = targets.map(({ source, fingerprint }) => `${source}: ${fingerprint}`).join('; ')
     const message = [`The confirmation ${confirm} is not valid for restoring ${record.id} over ${list}`, ...warnings].join('; ')
-    throw workflowFailure('CONFIRM_MISMATCH', message, { object: digest, next: `holdfast set restore ${set} ${record.id}` })
+    const next = `holdfast set restore ${set} ${record.id}${asOf ? ` --as-of ${asOf}` : ''}`
+    throw workflowFailure('CONFIRM_MISMATCH', message, { object: digest, next })
   }
 
   run.phase('restore')
@@ -61,7 +63,7 @@ async function restoreSet(run: Run, input: ParsedInput<'recoverSite'>, record: S
     // No safety backup is needed: the target systems are new, and the operator has confirmed their fingerprints.
     const inPlace = { target: 'in-place', safetyBackup: false, confirm: fingerprint, to: findPlanned(member.source)?.to } as const
     members.push(
-      await restoreMember(run, member, members, { requestedBy, scenario, ...(fingerprint !== NEW_INSTANCE_FINGERPRINT && inPlace) }),
+      await restoreMember(run, member, members, { requestedBy, scenario, asOf, ...(fingerprint !== NEW_INSTANCE_FINGERPRINT && inPlace) }),
     )
   }
 
@@ -104,7 +106,7 @@ async function identifyTarget(source: string, planned: PlannedSetMember | undefi
 /** Restores one source of a recovery set. Skips the source if it has no recovery point or depends on a source that was not restored. */
 async function restoreMember(
   run: Run,
-  { source, id, after, problem }: SetMember,
+  { source, id, alternatives = [], after, problem }: SetMember,
   earlier: readonly RecoveredMember[],
   input: Omit<WorkflowInput<'restore'>, 'source' | 'recoveryPoint'>,
 ): Promise<RecoveredMember> {
@@ -117,10 +119,19 @@ async function restoreMember(
   if (id === undefined) return skip(`the set has no recovery point of this source: ${problem ?? 'not taken'}`)
 
   const started = Date.now()
+  const restoreFrom = (recoveryPoint: string, [next, ...others]: string[]): Promise<WorkflowResult<'restore'>> =>
+    runChild('restore', recoveryPoint === id ? source : `${source}/${recoveryPoint}`, { source, recoveryPoint, ...input }).catch(
+      (error) => {
+        const { code, reason } = rootFailure(error)
+        if (next === undefined || !FALLBACK_ERROR_CODES.includes(code)) throw error
+        run.warn(`${source}: ${next} is used instead of ${recoveryPoint}: ${reason}`)
+        return restoreFrom(next, others)
+      },
+    )
   const restore = async () => {
-    const report = await runChild('restore', source, { source, recoveryPoint: id, ...input })
+    const report = await restoreFrom(id, alternatives)
     const warnings = [...(report.warnings ?? []), ...(input.target === 'in-place' ? [] : await keepNewInstance(report))]
-    return { warnings, measurement: report.measurement }
+    return { warnings, recoveryPoint: report.id, measurement: report.measurement }
   }
   const outcome = await run
     .step(source, restore, { detail: id, describe: () => id })

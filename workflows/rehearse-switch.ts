@@ -4,6 +4,7 @@ import { evaluateReadiness } from './evaluate-readiness.ts'
 import { failback } from './failback.ts'
 import { failover } from './failover.ts'
 import { confineToScratchGroup } from './lib/activity-options.ts'
+import { requireParent } from './lib/define-workflow.ts'
 
 const REHEARSED = { evaluateReadiness, failover, failback }
 
@@ -20,6 +21,7 @@ export function rehearseSwitch({
   type: RehearsedWorkflow
   input: never
 }): Promise<object> {
+  requireParent()
   confineToScratchGroup(scratch)
   return REHEARSED[type](input)
 }

@@ -24,7 +24,8 @@ interface ReplicationJob {
 
 /**
  * Copies the selected recovery points to each replica repository that lacks them. Then verifies the new replicas and applies each
- * repository's retention rules. The outcome is degraded if only some repositories or recovery points fail.
+ * repository's retention rules. Backups that went to a replica repository during an outage are copied to the source's own repository.
+ * The outcome is degraded if only some repositories or recovery points fail.
  */
 export const replicate = defineWorkflow('replicate', {
   kind: 'replicate',
@@ -94,9 +95,19 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
     unlistedSkips = 0,
     remaining,
     toRetrieve = [],
+    toReturn = [],
   } = await worker.planReplication({ source, to, retrieve }, to)
   const summary: ReplicationSummary = { to, replicated: [], bytes: 0, verified: 0, ...summaries.get(to), skipped, unlistedSkips }
   summaries.set(to, summary)
+
+  for (const id of toReturn) {
+    const sent = await worker
+      .replicatePoint({ source, to, id, isReturn: true }, `${id} from ${to}`)
+      .catch(warnOnFailure(`Cannot copy ${id} to the source's own repository`))
+    if (!sent) continue
+    summary.returned = [...(summary.returned ?? []), id]
+    warn(...sent.problems)
+  }
 
   const copied: string[] = []
   for (const point of points) {

@@ -39,7 +39,7 @@ const HOLDER_POLL_MS = { first: 2_000, max: 10_000 }
 
 interface LockHolder extends LockRequest {
   since: number
-  preempted?: { by: string; at: number }
+  preempted?: { by: string; takeoverAt: number }
 }
 export interface LockState {
   resource: string
@@ -125,7 +125,8 @@ async function handleRequest(state: LockState, request: LockRequest): Promise<vo
   state.waiting.push(request)
   state.waiting.sort((a, b) => b.priority - a.priority)
   if (preempts && state.holder && !state.holder.preempted) {
-    state.holder.preempted = { by: request.description, at: Date.now() }
+    const graceMs = request.isHostLost && state.holder.priority <= PRIORITY.backup ? 0 : PREEMPT_GRACE_MS
+    state.holder.preempted = { by: request.description, takeoverAt: Date.now() + graceMs }
     await getExternalWorkflowHandle(state.holder.workflowId, state.holder.runId)
       .signal(preemptSignal, { resource: state.resource, by: request.description })
       .catch(() => undefined)
@@ -145,7 +146,7 @@ async function grantToNext(state: LockState): Promise<void> {
  * its fence or promoting a site.
  */
 const getTakeoverTime = ({ preempted, operation }: LockHolder): number =>
-  preempted && operation !== 'drill' ? preempted.at + PREEMPT_GRACE_MS : Number.POSITIVE_INFINITY
+  preempted && operation !== 'drill' ? preempted.takeoverAt : Number.POSITIVE_INFINITY
 
 /** Frees the lock if its holder has ended, or was preempted and has exceeded the grace period. */
 async function releaseStaleHolder(state: LockState): Promise<void> {

@@ -1,26 +1,31 @@
 /** The workflow that restores a recovery point to a new instance or in place. */
-import { workflowInfo } from '@temporalio/workflow'
+import { ActivityFailure, RetryState } from '@temporalio/common'
+import { isCancellation, workflowInfo } from '@temporalio/workflow'
 import type { ResolvedSource } from '../activities/backup/backup.ts'
 import type { SourceDependents } from '../activities/restore/applications.ts'
 import type { ResolvedPoint } from '../activities/restore/resolve-point.ts'
 import { findGreaterLoss, type ItemsAtRisk, type Preview } from '../src/contract/decisions.ts'
 import type { ParsedInput, RestoreInputOptions } from '../src/contract/inputs.ts'
+import { isDataWorker } from '../src/contract/queues-and-roles.ts'
 import type { RestoreReport } from '../src/contract/results.ts'
 import { formatBytes } from '../src/core/format.ts'
 import { formatInPlaceCommand } from '../src/core/shell.ts'
 import { prepareStandbyForRestore } from './failover-steps/standby-during-restore.ts'
-import { cleanupWorker, control, dataWorker, rollbackWorker } from './lib/activity-options.ts'
+import { cleanupWorker, control, type DataWorker, dataWorker, rollbackWorker } from './lib/activity-options.ts'
 import { describeMissingRecord } from './lib/audit.ts'
 import { awaitConfirmation } from './lib/await-decision.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { rootFailure, toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
 import { measureRestore, measureRestoreLoss } from './lib/measure-restore.ts'
 import { withLocks } from './lib/with-locks.ts'
-import { type PointLocation, withReplicaFallback } from './lib/retry-on-replica.ts'
+import { type PointLocation, resolvePoint, withReplicaFallback } from './lib/retry-on-replica.ts'
+import { type Placement, withWorkerFallback } from './lib/retry-on-worker.ts'
 import { requireReadable, withLocksAndRetrieval, withRetrieval } from './lib/await-retrieval.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
 
 type RestoreInput = ParsedInput<'restore'>
+
+const COMMIT_STEP = 'replace the live data'
 
 interface RestoreJob extends ResolvedSource {
   run: Run
@@ -71,14 +76,14 @@ async function confirmRestore(run: Run, input: RestoreInput) {
   const options = collectRestoreOptions(input)
   let selected: ResolvedPoint | undefined
   const preview = async (retrievedId = input.recoveryPoint): Promise<Preview> => {
-    const { host } = await control.resolveSource({ source, repositoryOnly: false, inPlace: true, scenario })
+    const resolved = await control.resolveSource({ source, repositoryOnly: false, inPlace: true, scenario })
     const isRefresh = selected !== undefined
     // `latest` is resolved only once, so that a later backup of the broken data cannot become the recovery point.
-    selected ??= await selectPoint(run, { ...input, recoveryPoint: retrievedId })
+    selected ??= await selectPoint(run, { ...input, recoveryPoint: retrievedId }, resolved)
     const { id } = selected
     const point = { source, id, repository: selected.repository, isFixed: input.repository !== undefined }
     const { result } = await withReplicaFallback(run, point, (repository) =>
-      dataWorker(host, 'restore').previewRestore({ source, id, repository, options, credentials, safetyBackup, isRefresh }, id),
+      dataWorker(resolved.host, 'restore').previewRestore({ source, id, repository, options, credentials, safetyBackup, isRefresh }, id),
     )
     return { ...result, notes: [...run.warnings, ...run.notes, ...(result.notes ?? [])] }
   }
@@ -86,8 +91,12 @@ async function confirmRestore(run: Run, input: RestoreInput) {
   return { input: { ...input, recoveryPoint: selected?.id ?? input.recoveryPoint, confirm: fingerprint }, shown: atRisk }
 }
 
-async function selectPoint(run: Run, { source, recoveryPoint, repository }: RestoreInput): Promise<ResolvedPoint> {
-  const selected = await control.resolvePoint({ source, recoveryPoint, usable: true, repository })
+async function selectPoint(
+  run: Run,
+  { source, recoveryPoint, repository, to }: RestoreInput,
+  resolved: ResolvedSource,
+): Promise<ResolvedPoint> {
+  const selected = await resolvePoint(resolved, { source, recoveryPoint, usable: true, repository, replaysWal: to !== undefined })
   await requireReadable({ source, ...selected })
   run.warn(selected.fallbackWarning, ...(selected.warnings ?? []))
   if (selected.note) run.notes.push(selected.note)
@@ -96,7 +105,7 @@ async function selectPoint(run: Run, { source, recoveryPoint, repository }: Rest
 
 async function restoreToNewInstance(job: RestoreJob): Promise<RestoreReport> {
   const { point } = await selectAndCheckPoint(job)
-  return (await stageRestore(job, point)).report
+  return (await stageRestore(job, point, { host: job.host, restarts: 0 })).report
 }
 
 async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
@@ -109,16 +118,19 @@ async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
   // Applications stop before the safety backup, so that it contains their last writes.
   const restartApplications = dependents && (await stopApplications(run, dependents))
   const safetyBackup = input.safetyBackup ? await takeSafetyBackup(job, point.id) : undefined
-  const { report, staged, instance } = await stageRestore(job, point)
+  const { report, committed } = await withWorkerFallback(run, host, async (placement) => {
+    const { report, staged, instance } = await stageRestore(job, point, placement)
 
-  await requireNoGreaterLoss(job, { id: point.id, repository: report.repository })
+    await requireNoGreaterLoss(job, { id: point.id, repository: report.repository })
 
-  await standby?.fence()
-  run.phase('commit')
-  // The rollback actions stay registered, because they undo a commit that fails part-way.
-  run.view.isIrreversible = true
-  const commit = { source, id: point.id, repository: report.repository, instance, options, credentials, confirm, staged }
-  const committed = await run.step('replace the live data', () => worker.commitRestore(commit, fingerprint))
+    await standby?.fence()
+    run.phase('commit')
+    // The rollback actions stay registered, because they undo a commit that fails part-way.
+    run.view.isIrreversible = true
+    const commit = { source, id: point.id, repository: report.repository, instance, options, credentials, confirm, staged }
+    const replace = () => commitOnHost(run, placement.host, (stagedOn) => stagedOn.commitRestore(commit, fingerprint))
+    return { report, committed: await run.step(COMMIT_STEP, replace) }
+  })
   standby?.markCommitted()
   run.warn(...(committed.warnings ?? []))
   run.notes.push(...(committed.notes ?? []))
@@ -129,18 +141,34 @@ async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
   }
   for (const name of postChecks) await runStepAfterCommit(run, name, () => worker.runPostCheck({ source, credentials, name }, name))
   await standby?.rebuild(input.requestedBy)
-  return { ...report, ...committed, safetyBackup }
+  return { ...report, host: undefined, ...committed, safetyBackup }
+}
+
+/**
+ * Runs the commit where the data was staged. The restore can start again elsewhere only if the commit has provably not begun, so the first
+ * attempt on a data worker is an activity of its own. Later attempts wait for that worker, whose disk records the commit's progress.
+ */
+async function commitOnHost<T>(run: Run, host: string | undefined, commit: (worker: DataWorker) => Promise<T>): Promise<T> {
+  if (!isDataWorker(host)) return commit(dataWorker(host, 'restore'))
+  try {
+    return await commit(dataWorker(host, 'restore', { retry: { maximumAttempts: 1 } }))
+  } catch (error) {
+    if (!(error instanceof ActivityFailure) || error.retryState === RetryState.NON_RETRYABLE_FAILURE || isCancellation(error)) throw error
+    run.setStep(COMMIT_STEP, 'running', `interrupted; only the data worker ${host} can continue`)
+    return commit(dataWorker(host, 'restore', { scheduleToStartTimeout: '30d' }))
+  }
 }
 
 /**
  * Selects the recovery point to restore, checks the preconditions of the restore, and finds a repository with an intact copy. A copy counts
  * as intact if every object has the expected size and checksum.
  */
-async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
+async function selectAndCheckPoint(job: RestoreJob) {
+  const { run, input, options, host, repositories = [] } = job
   const { source, target, confirm } = input
   const { workflowId, runId } = workflowInfo()
   const worker = dataWorker(host, 'restore')
-  const selected = await selectPoint(run, input)
+  const selected = await selectPoint(run, input, job)
   const { id } = selected
   const point = { source, id, isFixed: input.repository !== undefined }
 
@@ -164,8 +192,8 @@ async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
   if (!ok) throw workflowFailure('INTEGRITY', `Cannot restore ${id}: ${failures.join('; ')}`, { object: id })
   run.setStep('check the stored objects', 'done')
   run.warn(describeMissingRecord(verification))
-  // The safety backup goes to the same repository as that record. Refusing here keeps the dependent applications running.
-  if (notRecorded && repository === undefined && target === 'in-place' && input.safetyBackup)
+  // Without replicas, the safety backup goes to the same repository as that record. Refusing here keeps the applications running.
+  if (notRecorded && repositories.length <= 1 && target === 'in-place' && input.safetyBackup)
     throw safetyBackupError(input, id, { code: notRecorded.code, reason: notRecorded.message })
   return { ...checked.result, point: { ...point, repository } }
 }
@@ -177,13 +205,14 @@ async function selectAndCheckPoint({ run, input, options, host }: RestoreJob) {
 async function stageRestore(
   { run, input: { source, target, credentials, relatedTables, requestedBy: owner }, options, host }: RestoreJob,
   point: PointLocation,
+  placement: Placement,
 ) {
   const { id } = point
-  const name = `restore-${workflowInfo().runId.slice(-12)}`
+  const name = `restore-${workflowInfo().runId.slice(-12)}${'r'.repeat(placement.restarts)}`
   const step = { source, id, options, credentials, repository: point.repository, instance: name }
   const cleanup = target === 'in-place' ? 'rollBackRestore' : 'discardInstance'
   run.phase('restore')
-  run.onRollback(cleanup, () => cleanupWorker(host)[cleanup](step))
+  run.onRollback(cleanup, () => cleanupWorker(placement.host)[cleanup](step))
   run.setStep('restore the data', 'running')
   let attempts = 0
   const { result, repository } = await withReplicaFallback(run, point, async (repository) => {
@@ -195,6 +224,7 @@ async function stageRestore(
     return dataWorker(host, 'restore').stageRestore({ ...step, target, relatedTables, owner }, `${id} ${target}`)
   })
   const { staged, warnings = [], notes = [], ...report } = result
+  placement.host = report.host ?? host
   run.setStep('restore the data', 'done', formatBytes(report.bytes))
   run.warn(...warnings)
   run.notes.push(...notes)
@@ -267,6 +297,7 @@ async function takeSafetyBackup({ run, input }: RestoreJob, id: string): Promise
       throw safetyBackupError(input, id, failure)
     }),
   )
+  if (backup.repository) run.warn(...backup.warnings.map((warning) => `safety backup: ${warning}`))
   return backup.id
 }
 

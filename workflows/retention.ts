@@ -3,7 +3,7 @@ import { isCancellation } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { PruneSummary, RetentionReport } from '../src/contract/results.ts'
 import { isRetentionDegraded } from '../src/core/retention-policy.ts'
-import { control, findRepositoryWorker } from './lib/activity-options.ts'
+import { control, dataWorker, findRepositoryWorker } from './lib/activity-options.ts'
 import { writeAuditRecord } from './lib/audit.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { workflowFailure } from './lib/failure.ts'
@@ -43,10 +43,13 @@ export const retention = defineWorkflow('retention', {
 async function pruneSource(run: Run, source: string, input: ParsedInput<'retention'>): Promise<RetentionReport> {
   const { dryRun } = input
   const plan = await control.planRetention({ source, repository: input.repository })
-  const { repository, ownRepository, pitrWindow, keepSnapshots, walRetention = [], transitions = [] } = plan
+  const { repository, ownRepository, pruneHost, pitrWindow, keepSnapshots, walRetention = [], transitions = [] } = plan
+  const pruner = pruneHost === undefined ? undefined : dataWorker(pruneHost, 'retention')
+  if (!dryRun) await pruner?.removeLeftovers({ source, repository }, source)
   const prunesEngineData = pitrWindow !== undefined || keepSnapshots !== undefined || walRetention.length > 0
   if (!prunesEngineData && (dryRun || plan.delete.length + transitions.length === 0)) return plan
-  const { worker } = await findRepositoryWorker(source, 'retention')
+  const { worker: sourceWorker } = await findRepositoryWorker(source, 'retention')
+  const worker = pruner ?? sourceWorker
   const record = async (report: object) => {
     const problem = await writeAuditRecord(run, { workflow: 'retention', source }, 'success', report)
     if (problem !== undefined)
@@ -69,7 +72,7 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
 
   if (keepSnapshots !== undefined) {
     const summary = `snapshots on the nodes of ${source}, older than ${keepSnapshots}`
-    report.snapshots = await worker.expireSnapshots({ source, keep: keepSnapshots, dryRun }, summary)
+    report.snapshots = await sourceWorker.expireSnapshots({ source, keep: keepSnapshots, dryRun }, summary)
     if (!dryRun && report.snapshots.removed > 0) await record({ source, snapshots: report.snapshots })
   }
 
@@ -88,8 +91,11 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
   }
 
   if (pitrWindow !== undefined) {
-    report.archive = await worker.expireArchive({ source, ownRepository, prunedIds, dryRun }, `WAL of ${source} older than ${pitrWindow}`)
-    if (!dryRun && report.archive.segments > 0) await record({ source, archive: report.archive })
+    report.archive = await worker.expireArchive(
+      { source, repository, ownRepository, prunedIds, dryRun },
+      `WAL of ${source} older than ${pitrWindow}`,
+    )
+    if (!dryRun && report.archive.segments > 0) await record({ source, repository, archive: report.archive })
   }
   return { ...report, walArchives: unlessEmpty(logs) }
 }

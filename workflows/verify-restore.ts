@@ -4,11 +4,11 @@ import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { VerificationResult } from '../src/contract/results.ts'
 import { isRestoreDepth, type VerificationDepth } from '../src/core/verification-depths.ts'
 import { doubleQuote } from '../src/core/shell.ts'
-import { control, findRepositoryWorker } from './lib/activity-options.ts'
+import { findRepositoryWorker } from './lib/activity-options.ts'
 import { describeMissingRecord, getStartedBy } from './lib/audit.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { rootFailure, workflowFailure } from './lib/failure.ts'
-import { withReplicaFallback } from './lib/retry-on-replica.ts'
+import { resolvePoint, withReplicaFallback } from './lib/retry-on-replica.ts'
 import { requireReadable, withLocksAndRetrieval } from './lib/await-retrieval.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
 
@@ -38,11 +38,12 @@ async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promi
   const { workflowId, runId } = workflowInfo()
   // Depth `list` reads no data and also works on archived objects. Other depths prefer a readable recovery point, unless `retrieve` is set.
   const readsData = depth !== 'list'
-  const selected = await control.resolvePoint({ source, recoveryPoint, repository: input.repository, readable: readsData && !retrieve })
+  const { worker, ...resolved } = await findRepositoryWorker(source, 'verify')
+  const query = { source, recoveryPoint, repository: input.repository, readable: readsData && !retrieve }
+  const selected = await resolvePoint(resolved, query)
   if (readsData) await requireReadable({ source, ...selected }, retrieve)
   run.warn(selected.fallbackWarning)
   const { id } = selected
-  const { worker } = await findRepositoryWorker(source, 'verify')
 
   const owner = keep ? getStartedBy() : undefined
   const verifyIn = async (repository: string | undefined) => {

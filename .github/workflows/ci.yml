@@ -4,6 +4,9 @@ on:
   push:
     branches: [main]
   pull_request:
+  # New advisories appear without a commit.
+  schedule:
+    - cron: "17 5 * * 1"
 
 permissions:
   contents: read
@@ -21,9 +24,11 @@ jobs:
       image: node:20-bookworm
       options: --init --privileged --volume /tmp --shm-size 1g
     steps:
-      - uses: actions/checkout@v5
+      # Ubuntu restricts the user namespaces that the sandbox needs. The privileged container changes the setting of the runner.
+      - run: echo 0 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with: { persist-credentials: false }
-      - uses: mamba-org/setup-micromamba@v3
+      - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3
         with: { init-shell: none }
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run
@@ -44,7 +49,7 @@ jobs:
       QDRANT_URL: http://qdrant:6333
       QDRANT_API_KEY: only-for-tests
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with: { persist-credentials: false }
       - run: curl --fail --silent --retry 30 --retry-delay 1 --retry-all-errors "$QDRANT_URL/readyz"
       - run: npm run test:slow -- qdrant
@@ -54,10 +59,24 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with: { persist-credentials: false }
+      # Ubuntu restricts the user namespaces that the sandbox needs.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: docker compose up --build --wait
+      - run: docker compose exec server holdfast doctor --only tools
       - run: docker compose exec server holdfast backup shop --verify full
       - run: for version in 14 15 16 17 18; do docker compose exec server "/usr/lib/postgresql/$version/bin/postgres" --version; done
       - if: failure()
         run: docker compose logs
+
+  # npm audit --omit=dev would miss the libraries that are compiled into dist.
+  audit:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
+        with: { persist-credentials: false }
+      - run: npm run prepack
+      - uses: google/osv-scanner-action/osv-scanner-action@9a498708959aeaef5ef730655706c5a1df1edbc2 # v2.3.8
+        with: { scan-args: --lockfile=dist/sbom.cdx.json }

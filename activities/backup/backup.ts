@@ -9,8 +9,9 @@ import {
 import { reservationKey } from '../../src/repository/catalog/layout.ts'
 import { type StagedBackup, writeStagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/config/keys.ts'
-import { listReplicaTargets } from '../../src/config/lookup.ts'
-import { isCluster, type SourceConfig } from '../../src/config/schema.ts'
+import { listReplicaTargets, listSourceRepositories, listStanzaCatalogs } from '../../src/config/lookup.ts'
+import { isCluster, type SourceConfig, usesPgbackrest } from '../../src/config/schema.ts'
+import type { WalCatchUp } from '../../src/contract/results.ts'
 import { canUseBase, findSimilarPoint, planDelta } from '../../src/core/delta-policy.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/ids.ts'
@@ -22,6 +23,7 @@ import type { BackupDueResult } from '../../src/drivers/capabilities.ts'
 import type { SnapshotHandle } from '../../src/drivers/job.ts'
 import { loadDriver } from '../../src/drivers/registry.ts'
 import { writeCanary } from '../../src/failover/checks/canary.ts'
+import { readWithReplicaFallback } from '../../src/repository/select-readable-replica.ts'
 import { type ArtifactSink, createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { measureTransfer } from '../runtime/estimate-completion.ts'
@@ -36,7 +38,7 @@ import {
   resolveRepositoryHost,
 } from './source-host.ts'
 import { countStoredBytes, createPublishActivities } from './publish.ts'
-import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
+import { openSourceRepository, type RecoveryPointRef, resolveRepositoryName, type Services, getSourceConfig } from '../runtime/services.ts'
 import { resolveSite } from '../failover/resolve-site.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
 import type { RecoveryObjectives } from '../../src/core/measurement.ts'
@@ -52,19 +54,17 @@ export interface ResolvedSource {
   autoVerify?: boolean
   /** The repositories that receive a replica after each backup. Repositories with their own replication schedule are excluded. */
   replicas?: string[]
+  /** The source's own repository, followed by its replica repositories. */
+  repositories?: string[]
+  /** True if each repository takes its own backups, because the source has several pgBackRest repositories. */
+  isBackedUpSeparately?: boolean
   /** The objectives of a restore. Set only if `resolveSource` was called with `repositoryOnly` or `inPlace`. */
   objectives?: RecoveryObjectives
 }
 
-/** Identifies a recovery point, which may not be published yet. */
-export interface BackupRef {
-  source: string
-  id: string
-}
+type PreflightInput = { source: string; kind?: PointKind; repository?: string }
 
-type PreflightInput = { source: string; kind?: PointKind }
-
-interface BackupStepInput extends BackupRef {
+interface BackupStepInput extends RecoveryPointRef {
   kind: PointKind
   /** Versions of the server and the tools, from the preflight. */
   versions: Record<string, string>
@@ -97,11 +97,19 @@ export function createBackupActivities(services: Services) {
       const configured = getSourceConfig(config, source)
       const { driver, autoVerify } = configured
       const objectives = resolveObjectives(config, configured.objectives, input.scenario)
-      if (repositoryOnly) return { driver, objectives, host: await resolveRepositoryHost(config, source) }
+      const targets = listReplicaTargets(configured)
+      const isBackedUpSeparately = targets.some(({ pgbackrestConfig }) => pgbackrestConfig)
+      const common = { driver, repositories: listSourceRepositories(configured), isBackedUpSeparately }
+      if (repositoryOnly) return { ...common, objectives, host: await resolveRepositoryHost(config, source) }
       if (inPlace)
-        return { driver, objectives, host: await resolveRestoreHost(config, source), group: findGroupOfPhysicalSource(config, source)?.[0] }
-      const replicas = listReplicaTargets(configured).flatMap(({ to, schedule }) => (schedule ? [] : [to]))
-      return { driver, host: await resolveLiveHost(config, source), staged: await hasSnapshots(configured), autoVerify, replicas }
+        return {
+          ...common,
+          objectives,
+          host: await resolveRestoreHost(config, source),
+          group: findGroupOfPhysicalSource(config, source)?.[0],
+        }
+      const replicas = targets.flatMap(({ to, schedule }) => (schedule || isBackedUpSeparately ? [] : [to]))
+      return { ...common, host: await resolveLiveHost(config, source), staged: await hasSnapshots(configured), autoVerify, replicas }
     },
 
     /**
@@ -124,21 +132,31 @@ export function createBackupActivities(services: Services) {
     },
 
     /** Reserves a recovery point id. Idempotent: the same run gets the same id. */
-    async reserveId({ source, kind, at }: { source: string; kind: PointKind; at: string }): Promise<{ id: string }> {
-      const { catalog } = await openSourceRepository(services, source)
+    async reserveId({
+      source,
+      kind,
+      at,
+      repository,
+    }: {
+      source: string
+      kind: PointKind
+      at: string
+      repository?: string
+    }): Promise<{ id: string }> {
+      const { catalog } = await openSourceRepository(services, source, repository)
       return { id: await catalog.reserveId(source, kind, new Date(at), Context.current().info.workflowExecution?.runId) }
     },
 
     preflight: withContext((input: PreflightInput, context) => runPreflight(services, context, input)),
 
     /** Tells the database engine to write a snapshot or dump file. A retry with the same id reuses the existing snapshot. */
-    async snapshot({ source, id, kind }: BackupRef & { kind: PointKind }): Promise<{ snapshot: SnapshotHandle }> {
+    async snapshot({ source, id, kind }: RecoveryPointRef & { kind: PointKind }): Promise<{ snapshot: SnapshotHandle; host?: string }> {
       const { snapshots, kind: driver } = await services.driver(source)
       if (!snapshots) throw errors.unexpected(`the driver ${driver} does not support snapshots`, { object: source })
       return { snapshot: await withProgress((context) => snapshots.create(context, { id, kind, attempt: context.attempt })) }
     },
 
-    removeSnapshot: withContext((point: BackupRef, context) => removeSnapshot(services, context, point)),
+    removeSnapshot: withContext((point: RecoveryPointRef, context) => removeSnapshot(services, context, point)),
 
     /** Reads a backup from the source and uploads it in one pass, without a temporary file. */
     dump: withContext((input: BackupStepInput, context) => takeBackup(services, context, input)),
@@ -146,7 +164,7 @@ export function createBackupActivities(services: Services) {
     /** Uploads the snapshot or dump file that the `snapshot` activity created. */
     upload: withContext((input: BackupStepInput, context) => takeBackup(services, context, input)),
 
-    discardBackup: withContext((point: BackupRef, context) => discardUnpublished(services, context, point)),
+    discardBackup: withContext((point: RecoveryPointRef, context) => discardUnpublished(services, context, point)),
 
     /** Asks the driver whether a backup is due. Writes no record, because schedules call it often. */
     isDue: createDueCheck(services),
@@ -172,9 +190,10 @@ function createDueCheck(services: Services) {
     const cached = newestBySource.get(source)
     const result = cached && Date.now() - cached.readAt < DUE_CHECK_CACHE_MS ? await ask(cached.manifest) : undefined
     if (result?.due === false) return result
-    const { catalog } = await openSourceRepository(services, source)
-    const [newest] = (await catalog.listPoints(source)).sort(newestFirst)
-    const manifest = newest && (await catalog.findManifest(source, newest.id))
+    const { found: manifest } = await readWithReplicaFallback(services, services.config, { source }, async ({ catalog }) => {
+      const [newest] = (await catalog.listPoints(source)).sort(newestFirst)
+      return newest && catalog.findManifest(source, newest.id)
+    })
     newestBySource.set(source, { manifest, readAt: Date.now() })
     return ask(manifest)
   }
@@ -187,8 +206,8 @@ function createDueCheck(services: Services) {
  * @throws SOURCE_UNFIT if a required check fails.
  * @throws REPOSITORY_FULL if the backup would exceed the quota.
  */
-async function runPreflight(services: Services, context: AttemptContext, { source, kind = 'manual' }: PreflightInput) {
-  const driver = await services.driver(source)
+async function runPreflight(services: Services, context: AttemptContext, { source, kind = 'manual', repository }: PreflightInput) {
+  const driver = await services.driver(source, context.host, undefined, repository)
   const { checks, estimateBytes, versions } = await driver.preflight(context)
   const failed = checks.filter(({ ok }) => !ok)
   const blocking = failed.filter(({ required, allowsSafetyBackup }) => required && !(allowsSafetyBackup && kind === 'pre_restore'))
@@ -199,7 +218,7 @@ async function runPreflight(services: Services, context: AttemptContext, { sourc
     })
   const describe = (report?: 'note') =>
     failed.filter((check) => check.report === report).map(({ name, detail, next }) => `${name}: ${detail}${next ? `. Next: ${next}` : ''}`)
-  const quotaWarning = await checkQuota(services, { source, kind, estimateBytes }, driver)
+  const quotaWarning = await checkQuota(services, { source, kind, estimateBytes }, driver, repository)
   return { estimateBytes, versions, warnings: describe(), notes: describe('note'), quotaWarning }
 }
 
@@ -209,8 +228,14 @@ async function runPreflight(services: Services, context: AttemptContext, { sourc
  * @returns A warning if the repository is nearly full.
  * @throws REPOSITORY_FULL if the backup is refused.
  */
-export async function checkQuota(services: Services, request: PlannedBackup, driver?: NewBackup['driver']): Promise<string | undefined> {
-  const { repository, deltas } = getSourceConfig(services.config, request.source)
+export async function checkQuota(
+  services: Services,
+  request: PlannedBackup,
+  driver?: NewBackup['driver'],
+  replica?: string,
+): Promise<string | undefined> {
+  const { deltas } = getSourceConfig(services.config, request.source)
+  const repository = resolveRepositoryName(services.config, request.source, replica)
   const limit = services.config.repositories[repository]?.limit
   if (!limit) return undefined
   const catalog = await services.catalog(repository)
@@ -238,18 +263,18 @@ export async function checkQuota(services: Services, request: PlannedBackup, dri
 
 /** Takes a backup with the source's driver. If the driver supports it, the backup reuses objects of an earlier recovery point. */
 async function takeBackup(services: Services, context: AttemptContext, input: BackupStepInput) {
-  const { source, id, kind, versions, estimateBytes = 0, snapshot } = input
+  const { source, id, repository, kind, versions, estimateBytes = 0, snapshot } = input
   const { encryption } = services.config
   const { attempt, checkpoint, saveCheckpoint, signal } = context
-  const { store, catalog } = await openSourceRepository(services, source)
-  const driver = await services.driver(source)
+  const { store, catalog } = await openSourceRepository(services, source, repository)
+  const driver = await services.driver(source, context.host, undefined, repository)
   const startedAt = new Date().toISOString()
-  return stageBackup(services, context, { source, id }, async (createSink) => {
+  return stageBackup(services, context, input, async (createSink) => {
     const settings = getSourceConfig(services.config, source).deltas
     const planned = { source, id, kind, driver, settings, recipients: listRecipients(encryption), estimateBytes, signal }
     const { base, deltas, note, warning } = await selectBasePoint(catalog, store, planned)
     const sink = createSink({ base, deltas })
-    const recordedLabels = await listLabels(services, source)
+    const recordedLabels = await listLabels(services, { source, repository })
     const artifacts = createArtifactSource({ store, identityFile: encryption.identityFile, findHeaders: catalog.headers(), signal })
     const previousCheckpoint = checkpoint && { checkpoint, source: artifacts }
     const output = await driver.backup(
@@ -270,13 +295,15 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
 export async function stageBackup(
   services: Services,
   context: AttemptContext,
-  { source, id }: BackupRef,
+  point: RecoveryPointRef,
   write: (createSink: (chosen?: ChosenBase) => ArtifactSink) => Promise<StagedBackup>,
 ) {
-  const { store, catalog } = await openSourceRepository(services, source)
+  const { source, id } = point
+  const repository = resolveRepositoryName(services.config, source, point.repository)
+  const { store, catalog } = await openSourceRepository(services, source, repository)
   const { attempt, signal, onProgress } = context
   const configured = getSourceConfig(services.config, source)
-  const { bandwidth, slots } = services.limits(configured.repository)
+  const { bandwidth, slots } = services.limits(repository)
   const uploaded = new Map<string, number>()
   const createSink = ({ base, deltas }: ChosenBase = {}) => {
     // An earlier backup is the best estimate, because the compressed size is unknown in advance.
@@ -304,12 +331,12 @@ export async function stageBackup(
     const { sizeBytes, fileCount, warnings, omissions = [], note } = staged
     return { attempt, digest, sizeBytes, storedBytes: countStoredBytes(id, staged), fileCount, warnings, omissions, note }
   }
-  const onWait = (behind: string[]) => onProgress({ phase: `waiting for other backups to the repository ${configured.repository}`, behind })
+  const onWait = (behind: string[]) => onProgress({ phase: `waiting for other backups to the repository ${repository}`, behind })
   const staging = slots ? slots.run(writeAndStage, { ...getSlotRequest(Context.current()), onWait }) : writeAndStage()
   // A stale attempt may get here long after its workflow has ended. It must then delete its own data.
   const result = await staging.catch(async (error: unknown) => {
     await catalog.deleteAttemptLeftovers(source, id).catch(() => {})
-    await discardIfAbandoned(services, context, { source, id }).catch(() => {})
+    await discardIfAbandoned(services, context, point).catch(() => {})
     throw error
   })
   const isCurrent = await context.requireCurrent().then(
@@ -318,7 +345,7 @@ export async function stageBackup(
   )
   if (isCurrent) return result
   await catalog.deleteAttemptLeftovers(source, id)
-  await discardIfAbandoned(services, context, { source, id })
+  await discardIfAbandoned(services, context, point)
   return result
 }
 
@@ -327,41 +354,44 @@ export async function stageBackup(
  * backup. Call this function at the end of the attempt. A timed-out attempt can keep running and create data after the workflow's own
  * cleanup.
  */
-async function discardIfAbandoned(services: Services, context: AttemptContext, { source, id }: BackupRef): Promise<void> {
-  const { store, catalog } = await openSourceRepository(services, source)
+async function discardIfAbandoned(services: Services, context: AttemptContext, point: RecoveryPointRef): Promise<void> {
+  const { source, id, repository } = point
+  const { store, catalog } = await openSourceRepository(services, source, repository)
   if ((await store.head(reservationKey(source, id))) || (await catalog.hasManifest(source, id))) return
-  await discardUnpublished(services, context, { source, id })
-  if (await hasSnapshots(getSourceConfig(services.config, source))) await removeSnapshot(services, context, { source, id })
+  await discardUnpublished(services, context, point)
+  if (await hasSnapshots(getSourceConfig(services.config, source))) await removeSnapshot(services, context, point)
 }
 
 /** Removes a backup from an external repository such as pgBackRest's, unless the backup was published as a recovery point. */
-async function discardUnpublished(services: Services, context: AttemptContext, { source, id }: BackupRef): Promise<void> {
-  const { externalRepository } = await services.repositoryDriver(source, context.host)
-  const { catalog } = await openSourceRepository(services, source)
-  if (!(await catalog.hasManifest(source, id))) await externalRepository?.discard(context, id, await listStanzaLabels(services, source))
+async function discardUnpublished(
+  services: Services,
+  context: AttemptContext,
+  { source, id, repository }: RecoveryPointRef,
+): Promise<void> {
+  const { externalRepository } = await services.repositoryDriver(source, context.host, repository)
+  const { catalog } = await openSourceRepository(services, source, repository)
+  if (!(await catalog.hasManifest(source, id)))
+    await externalRepository?.discard(context, id, await listStanzaLabels(services, source, repository))
 }
 
-async function removeSnapshot(services: Services, context: AttemptContext, { source, id }: BackupRef): Promise<void> {
+async function removeSnapshot(services: Services, context: AttemptContext, { source, id }: RecoveryPointRef): Promise<void> {
   await (await services.driver(source)).snapshots?.remove(context, id)
 }
 
 /** Lists the pgBackRest labels of a source's recovery points. Other engines have no labels. */
-async function listLabels(services: Services, source: string): Promise<string[]> {
-  if (!('stanza' in getSourceConfig(services.config, source))) return []
-  const { catalog } = await openSourceRepository(services, source)
+async function listLabels(services: Services, { source, repository }: Omit<RecoveryPointRef, 'id'>): Promise<string[]> {
+  if (!usesPgbackrest(getSourceConfig(services.config, source))) return []
+  const { catalog } = await openSourceRepository(services, source, repository)
   return (await catalog.listPoints(source)).flatMap(({ label }) => label ?? [])
 }
 
 /** Lists the pgBackRest backup labels recorded by this source and by all other sources that use the same pgBackRest stanza. */
-export async function listStanzaLabels(services: Services, source: string): Promise<string[]> {
-  const own = getSourceConfig(services.config, source)
-  if (!('stanza' in own)) return []
-  const sharing = Object.entries(services.config.sources).filter(([, other]) => 'stanza' in other && other.stanza === own.stanza)
-  return (await Promise.all(sharing.map(([name]) => listLabels(services, name)))).flat()
+export async function listStanzaLabels(services: Services, source: string, repository?: string): Promise<string[]> {
+  return (await Promise.all(listStanzaCatalogs(services.config, source, repository).map((catalog) => listLabels(services, catalog)))).flat()
 }
 
-/** Archives the current WAL segment of a source. */
-async function switchWal(services: Services, source: string): Promise<{ segment: string }> {
+/** Archives the current WAL segment of a source, and copies missed WAL between its pgBackRest repositories. */
+async function switchWal(services: Services, source: string): Promise<{ segment: string; repositories?: WalCatchUp[] }> {
   const { config } = services
   const { pointInTime, kind } = await services.driver(source)
   if (!pointInTime?.switchWal) {
@@ -374,7 +404,9 @@ async function switchWal(services: Services, source: string): Promise<{ segment:
   const group = findGroupOfSource(config, source)?.[1]
   // Writes a timestamped row into the segment that is about to be archived. A failover reads it to bound the data loss.
   if (group?.database.canary) await writeCanary(await resolveSite(group, await findPrimarySite(group)), { epoch: 0, note: 'wal switch' })
-  return { segment: await pointInTime.switchWal() }
+  const segment = await pointInTime.switchWal()
+  const repositories = await withProgress(async (context) => pointInTime.catchUpWal?.(context, segment))
+  return repositories?.length ? { segment, repositories } : { segment }
 }
 
 /** True if the driver first creates a file or snapshot, which a separate activity then uploads. */

@@ -1,11 +1,14 @@
 /** Activities that find backups taken without Holdfast and stage them as recovery points. */
+import { resolveImportPath } from '../../src/config/allowed-paths.ts'
+import { usesPgbackrest } from '../../src/config/schema.ts'
+import { IMPORTED_TAG } from '../../src/core/ids.ts'
 import { mapConcurrently } from '../../src/process/concurrency.ts'
 import type { ImportResult } from '../../src/contract/results.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { ImportableBackup } from '../../src/drivers/capabilities.ts'
-import { type BackupRef, checkQuota, listStanzaLabels, stageBackup } from './backup.ts'
+import { checkQuota, listStanzaLabels, stageBackup } from './backup.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
-import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
+import { openSourceRepository, type RecoveryPointRef, type Services, getSourceConfig } from '../runtime/services.ts'
 
 /** Maximum number of backups to import in one run. This bounds the size of the workflow history. */
 const MAX_BACKUPS_PER_RUN = 200
@@ -13,7 +16,7 @@ const MAX_BACKUPS_PER_RUN = 200
 const MAX_SKIPPED_LISTED = 50
 
 /** The backups that an import found. `skippedCount` and `damagedCount` are totals, even if the list `skipped` is truncated. */
-export type ImportScan = Omit<ImportResult, 'source' | 'dryRun' | 'imported'> & { backups: ImportableBackup[] }
+export type ImportScan = Omit<ImportResult, 'source' | 'dryRun' | 'imported'> & { backups: ImportableBackup[]; host?: string }
 
 /** Creates the activities of the import workflow. */
 export function createImportActivities(services: Services) {
@@ -26,6 +29,10 @@ export function createImportActivities(services: Services) {
     })
   }
 
+  /** An import from a pgBackRest stanza reads no path of the request. */
+  const resolvePath = async (source: string, path: string) =>
+    usesPgbackrest(getSourceConfig(services.config, source)) ? path : resolveImportPath(services.config, path)
+
   /**
    * Lists the backups that Holdfast has already recorded, so that an import can skip them.
    *
@@ -35,7 +42,7 @@ export function createImportActivities(services: Services) {
   const listKnownBackups = async (source: string): Promise<{ known: Set<string>; own: Set<string> }> => {
     const { catalog } = await openSourceRepository(services, source)
     const points = await catalog.listPoints(source)
-    const imported = points.filter(({ tags }) => tags.includes('imported'))
+    const imported = points.filter(({ tags }) => tags.includes(IMPORTED_TAG))
     const manifests = await mapConcurrently(imported, ({ id }) => catalog.findManifest(source, id))
     return {
       known: new Set([...manifests.flatMap((manifest) => manifest?.imported?.origin ?? []), ...(await listStanzaLabels(services, source))]),
@@ -47,8 +54,9 @@ export function createImportActivities(services: Services) {
     /** Scans the given locations for backups to import. Read-only. */
     findBackups: withContext(async ({ source, from }: { source: string; from: string[] }, context): Promise<ImportScan> => {
       const importer = await getImporter(source, context.host)
+      const paths = await mapConcurrently(from, (path) => resolvePath(source, path))
       const { known, own } = await listKnownBackups(source)
-      const { backups, alreadyImported, skipped } = await importer.scan(context, from, known, own)
+      const { backups, alreadyImported, skipped } = await importer.scan(context, paths, known, own)
       return {
         backups: backups.slice(0, MAX_BACKUPS_PER_RUN),
         remaining: Math.max(0, backups.length - MAX_BACKUPS_PER_RUN),
@@ -65,14 +73,15 @@ export function createImportActivities(services: Services) {
      *
      * @throws REPOSITORY_FULL if the backup would exceed the quota.
      */
-    importBackup: withContext(async ({ source, id, backup }: BackupRef & { backup: ImportableBackup }, context) => {
+    importBackup: withContext(async ({ source, id, backup }: RecoveryPointRef & { backup: ImportableBackup }, context) => {
       const { kind, sizeBytes: estimateBytes, createdAt: startedAt, completedAt, from, origin } = backup
       const importer = await getImporter(source, context.host)
-      // A recovery point that only references a pgBackRest backup uses no space in the repository.
-      if (!('stanza' in getSourceConfig(services.config, source))) await checkQuota(services, { source, kind, estimateBytes })
+      const allowed = { ...backup, from: await resolvePath(source, from) }
+      // pgBackRest's backups use no space in the repository.
+      if (!usesPgbackrest(getSourceConfig(services.config, source))) await checkQuota(services, { source, kind, estimateBytes })
       return stageBackup(services, context, { source, id }, async (createSink) => {
         const sink = createSink()
-        const output = await importer.import(context, backup, id, sink)
+        const output = await importer.import(context, allowed, id, sink)
         return { ...output, startedAt, completedAt, imported: { from, origin } }
       })
     }),

@@ -9,16 +9,14 @@ import { listStoredObjects, type Manifest, type PointSummary, type Shrink } from
 import { checkShrink, findUnacceptedShrink, parseShrinkThreshold } from '../../src/core/shrink.ts'
 import { VERSION } from '../../src/core/version.ts'
 import { isRetentionDue } from '../retention/prune-and-hold-points.ts'
-import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
+import { openSourceRepository, type RecoveryPointRef, type Services, getSourceConfig } from '../runtime/services.ts'
 import { isActivityAbandoned, requireCurrentAttempt } from '../runtime/stale-attempt.ts'
 
 /**
  * Identifies a staging record, which describes an uploaded but unpublished backup. `digest` is the record's hash, and reveals if another
  * client of the repository has altered the record.
  */
-interface StagingRecordRef {
-  source: string
-  id: string
+interface StagingRecordRef extends RecoveryPointRef {
   attempt: number
   digest: string
 }
@@ -47,7 +45,7 @@ interface Publication {
 /** Creates the activities that publish or discard the uploaded data of a backup or import. */
 export function createPublishActivities(services: Services) {
   const { config } = services
-  const open = (source: string) => openSourceRepository(services, source)
+  const open = ({ source, repository }: RecoveryPointRef) => openSourceRepository(services, source, repository)
   return {
     /**
      * Publishes a recovery point: compares the stored objects with their sizes and checksums, and then writes the manifest. Idempotent.
@@ -56,7 +54,7 @@ export function createPublishActivities(services: Services) {
      */
     async publish(input: PublishInput): Promise<Publication> {
       const { source, id, attempt, digest, kind } = input
-      const { store, catalog } = await open(source)
+      const { store, catalog } = await open(input)
       const staged = await readStagedBackup(store, { source, id, attempt, digest }).catch(async (error) => {
         // An earlier attempt may have published the manifest and removed the staging record before it was killed.
         if (await catalog.hasManifest(source, id)) return undefined
@@ -124,9 +122,9 @@ export function createPublishActivities(services: Services) {
     },
 
     /** Deletes the objects and incomplete uploads of an unpublished recovery point. Does nothing if it is published. */
-    async discard({ source, id }: { source: string; id: string }): Promise<void> {
-      const { catalog } = await open(source)
-      await catalog.discard(source, id)
+    async discard(point: RecoveryPointRef): Promise<void> {
+      const { catalog } = await open(point)
+      await catalog.discard(point.source, point.id)
     },
   }
 }

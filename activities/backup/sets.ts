@@ -9,7 +9,8 @@ import { NEW_INSTANCE_FINGERPRINT } from '../../src/core/ids.ts'
 import { sortByDependencies, evaluateSetCheck, type SetMember, type SetRecord } from '../../src/core/sets.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { resolveLiveHost, resolveRestoreHost } from './source-host.ts'
-import { type Services, getSourceConfig } from '../runtime/services.ts'
+import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
+import type { BackupResult } from '../../src/contract/results.ts'
 import { withRepositoryTimeout } from '../../src/repository/select-readable-replica.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
 import type { RecoveryObjectives } from '../../src/core/measurement.ts'
@@ -36,9 +37,10 @@ export interface SetPlan {
  *
  * - `barrier`: the source's write position, such as a WAL position, before the set's backups started.
  * - `id`: the ID of the new backup.
+ * - `storedIn`: the repositories that have the backup, as in its result.
  * - `problem`: the error message, if the backup failed.
  */
-export type SetMemberBackup = Pick<SetMember, 'source' | 'barrier' | 'id' | 'problem'>
+export type SetMemberBackup = Pick<SetMember, 'source' | 'barrier' | 'id' | 'problem'> & Partial<Pick<BackupResult, 'storedIn'>>
 
 interface SetBackupResults {
   set: string
@@ -86,19 +88,20 @@ export function createSetActivities(services: Services) {
 
     /**
      * Completes the backup of a recovery set (a group of sources backed up together). Evaluates the set's configured checks against the new
-     * backups, and writes a record that lists those backups to the repository of each source.
+     * backups, and writes a record that lists those backups to each repository that has one of them.
      */
     async recordSet({ set, at, taken, workflowId, runId }: SetBackupResults) {
       const points = new Map<string, Manifest>()
-      for (const { source, id } of taken) {
+      for (const { source, id, storedIn } of taken) {
         if (id === undefined) continue
-        const catalog = await services.catalog(getSourceConfig(config, source).repository)
+        const { catalog } = await openSourceRepository(services, source, storedIn?.[0]?.repository)
         points.set(source, (await catalog.readManifest(source, id)).manifest)
       }
       const members = listSetMembers(config, set).map(({ name, required, after }): SetMember => {
-        const found = taken.find(({ source }) => source === name)
-        const { repository } = getSourceConfig(config, name)
-        return { barrier: {}, ...found, source: name, repository, required, after }
+        const { storedIn = [], ...found }: Partial<SetMemberBackup> = taken.find(({ source }) => source === name) ?? {}
+        const { repository } = storedIn[0] ?? getSourceConfig(config, name)
+        const ids = storedIn.flatMap(({ id }) => (id === found.id ? [] : id))
+        return { barrier: {}, ...found, ...(ids.length > 0 && { alternatives: ids }), source: name, repository, required, after }
       })
       const record: SetRecord = {
         format: 'holdfast/v1',
@@ -113,7 +116,9 @@ export function createSetActivities(services: Services) {
         workflowId,
         runId,
       }
-      for (const repository of new Set(members.map((member) => member.repository)))
+      // The repository of a failed member may be unreachable, so it gets the record only if no member was backed up.
+      const stored = taken.flatMap(({ storedIn = [] }) => storedIn)
+      for (const repository of new Set((stored.length > 0 ? stored : members).map((location) => location.repository)))
         await (await services.catalog(repository)).publishSet(record)
       return { id: record.id, complete: record.complete, checks: record.checks }
     },
@@ -166,7 +171,7 @@ export function createSetActivities(services: Services) {
       if (failures.length > 0) throw failures[0]
       throw errors.notFound(
         recoverySet === undefined ? `${set} has no complete recovery set` : `${set} has no recovery set ${recoverySet}`,
-        { object: recoverySet ?? set, next: `holdfast set list ${set}` },
+        { object: recoverySet ?? set, next: `holdfast set list ${set}${config.asOf ? ` --as-of ${config.asOf}` : ''}` },
       )
     },
   }

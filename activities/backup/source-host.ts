@@ -1,4 +1,5 @@
 /** Decides which host runs the activities of a source. A source in a failover group moves with the primary. */
+import { listReplicaTargets } from '../../src/config/lookup.ts'
 import {
   type Config,
   type FailoverGroupConfig,
@@ -8,6 +9,7 @@ import {
   usesPgbackrest,
 } from '../../src/config/schema.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
+import type { PgbackrestConfig } from '../../src/drivers/postgres-physical/config.ts'
 import { readPosition, withSite } from '../../src/failover/site.ts'
 import { getSourceConfig } from '../runtime/services.ts'
 import { resolveSite } from '../failover/resolve-site.ts'
@@ -39,16 +41,19 @@ export async function findPrimarySite(group: FailoverGroupConfig): Promise<strin
 }
 
 /**
- * Selects the server of a failover group whose host will run repository-only work. Prefers the primary. Without exactly one primary, falls
- * back to a reachable server, preferably on the host `configured`, so that restores work during an outage.
+ * Selects the server of a failover group whose host will run repository-only work. Prefers the primary with the newest timeline. Without one, falls
+ * back to a reachable server, preferably on the host `configured`, so that restores work during an outage. If no server answers, prefers a
+ * host that refuses the connection to a silent one, which may be lost.
  */
 async function selectRepositorySite(group: FailoverGroupConfig, configured: string | undefined): Promise<string | undefined> {
   const roles = await probeSiteRoles(group)
   const primaries = roles.filter((probe) => probe.primary)
-  if (primaries.length === 1) return primaries[0]?.site
+  if (primaries.length > 0) return primaries.sort((a, b) => (b.timeline ?? 0) - (a.timeline ?? 0))[0]?.site
   const isConfigured = ({ site }: { site: string }) => group.sites[site]?.host === configured
   const answering = roles.filter(({ error }) => error === undefined)
-  return (answering.find(isConfigured) ?? answering[0] ?? roles.find(isConfigured))?.site
+  const refusing = roles.filter(({ error = '' }) => /ECONNREFUSED|the database system is/.test(error))
+  const candidates = answering.length > 0 ? answering : refusing
+  return (candidates.find(isConfigured) ?? candidates[0] ?? roles.find(isConfigured))?.site
 }
 
 /**
@@ -70,6 +75,7 @@ async function selectRestoreSite(group: FailoverGroupConfig): Promise<string> {
 interface SiteRoleProbe {
   site: string
   primary: boolean
+  timeline?: number
   /** The connection error, if the site did not respond. */
   error?: string
 }
@@ -78,7 +84,8 @@ function probeSiteRoles(group: FailoverGroupConfig): Promise<SiteRoleProbe[]> {
   return Promise.all(
     Object.keys(group.sites).map(async (site) => {
       try {
-        return { site, primary: !(await withSite(await resolveSite(group, site), readPosition)).standby }
+        const { standby, timeline } = await withSite(await resolveSite(group, site), readPosition)
+        return { site, primary: !standby, timeline }
       } catch (error) {
         return { site, primary: false, error: messageOf(error) || 'no answer' }
       }
@@ -137,11 +144,24 @@ export function listSourceHosts(config: Config, name: string): string[] {
 /**
  * Returns the configuration of a source as it applies on `host`. If the source uses pgBackRest and `host` runs a server of its failover
  * group, the result has that server's paths and service commands.
+ *
+ * @param repository - Selects the pgBackRest repository that the driver uses. If it is a replica, it changes places with the source's own
+ *   repository in the result. Other drivers ignore it.
  */
-export function getSourceConfigOnHost(config: Config, name: string, host: string | undefined): SourceConfig {
-  const source = getSourceConfig(config, name)
-  const site = findSiteOnHost(config, name, host)
-  if (!usesPgbackrest(source) || !site) return source
+export function getSourceConfigOnHost(config: Config, name: string, host: string | undefined, repository?: string): SourceConfig {
+  const configured = getSourceConfig(config, name)
+  if (!usesPgbackrest(configured)) return configured
+  const source = applySiteSettings(configured, findSiteOnHost(config, name, host))
+  const targets = listReplicaTargets(source)
+  const selected = targets.find(({ to }) => to === repository)
+  if (!selected?.pgbackrestConfig) return source
+  const own = { ...selected, to: source.repository, pgbackrestConfig: source.pgbackrestConfig }
+  const replicas = targets.map((target) => (target === selected ? own : target))
+  return { ...source, repository: selected.to, pgbackrestConfig: selected.pgbackrestConfig, replicas }
+}
+
+function applySiteSettings(source: PgbackrestConfig, site: SiteConfig | undefined): PgbackrestConfig {
+  if (!site) return source
   const { osUser = source.osUser, pgbackrestConfig = source.pgbackrestConfig, binDir, dataDir, supervisor } = site
   const service = { stop: supervisor.stop, start: supervisor.start }
   return { ...source, host: site.host, osUser, pgbackrestConfig, binDir, dataDir, service }

@@ -12,6 +12,7 @@ import { listRecoveryRecords, readAuditRecords } from '../../src/reports/audit-r
 import { isRunOpen } from '../../src/temporal/runs/control.ts'
 import type { Services } from '../runtime/services.ts'
 import { createRestoreDrillActivities } from './plan-restore-drill.ts'
+import { describeCoverage, requireTestableScenario, type ScenarioCoverage } from './scenario-coverage.ts'
 
 /** Workflows import this type from here, because they may not import the configuration. */
 export type { DrillConfig }
@@ -20,7 +21,7 @@ export type { DrillConfig }
 export type DrillSelection = Omit<ParsedInput<'drill'>, 'requestedBy' | 'reason' | 'dueAt'>
 
 /** A drill with the configuration that its workflow needs. */
-export interface ResolvedDrill {
+export interface ResolvedDrill extends ScenarioCoverage {
   settings: DrillConfig
   target: string
   /** The hash of the configuration that the drill tests. */
@@ -57,8 +58,12 @@ export function createDrillActivities(services: Services) {
         to,
         channels: to.flatMap((person) => scenario?.people?.[person] ?? []),
       }))
-      return { settings, target: getDrillTarget(settings), planHash: hashDrillPlan(config, settings), channels, pageUrl, questions }
+      const planHash = hashDrillPlan(config, settings)
+      return { settings, target: getDrillTarget(settings), planHash, channels, pageUrl, questions, ...describeCoverage(config, settings) }
     },
+
+    /** See {@link requireTestableScenario}. */
+    checkScenario: async (drill: DrillConfig) => requireTestableScenario(config, drill),
 
     /**
      * Returns the due time of the drill that a schedule started at `scheduledAt`. `isTakenOver` is true if a person has already postponed or

@@ -1,16 +1,24 @@
 /** Builds the plan of a failover, failback or standby rebuild: direction, readiness checks, replication lag and DNS state. */
 import { blake3 } from '@napi-rs/blake-hash'
+import { getHostSite } from '../../src/config/lookup.ts'
 import type { Config, FailoverGroupConfig, TrafficConfig } from '../../src/config/schema.ts'
-import { type FailoverMode, type FailoverPlan, listFindings, type ReadinessCheck, type SiteFacts } from '../../src/contract/failover.ts'
+import {
+  type FailoverMode,
+  type FailoverPlan,
+  listFindings,
+  type PortState,
+  type ReadinessCheck,
+  type SiteFacts,
+} from '../../src/contract/failover.ts'
 import { formatDuration, parseDurationSeconds, parseSizeBytes } from '../../src/core/format.ts'
 import { messageOf } from '../../src/core/errors.ts'
 import { omittedNames } from '../../src/core/omissions.ts'
 import { type ReplicationLag, measureLag } from '../../src/failover/lag-and-slots.ts'
 import { checkServerHealth } from '../../src/failover/checks/archiver-and-slots.ts'
+import { findSiteArchive } from '../../src/failover/checks/wal-commands.ts'
 import { checkStandbySettings } from '../../src/failover/checks/standby-settings.ts'
 import { type Site, siteConnectionString } from '../../src/failover/site.ts'
 import { checkMissingSlots, decideFailover, type FailoverDecision } from '../../src/failover/direction-and-preconditions.ts'
-import { isListening } from '../../src/failover/fence/connection-probes.ts'
 import { checkReplicationClients } from '../../src/failover/fence/replication-clients.ts'
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
 import { describeSteps, planSteps } from '../../src/failover/steps/registry.ts'
@@ -25,9 +33,12 @@ import {
   type SynchronousInput,
 } from '../../src/failover/synchronous/assess.ts'
 import { createWalCommands, getFailoverGroup, resolveSite } from './resolve-site.ts'
+import { describeSignsOfLife, probePorts } from './signs-of-life.ts'
 
 /** Limits the search for unlogged tables, which connects to every database, possibly during an outage. */
 const UNLOGGED_TABLES_TIMEOUT_MS = 5_000
+/** Limits the DNS checks of an unplanned failover, because a name server may be in the lost site. They never block the failover. */
+const UNPLANNED_DNS_TIMEOUT_MS = 5_000
 
 /** The state of each site, by site name. */
 export type FactsBySite = Record<string, SiteFacts>
@@ -37,6 +48,8 @@ export interface PlanRequest {
   group: string
   mode: FailoverMode
   facts: FactsBySite
+  /** The state of each site's database port. By default, the plan probes the sites whose worker is unreachable. */
+  ports?: Record<string, PortState>
   /** The names of the user's steps to leave out. */
   skipSteps?: string[]
 }
@@ -45,7 +58,18 @@ export interface PlanRequest {
 export async function buildPlan(config: Config, request: PlanRequest, signal: AbortSignal): Promise<FailoverPlan> {
   const { group: name, mode, facts, skipSteps = [] } = request
   const group = getFailoverGroup(config, name)
-  const decision = decideFailover({ group: name, mode, home: group.primary, facts: await probeUnreachableSites(group, facts, signal) })
+  const unreachable = Object.keys(facts).filter((site) => !facts[site]?.reachable)
+  const ports = request.ports ?? (await probePorts(group, unreachable, signal))
+  // A rebuild does not change DNS. A failed DNS check must not cause a healthy standby to be rebuilt.
+  const dnsSignal = mode === 'unplanned' ? AbortSignal.any([signal, AbortSignal.timeout(UNPLANNED_DNS_TIMEOUT_MS)]) : signal
+  const inspectingRecords = Promise.all(mode === 'rebuild' ? [] : group.traffic.map((traffic) => inspectTraffic(traffic, dnsSignal)))
+  const decision = decideFailover({
+    group: name,
+    mode,
+    home: group.primary,
+    sites: group.sites,
+    facts: addListenAddresses(group, facts, ports),
+  })
   const { from, to, epoch } = decision
   const [primary, standby] = [await resolveSite(group, from, signal), await resolveSite(group, to, signal)]
   const measured = await measureLag(facts[from]?.role === 'primary' ? primary : undefined, standby)
@@ -59,7 +83,7 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
   const readable = [primary, standby].find((site) => facts[site.name]?.role !== 'down')
   if (isSwitch && readable) checks.push(...(await checkUnloggedTables(readable, to)))
   // Skipped in an unplanned failover, where these checks would prolong the outage without changing the decision.
-  if (mode === 'planned') checks.push(...(await checkRunningServers([primary, standby], facts)))
+  if (mode === 'planned') checks.push(...(await checkRunningServers(config, group, [primary, standby], facts)))
   if ((mode === 'planned' || mode === 'rebuild') && !measured.streaming)
     checks.push({ name: 'standby streams', ok: false, blocking: true, detail: `${to} does not stream from ${from}` })
   const settings = mode === 'failback' ? [] : checkStandbySettings(name, from, to, facts)
@@ -68,11 +92,12 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
   // Blocks a planned switchover: clients would have no service while the standby fails to catch up with the fenced primary.
   if (isSwitch && replayProblem)
     checks.push({ name: 'standby replays', ok: false, blocking: mode === 'planned', detail: `${to}: ${replayProblem}` })
-  // A rebuild does not change DNS. A failed DNS check must not cause a healthy standby to be rebuilt.
-  const records = mode === 'rebuild' ? [] : await Promise.all(group.traffic.map((traffic) => inspectTraffic(traffic, signal)))
+  const records = await inspectingRecords
   checks.push(...records.flatMap((record) => record.checks))
   if (mode === 'planned' && group.clientConnection) checks.push(await checkClientConnection(group.clientConnection, signal))
   const steps = isSwitch ? planSteps({ config, group, from, to, mode }, skipSteps) : []
+  if (mode === 'unplanned' && unreachable.includes(from))
+    for (const step of steps) step.isInLostSite = step.host !== undefined && getHostSite(config, step.host) === from
 
   const { maxLag, approvals } = group
   const plan: Omit<FailoverPlan, 'hash'> = {
@@ -84,7 +109,6 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
     epoch,
     source: group.source,
     fromReachable: facts[from]?.reachable ?? false,
-    fromRunning: facts[from]?.running ?? false,
     lag,
     synchronous: planSynchronous(sites),
     dnsCacheExpiresAt: isSwitch || measured.streaming ? undefined : await estimateDnsExpiry(group, primary),
@@ -101,6 +125,7 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
       ...group.traffic.map(({ record }) => `${record} to ${to}`),
       ...describeSteps(steps, 'after', mode),
       ...skipSteps.map((step) => `${step}: left out at the request of the operator`),
+      ...(mode === 'unplanned' ? describeSignsOfLife(from, to, facts, ports[from]) : []),
       lag.text,
       ...listFindings(checks),
     ],
@@ -127,23 +152,28 @@ async function checkUnloggedTables(site: Site, to: string): Promise<ReadinessChe
   return names.map((tables) => ({ name: 'unlogged tables', ok: true, blocking: false, isAdvice: true, detail: describe(tables) }))
 }
 
-async function checkRunningServers(sites: Site[], facts: FactsBySite): Promise<FailoverPlan['checks']> {
+async function checkRunningServers(
+  config: Config,
+  group: FailoverGroupConfig,
+  sites: Site[],
+  facts: FactsBySite,
+): Promise<FailoverPlan['checks']> {
   const running = sites.filter(({ name }) => ['primary', 'standby'].includes(facts[name]?.role ?? 'down'))
-  const results = (await Promise.all(running.map(checkServerHealth))).flat()
+  const results = (await Promise.all(running.map((site) => checkServerHealth(site, findSiteArchive(config, group, site))))).flat()
   return results.map(({ name, ok, detail, next }) => ({ name, ok, blocking: false, detail: next ? `${detail}; ${next}` : detail }))
 }
 
 /**
- * Probes the database port of each site whose Holdfast worker is unreachable. PostgreSQL may still be running on such a site, in which case
- * the worker's outage does not justify a failover.
+ * Adds the address of each server that answers although its Holdfast worker is unreachable. In that case, the worker's outage does not
+ * justify a failover.
  */
-async function probeUnreachableSites(group: FailoverGroupConfig, facts: FactsBySite, signal: AbortSignal): Promise<FactsBySite> {
-  const probes = Object.entries(facts).map(async ([name, siteFacts]) => {
-    if (siteFacts.reachable) return [name, siteFacts] as const
-    const site = await resolveSite(group, name, signal)
-    return [name, (await isListening(site)) ? { ...siteFacts, listenAddress: `${site.address}:${site.port}` } : siteFacts] as const
+function addListenAddresses({ sites }: FailoverGroupConfig, facts: FactsBySite, ports: Record<string, PortState>): FactsBySite {
+  const isSeenByStandby = Object.values(facts).some(({ peer }) => peer?.port === 'answers')
+  const entries = Object.entries(facts).map(([name, own]) => {
+    const isListening = !own.reachable && (ports[name] === 'answers' || isSeenByStandby)
+    return [name, isListening ? { ...own, listenAddress: `${sites[name]?.address}:${sites[name]?.port}` } : own]
   })
-  return Object.fromEntries(await Promise.all(probes))
+  return Object.fromEntries(entries)
 }
 
 /**

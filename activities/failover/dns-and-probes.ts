@@ -1,20 +1,24 @@
 /** Failover activities that need only network access: DNS updates, test writes, fence commands and liveness probes. */
 import { resolveSecret } from '../../src/config/secrets.ts'
 import type { FenceSummary, FirstWriteSummary, TrafficSummary } from '../../src/contract/failover.ts'
-import { errors, type HoldfastError } from '../../src/core/errors.ts'
+import { errors } from '../../src/core/errors.ts'
 import { runServiceChecks } from '../../src/failover/checks/service-checks.ts'
 import { FIRST_WRITE_NOTE, writeCanaryAsClient, writeCanaryThrough } from '../../src/failover/checks/canary.ts'
 import type { DnsRecordState } from '../../src/failover/dns/records.ts'
 import { type Site, siteConnectionString } from '../../src/failover/site.ts'
-import { findSignsOfLife, isListening } from '../../src/failover/fence/connection-probes.ts'
+import { findSignsOfLife } from '../../src/failover/fence/connection-probes.ts'
 import { fenceByCommand, findFenceCommand, releaseCommandFence } from '../../src/failover/fence/command-fence.ts'
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { buildPlan, type PlanRequest } from './build-plan.ts'
 import { createPlanStepActivities } from './plan-steps.ts'
 import type { Services } from '../runtime/services.ts'
-import { createSiteActivities, getFailoverGroup, resolveSite, type SiteJob, type SiteRef } from './resolve-site.ts'
+import { createSiteActivities, getFailoverGroup, type SiteJob, type SiteRef } from './resolve-site.ts'
+import { probePorts } from './signs-of-life.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
+import { listGroupSources } from '../../src/config/sites.ts'
+import { listFindings } from '../../src/contract/failover.ts'
+import { checkSiteLoss } from '../../src/status/site-loss.ts'
 
 /** The failover activities that run on the control queue. */
 export type FailoverActivities = ReturnType<typeof createFailoverActivities>
@@ -26,14 +30,23 @@ export function createFailoverActivities(services: Services) {
     ...createSiteActivities(services, { firstWrite, signsOfLife }),
     ...createPlanStepActivities(services),
 
-    planSwitch: withContext((request: PlanRequest, { signal }) => buildPlan(config, request, signal)),
+    /** Only a readiness check reads the repositories, because a failover must not wait for them. */
+    planSwitch: withContext(async (request: PlanRequest & { isReadinessCheck?: boolean }, { signal }) => {
+      const plan = await buildPlan(config, request, signal)
+      if (!request.isReadinessCheck) return plan
+      const checks = await checkSiteLoss({ config, services, client: async () => services.client }, listGroupSources(config, request.group))
+      return { ...plan, checks: [...plan.checks, ...checks], text: [...plan.text, ...listFindings(checks)] }
+    }),
+
+    probePorts: withContext(({ group: name }: { group: string }, { signal }) => {
+      const group = getFailoverGroup(config, name)
+      return probePorts(group, Object.keys(group.sites), signal)
+    }),
 
     async describeGroup({ group, scenario }: { group: string; scenario?: string }) {
       const { source, database, primary, sites, objectives } = getFailoverGroup(config, group)
       // All sources that follow the primary. Their backups are blocked during a failover.
-      const sources = Object.entries(config.sources).flatMap(([name, other]) =>
-        name === source || ('group' in other && other.group === group) ? [name] : [],
-      )
+      const sources = listGroupSources(config, group)
       const hosts = Object.fromEntries(Object.entries(sites).map(([name, site]) => [name, site.host]))
       return { source, sources, slot: database.slot, primary, sites: hosts, objectives: resolveObjectives(config, objectives, scenario) }
     },
@@ -65,7 +78,14 @@ export function createFailoverActivities(services: Services) {
      */
     fenceByCommand: withContext(async ({ group, site }: SiteRef, { signal }): Promise<FenceSummary> => {
       const fence = findFenceCommand(getFailoverGroup(config, group), site)
-      if (!fence) throw await noFenceCommandError(await resolveSite(getFailoverGroup(config, group), site, signal))
+      if (!fence)
+        throw errors.fenceUnverified(
+          `the worker on the host of ${site} does not answer, and the group has no command that fences ${site}`,
+          {
+            object: site,
+            next: `start that worker and retry the step; or make sure that ${site} accepts no writes, and confirm it with a second person: holdfast run attest-fenced <run> --second <name> --reason <text>`,
+          },
+        )
       const started = Date.now()
       await fenceByCommand({ ...fence, signal })
       const seconds = { command: (Date.now() - started) / 1000 }
@@ -108,23 +128,6 @@ async function firstWrite({ group, site, signal }: SiteJob, input: SiteRef & { e
   const failures = checks.filter(({ ok }) => !ok).map(({ name, detail }) => `${name}: ${detail}`)
   if (failures.length > 0) throw errors.checkFailed(failures.join('; '), { object: input.group })
   return { at, site: site.name, checks: checks.map(({ name, ok, detail }) => ({ name, ok, detail })) }
-}
-
-/**
- * Builds the error for an old primary that a failover cannot stop, because its worker is unreachable and no fence (power-off or isolation)
- * command is configured. The advice in the error depends on whether the database still accepts connections.
- */
-async function noFenceCommandError(site: Site): Promise<HoldfastError> {
-  const reason = `the worker on the host of ${site.name} does not answer, and the group has no command that fences ${site.name}`
-  if (!(await isListening(site)))
-    return errors.fenceUnverified(reason, {
-      object: site.name,
-      next: 'make sure that the host accepts no writes, then confirm it with a second person: holdfast run attest-fenced <run> --second <name> --reason <text>',
-    })
-  return errors.fenceUnverified(`${site.name} is still running: its server answers at ${site.address}:${site.port}, but ${reason}`, {
-    object: site.name,
-    next: `start a worker there: holdfast worker --roles host:${site.host}; then holdfast run retry-step <run> <step> --reason <text>. Or abort: nothing has changed yet`,
-  })
 }
 
 /**

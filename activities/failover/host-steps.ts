@@ -4,6 +4,7 @@
  */
 import { join } from 'node:path'
 import type { FenceSummary, PromoteSummary, SiteFacts } from '../../src/contract/failover.ts'
+import type { PendingFence } from '../../src/contract/group-watch.ts'
 import { errors } from '../../src/core/errors.ts'
 import { readArchiveCommand } from '../../src/failover/archive-status.ts'
 import { readCanary } from '../../src/failover/checks/canary.ts'
@@ -18,7 +19,10 @@ import {
   prepareSwitchover,
 } from '../../src/failover/promote/drain.ts'
 import { fenceSite } from '../../src/failover/fence/block-restart.ts'
+import { probePrimary } from '../../src/failover/fence/connection-probes.ts'
 import { awaitReplayPast, promoteStandby } from '../../src/failover/promote/promote.ts'
+import { finishInterruptedRestart } from '../../src/failover/promote/stalled-restore-command.ts'
+import { removePendingFences } from '../../src/failover/promotion-records.ts'
 import { readSlotFiles } from '../../src/failover/lag-and-slots.ts'
 import { revokePromotion, unfenceSite } from '../../src/failover/promote/abort.ts'
 import { openToClients } from '../../src/failover/rebuild/close-to-clients.ts'
@@ -47,6 +51,7 @@ interface PromotionOptions {
   mustReach?: { lsn: string; timeline: number }
   /** True if operators confirmed that the old primary is down, and Holdfast could not verify it. */
   attested?: boolean
+  pendingFence?: PendingFence['method']
 }
 
 /**
@@ -59,17 +64,18 @@ const REPLAY_IDLE_MS = 1_500
 const ARCHIVE_BACKLOG_TIMEOUT_MS = 60_000
 
 const HOST_STEPS = {
-  async inspect({ site }: SiteJob): Promise<SiteFacts> {
-    const { running, role, isFenced, epoch, answer: reason, timeline, lsn, walLevel } = await inspectSite(site)
+  async inspect({ group, site, getSite }: SiteJob, { probesPeer }: { probesPeer?: boolean }): Promise<SiteFacts> {
+    const { running, role, isFenced, epoch, answer: reason, timeline, lsn, walLevel, promotedEpoch } = await inspectSite(site)
     const walReadable = await isAccessiblePath(join(site.dataDir, 'pg_wal'))
     const slots = await readSlotFiles(site.dataDir)
-    const [settings, clusterManager, synchronous] = await Promise.all([
+    const [settings, clusterManager, synchronous, peer] = await Promise.all([
       readSiteSettings(site, role !== 'down'),
       findClusterManager(site, role !== 'down'),
       inspectSynchronous(site, role),
+      probesPeer && role === 'standby' ? probePrimary(await getSite(getOtherSiteName(group, site.name)), site) : undefined,
     ])
-    const server = { running, role, isFenced, epoch, reason, timeline, lsn, walLevel, ...synchronous }
-    return { ...server, reachable: true, walReadable, slots, settings, clusterManager }
+    const server = { running, role, isFenced, epoch, reason, timeline, lsn, walLevel, promotedEpoch, ...synchronous }
+    return { ...server, reachable: true, walReadable, slots, settings, clusterManager, peer }
   },
 
   /** Prepares a running primary for a quick shutdown. Returns the number of WAL segments that are still not archived. */
@@ -124,7 +130,11 @@ const HOST_STEPS = {
     })
   },
 
-  async promoteReplica({ group, site, getSite }: SiteJob, { epoch, mustReach, attested }: PromotionOptions): Promise<PromoteSummary> {
+  async promoteReplica(
+    { group, site, getSite }: SiteJob,
+    { epoch, mustReach, attested, pendingFence }: PromotionOptions,
+  ): Promise<PromoteSummary> {
+    await finishInterruptedRestart(site, epoch)
     const [canary, lastCommitAt] = await Promise.all([
       readCanary(site).catch(() => undefined),
       readLastReplayedCommit(siteConnectionString(site)),
@@ -137,9 +147,17 @@ const HOST_STEPS = {
     const recordNoReturn = async () => {
       if (attested) await requireSiteDown(await getSite(oldPrimary), site)
     }
-    const report = await promoteStandby(site, { epoch, mustReach, recordNoReturn, canary: site.database.canary })
-    const { timeline, forkLsn, alreadyPromoted, seconds } = report
-    return { timeline, forkLsn, alreadyPromoted, seconds, lastCommitAt, lastCanary: alreadyPromoted ? undefined : canary?.at }
+    const report = await promoteStandby(site, { epoch, mustReach, recordNoReturn, pendingFence, canary: site.database.canary })
+    const { timeline, forkLsn, alreadyPromoted, isArchiveSkipped, seconds } = report
+    return {
+      timeline,
+      forkLsn,
+      alreadyPromoted,
+      isArchiveSkipped,
+      seconds,
+      lastCommitAt,
+      lastCanary: alreadyPromoted ? undefined : canary?.at,
+    }
   },
 
   /** Archives the WAL segments that the promoted site received from the old primary, if they are missing from the archive. */
@@ -153,9 +171,14 @@ const HOST_STEPS = {
     return { promoted: (await revokePromotion(site, epoch)).promoted }
   },
 
-  async unfence({ site }: SiteJob, { epoch }: { epoch: number }): Promise<void> {
+  async unfence({ site, requireCurrent }: SiteJob, { epoch }: { epoch: number }): Promise<void> {
+    // A task that was sent during a partition may arrive after a later run has promoted the other site.
+    await requireCurrent()
     await unfenceSite(site, epoch)
   },
+
+  /** Runs on the promoted site, after the old primary's host has completed the fence of `epoch`. */
+  removePendingFence: ({ site }: SiteJob, { epoch }: { epoch: number }) => removePendingFences(site, epoch + 1),
 
   liftSynchronous: async ({ site }: SiteJob) => ({ names: await liftStandbyNames(site) }),
 

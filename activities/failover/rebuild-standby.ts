@@ -17,6 +17,7 @@ import { awaitStreaming, classifySiteData, createDataDirectory, hasCluster, rejo
 import { rewind } from '../../src/failover/rebuild/rewind.ts'
 import { inspectSite, listSitePids, type Site } from '../../src/failover/site.ts'
 import { restoreStandbyNames } from '../../src/failover/synchronous/state.ts'
+import { removePendingFences } from '../../src/failover/promotion-records.ts'
 import { ensureSlot } from '../../src/failover/lag-and-slots.ts'
 import { pathExists } from '../../src/repository/stores/missing-files.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
@@ -57,7 +58,7 @@ const REBUILD_STEPS = {
     if ((await inspectSite(site)).role === 'primary')
       throw errors.notReady(`Cannot rebuild ${site.name}: it accepts writes`, {
         object: site.name,
-        next: 'find out which site is the primary, and stop the other one now',
+        next: 'see which site is the primary, and how to stop the other one: holdfast status',
       })
     await fenceSite(site, { epoch, mode: 'unplanned', timeoutMs: getStopTimeoutMs(group), onStep: reportPhase })
   },
@@ -92,8 +93,8 @@ const REBUILD_STEPS = {
   async rewindOldPrimary(job: SiteJob, input: RebuildInput): Promise<RebuildResult> {
     const { services, group, site } = job
     if ((await inspectSite(site)).role === 'standby') return { method: 'none', kept: await findOldDataDir(site) }
-    const restoreCommand = createWalCommands(services.config, group, site)?.restoreCommand
-    await rewind({ ...(await prepareRebuild(job, input)), restoreCommand })
+    const withRestoreCommand = createWalCommands(services.config, group, site)?.withRestoreCommand
+    await rewind({ ...(await prepareRebuild(job, input)), withRestoreCommand })
     return { method: 'rewind', kept: await findOldDataDir(site) }
   },
 
@@ -120,6 +121,7 @@ const REBUILD_STEPS = {
     // Recreates a slot that was dropped or invalidated. The standby needs no new clone as long as its WAL still exists.
     await ensureSlot(primary)
     const { streaming, slot } = await awaitStreaming(primary, site, { timeoutMs, epoch })
+    await removePendingFences(primary, epoch)
     const { isLifted, names } = await restoreStandbyNames(primary)
     return { streaming, slot, liftedNames: isLifted ? names : undefined }
   },

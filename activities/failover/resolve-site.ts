@@ -4,17 +4,17 @@ import type { Config, FailoverGroupConfig } from '../../src/config/schema.ts'
 import { resolveSecret } from '../../src/config/secrets.ts'
 import { parseDurationSeconds } from '../../src/core/format.ts'
 import { errors } from '../../src/core/errors.ts'
-import { giveToPostgres, resolvePostgresUser } from '../../src/postgres/isolated-instance.ts'
+import { createPgbackrestClient } from '../../src/drivers/postgres-physical/pgbackrest/client.ts'
+import { fetchFromAny, pushToAll, withRestoreCommand } from '../../src/drivers/postgres-physical/pgbackrest/wal-transfer.ts'
+import { findSiteArchive } from '../../src/failover/checks/wal-commands.ts'
+import { giveToPostgres } from '../../src/postgres/isolated-instance.ts'
 import { withControlFileDir } from '../../src/failover/control-data.ts'
 import type { ArchivePush } from '../../src/failover/archive-status.ts'
 import { getRebuildPaths } from '../../src/failover/rebuild/progress-file.ts'
 import { resolveSiteBinDir, type Site } from '../../src/failover/site.ts'
 import type { ArchiveGet } from '../../src/failover/wal-files.ts'
-import type { Command } from '../../src/process/command.ts'
-import { run } from '../../src/process/run.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'
-import { usesPgbackrest } from '../../src/config/schema/sources.ts'
 
 /**
  * Returns the configuration of a failover group.
@@ -104,37 +104,29 @@ export interface SiteWalCommands {
   push: ArchivePush
   get: ArchiveGet
   /**
-   * The `restore_command` that fetches archived WAL while pg_rewind rebuilds a standby. The data directory has a temporary path during the
-   * rebuild, and the command uses that path.
+   * Calls `use` with a `restore_command` for pg_rewind that reads the repositories that answer now. Aborts the signal if one of them goes
+   * silent. The command uses the temporary path that the data directory has during a rebuild.
    */
-  restoreCommand: string
+  withRestoreCommand(use: (restoreCommand: string, signal?: AbortSignal) => Promise<unknown>): Promise<unknown>
 }
 
 /** Builds the archive commands from the group's pgBackRest source. Returns undefined if the group has no such source. */
 export function createWalCommands(config: Config, group: FailoverGroupConfig, site: Site): SiteWalCommands | undefined {
-  const source = group.source ? config.sources[group.source] : undefined
-  if (!usesPgbackrest(source)) return undefined
-  const configFile = site.pgbackrestConfig ?? source.pgbackrestConfig
-  const user = resolvePostgresUser(site.osUser)
-  const base = [
-    `--config=${configFile}`,
-    `--stanza=${source.stanza}`,
-    '--log-level-file=off',
-    '--log-level-console=off',
-    '--log-level-stderr=warn',
-  ]
-  const command = (args: string[]): Command => ({ program: 'pgbackrest', args: [...base, ...args], cwd: '/', user, env: { LC_ALL: 'C' } })
+  const archive = findSiteArchive(config, group, site)
+  if (!archive) return undefined
+  const { osUser, signal } = site
+  const clients = archive.configFiles.map((pgbackrestConfig) =>
+    createPgbackrestClient({ pgbackrestConfig, stanza: archive.stanza, osUser }),
+  )
   return {
-    push: ({ path, pgPath }) => command([`--pg1-path=${pgPath}`, 'archive-push', path]),
+    push: ({ path, pgPath }) => pushToAll(clients, path, { pgPath, signal }),
     async get(segment, into) {
-      await giveToPostgres(dirname(into), site.osUser)
-      // pgBackRest exits with 1 if the archive lacks the segment. It also needs the control file, which a fenced site does not have in the
-      // usual location.
-      const { exitCode } = await withControlFileDir(site, (pgPath) =>
-        run(command([`--pg1-path=${pgPath}`, 'archive-get', segment, into]), { accept: [0, 1], signal: site.signal }),
-      )
-      return exitCode === 0
+      await giveToPostgres(dirname(into), osUser)
+      // pgBackRest needs the control file, which a fenced site does not have in the usual location.
+      const { isFound, failures } = await withControlFileDir(site, (pgPath) => fetchFromAny(clients, segment, into, { pgPath, signal }))
+      if (failures.length === clients.length) throw failures[0]
+      return isFound
     },
-    restoreCommand: `pgbackrest ${[...base, `--pg1-path=${getRebuildPaths(site.dataDir).rebuild}`].join(' ')} archive-get %f "%p"`,
+    withRestoreCommand: (use) => withRestoreCommand(clients, { pgPath: getRebuildPaths(site.dataDir).rebuild, signal }, use),
   }
 }

@@ -14,6 +14,7 @@ import type { Overview } from '../../src/status/health.ts'
 import { failedRuns } from '../../src/status/failed-runs.ts'
 import { SWITCH_WORKFLOWS } from '../../src/status/failover-groups.ts'
 import type { Services } from '../runtime/services.ts'
+import { WAL_CACHE_MS } from '../../src/status/recovery-windows.ts'
 
 /** The activities of the notification workflow. */
 export interface NotifyActivities {
@@ -32,7 +33,7 @@ export interface NotifyActivities {
 /** Creates the activities of the notification workflow. */
 export function createNotifyActivities(services: Services): NotifyActivities {
   const { config } = services
-  const collect = createOverviewCollector({ config, services, client: async () => services.client })
+  const collect = createOverviewCollector({ config, services, client: async () => services.client }, WAL_CACHE_MS)
   const descriptionCache = new Map<string, string>()
   return {
     async detectIncidents(before) {
@@ -83,9 +84,10 @@ async function describeRunResult({ workflowId, type }: RunListing, client: Clien
   try {
     const result: unknown = await client.workflow.getHandle(workflowId).result()
     if (type === 'drill') return listDrillProblems(result as WorkflowResult<'drill'>).join('; ')
-    const { to, measurement, loss } = result as WorkflowResult<'failover'>
+    const { to, measurement, loss } =
+      type === 'failback' ? (result as WorkflowResult<'failback'>).switch : (result as WorkflowResult<'failover'>)
     const { seconds } = measurement.rto
-    return `${to} is the primary now${seconds === undefined ? '' : `, after ${Math.round(seconds)} s`}; ${loss.text}`
+    return `${to} is the primary now${seconds === undefined ? '' : `, after ${Math.round(seconds)} s`}; loss: ${loss.text}`
   } catch (error) {
     return toFailure(error).message
   }

@@ -16,6 +16,7 @@ import { readSynchronousState } from '../../src/failover/synchronous/state.ts'
 import { makeScratchFolder } from '../../src/postgres/isolated-instance.ts'
 import { quoteIdentifier } from '../../src/postgres/sql.ts'
 import { findProgram } from '../../src/process/command.ts'
+import { SCRATCH_USER } from '../../src/process/launch.ts'
 import { findPrimarySite, getSourceConfigOnHost } from '../backup/source-host.ts'
 import { getFailoverGroup, getOtherSiteName, resolveSite } from '../failover/resolve-site.ts'
 import { instanceDir, withAttemptInstance } from '../restore/instance-dirs.ts'
@@ -27,6 +28,8 @@ interface PlanRequest {
   group: string
   host?: string
   scenario?: string
+  /** True if the drill simulates the outage of a site. */
+  hasOutage?: boolean
 }
 
 interface CloneRequest extends RecoveryPointRef {
@@ -34,6 +37,8 @@ interface CloneRequest extends RecoveryPointRef {
   instance: string
   /** The server settings to copy, from `planRehearsal`. */
   settings: Record<string, string>
+  /** If true, the clone replays all archived WAL, as a recovery after the loss of a site would. */
+  replaysWal?: boolean
 }
 
 /** The primary, the standby, and the copy of the old primary that a failback keeps until it has exported the lost writes. */
@@ -45,13 +50,14 @@ const EXPIRY_MS = 10 * 60_000
 export function createRehearsalActivities(services: Services) {
   return {
     /**
-     * Reads the settings of the production primary, and selects the scratch host: by default the host of the current standby.
+     * Reads the settings of the production primary, and selects the scratch host: by default the host of the current standby. If the
+     * drill simulates the outage of a server's site, reads the surviving server instead, and selects its host.
      *
      * @throws CONFIG_INVALID if the group has no physical source.
      * @throws SOURCE_UNREACHABLE if the group has no primary.
      * @throws SOURCE_UNFIT if the cluster has tablespaces.
      */
-    planRehearsal: withContext(async ({ group: name, host, scenario }: PlanRequest, { signal }) => {
+    planRehearsal: withContext(async ({ group: name, host, scenario, hasOutage }: PlanRequest, { signal }) => {
       const group = getFailoverGroup(services.config, name)
       const { source, primary, sites } = group
       if (source === undefined || services.config.sources[source]?.driver !== 'postgres-physical')
@@ -59,10 +65,11 @@ export function createRehearsalActivities(services: Services) {
           object: name,
           next: `set failoverGroups.${name}.source to a postgres-physical source`,
         })
-      const current = await resolveSite(group, await findPrimarySite(group), signal)
+      const from = sites[primary] ? await findPrimarySite(group) : primary
+      const direction = { group: name, from, to: getOtherSiteName(group, from) }
+      const current = await resolveSite(group, sites[from] ? from : direction.to, signal)
       await refuseTablespaces(name, current)
-      const direction = { group: name, from: current.name, to: getOtherSiteName(group, current.name) }
-      const { settings, isSynchronous, lossReason } = await readReplication(current, direction.to)
+      const { settings, isSynchronous, lossReason } = await readReplication(current, direction)
       const skippedProof = lossReason
         ? [`The proof that no commit is lost: a real failover may need --accept-loss, because ${lossReason}.`]
         : []
@@ -75,9 +82,9 @@ export function createRehearsalActivities(services: Services) {
         isSynchronous,
         acceptLoss: !isSynchronous || lossReason !== undefined,
         objectives: resolveObjectives(services.config, group.objectives, scenario),
-        // The steps of a real failover from the present state, for their prechecks.
+        // The steps of a real failover from the present state, for their prechecks. Any of them could reach the lost site.
         direction,
-        steps: planSteps({ ...direction, config: services.config, group, mode: 'planned' }),
+        steps: hasOutage ? [] : planSteps({ ...direction, config: services.config, group, mode: 'planned' }),
         skipped: [...skippedProof, ...listSkippedParts(group)],
       }
     }),
@@ -129,27 +136,30 @@ async function refuseTablespaces(group: string, primary: Site): Promise<void> {
 /** The settings that decide whether a failover loses writes and whether a failback can rewind. `max_replication_slots` also limits origins. */
 const SETTINGS_SQL = `select name, setting from pg_settings where name in ('synchronous_commit', 'wal_log_hints', 'max_replication_slots')`
 
-/** Reads how the production primary replicates. `lossReason` says why a synchronous group could still lose a commit in a crash. */
-async function readReplication(primary: Site, standby: string) {
-  const rows = await querySite<{ name: string; setting: string }>(primary, SETTINGS_SQL)
+/** Reads how a production server replicates. `lossReason` says why a synchronous group could still lose a commit in a crash. */
+async function readReplication(server: Site, { from, to }: { from: string; to: string }) {
+  const rows = await querySite<{ name: string; setting: string }>(server, SETTINGS_SQL)
   const settings = Object.fromEntries(rows.map(({ name, setting }) => [name, setting]))
-  const state = await readSynchronousState(primary)
+  const state = await readSynchronousState(server)
   if (state.names === '') return { settings, isSynchronous: false, lossReason: undefined }
   // Production may name further standbys, which the scratch group lacks.
-  settings['synchronous_standby_names'] = `ANY 1 (${[primary.name, standby].map(quoteIdentifier).join(', ')})`
-  return { settings, isSynchronous: true, lossReason: findUnconfirmedCommits(primary.name, standby, state) }
+  settings['synchronous_standby_names'] = `ANY 1 (${[from, to].map(quoteIdentifier).join(', ')})`
+  const lossReason = server.name === from ? findUnconfirmedCommits(from, to, state) : `the drill could not read the settings of ${from}`
+  return { settings, isSynchronous: true, lossReason }
 }
 
 /** Lists the parts of the group's real plan that a rehearsal does not run. */
 function listSkippedParts(group: FailoverGroupConfig): string[] {
-  const { sites, fence, traffic, checks, approvals, clientConnection } = group
+  const { fence, traffic, checks, approvals, clientConnection } = group
   const httpChecks = checks.flatMap((check) => ('http' in check ? new URL(check.http) : []))
   return [
     ...listSteps(group).map(({ step }) => `The step ${step.name} (${step.type}): it would act on production.`),
     ...(clientConnection ? ['The test write through clientConnection: it would reach production.'] : []),
-    `The supervisor commands of ${Object.keys(sites).join(' and ')}: pg_ctl controlled the scratch servers.`,
+    'The real standby, its restore_command and the supervisor commands: Holdfast controlled the scratch servers. To check the standby: holdfast standby check',
+    'A host that does not answer, and the attestation of its fence: the worker fenced the crashed scratch server.',
     ...fence.flatMap((entry) => (entry.type === 'command' ? `The fence command of ${entry.site}: it would isolate the real host.` : [])),
     ...traffic.map(({ type, record }) => `The update of ${record} through ${type}: a private name server took its place.`),
+    ...(traffic.length === 0 ? ['DNS or any other redirection of the real clients: the group has no traffic setting.'] : []),
     ...httpChecks.map(({ origin, pathname }) => `The check GET ${origin}${pathname}: it would test the real service.`),
     ...(approvals.count > 0 ? ['The approvals: the measured times do not include any wait for people.'] : []),
     'The WAL archive and the backup after the failback: scratch servers do not write to a repository.',
@@ -160,7 +170,7 @@ function listSkippedParts(group: FailoverGroupConfig): string[] {
 async function findServerPrograms(services: Services, manifest: Manifest, source: string, host: string | undefined) {
   const config = getSourceConfigOnHost(services.config, source, host)
   if (config.driver !== 'postgres-physical') throw errors.configInvalid(`${source} is not a postgres-physical source`, { object: source })
-  return { config, osUser: config.osUser, binDir: await resolveServerBinDir({ config, manifest }) }
+  return { config, binDir: await resolveServerBinDir({ config, manifest }) }
 }
 
 function requirePrograms(host: string | undefined, programsByPackage: Record<string, string[]>): void {
@@ -179,8 +189,8 @@ async function cloneGroup(services: Services, request: CloneRequest, context: At
   const { host = '', runId, signal } = context
   const production = getFailoverGroup(services.config, request.group)
   const { manifest, artifacts } = await openRecoveryPoint(services, request, signal)
-  const { binDir, osUser } = await findServerPrograms(services, manifest, source, host)
-  const driver = await services.repositoryDriver(source, host)
+  const { binDir } = await findServerPrograms(services, manifest, source, host)
+  const driver = await services.repositoryDriver(source, host, request.repository)
   const requested = { dir: instanceDir(services, source, request.instance), instance: request.instance }
   return withAttemptInstance(context, driver, requested, async ({ dir, instance }) => {
     const times = { createdAt: new Date().toISOString(), expiresAt: new Date(Date.now() + EXPIRY_MS).toISOString() }
@@ -189,10 +199,15 @@ async function cloneGroup(services: Services, request: CloneRequest, context: At
     // The name server starts before the restore, so that its failure does not waste hours.
     const onCreated = async () => {
       await writeInstanceRecord(record)
-      await makeScratchFolder(dir, osUser)
-      record.scratchGroup = await defineScratchGroup(production, { dir, host, binDir, osUser, signal })
+      await makeScratchFolder(dir, SCRATCH_USER)
+      record.scratchGroup = await defineScratchGroup(production, { dir, host, binDir, signal })
     }
-    const { target } = await driver.restore(context, manifest, artifacts, { dir, onCreated, promote: true })
+    const { target } = await driver.restore(context, manifest, artifacts, {
+      dir,
+      onCreated,
+      promote: true,
+      to: request.replaysWal ? { latest: true } : undefined,
+    })
     const group = record.scratchGroup as FailoverGroupConfig
     const primary = await resolveSite(group, group.primary, signal)
     const standby = await resolveSite(group, getOtherSiteName(group, group.primary), signal)

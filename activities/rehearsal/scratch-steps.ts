@@ -16,7 +16,7 @@ import {
   writeContinuously,
 } from '../../src/failover/rehearsal/writer.ts'
 import { measureLag } from '../../src/failover/lag-and-slots.ts'
-import { listSitePids, type Site, siteUser, withSite } from '../../src/failover/site.ts'
+import { listSitePids, type Site, toSiteCommand, withSite } from '../../src/failover/site.ts'
 import { processesIn, signalAll } from '../../src/process/find-processes.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
@@ -100,10 +100,9 @@ function awaitWrites(job: SiteJob, since: number) {
 async function findWriteRefusal(site: Site): Promise<string | undefined> {
   const isStopped = (await listSitePids(site)).length === 0
   if (isStopped) {
-    const args = ['start', '-D', site.dataDir, '-l', `${site.dataDir}.log`, '-w']
-    const pgCtl = { program: join(site.binDir, 'pg_ctl'), args, user: siteUser(site), cwd: '/' }
-    await run(pgCtl, { accept: [0, 1], signal: site.signal })
-    if ((await listSitePids(site)).length === 0) return 'its server is stopped, and pg_ctl cannot start it'
+    const pgCtl = { program: join(site.binDir, 'pg_ctl'), args: ['start', '-D', site.dataDir, '-l', '/dev/null', '-w'] }
+    const { exitCode } = await run(await toSiteCommand(site, pgCtl), { accept: [0, 1], signal: site.signal })
+    return exitCode === 0 ? undefined : 'its server is stopped, and pg_ctl cannot start it'
   }
   return withSite(site, insertRow).then(() => undefined, messageOf)
 }

@@ -1,9 +1,18 @@
 /** Activities that replicate recovery points and their WAL to other repositories. */
 import type { ReplicatedPoint } from '../../src/repository/catalog/replicate.ts'
+import { ORPHAN_AGE_MS } from '../../src/repository/catalog/orphans.ts'
+import { tolerateDeniedCleanup } from '../../src/repository/stores/store.ts'
 import { createVerifier } from '../../src/repository/catalog/signing.ts'
 import { listArchiveRepositories, listReplicaTargets, listReplicatedArchives, type ReplicaSettings } from '../../src/config/lookup.ts'
+import { usesPgbackrest } from '../../src/config/schema.ts'
 import { resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
-import { selectPointsToReplicate, type ReplicationSelection } from '../../src/core/replication-policy.ts'
+import type { PointSummary } from '../../src/core/records.ts'
+import {
+  isFallbackPoint,
+  selectPointsToReplicate,
+  selectPointsToReturn,
+  type ReplicationSelection,
+} from '../../src/core/replication-policy.ts'
 import { errors, HoldfastError } from '../../src/core/errors.ts'
 import { replicateWal } from '../../src/repository/wal/replicate.ts'
 import {
@@ -27,6 +36,8 @@ type PlanReplicationResult = ReplicationSelection & {
   unverified: string[]
   /** Recovery points that must first be retrieved from an archive storage class. */
   toRetrieve?: PendingRetrieval[]
+  /** IDs of the fallback recovery points to copy in the opposite direction, to the source's own repository. */
+  toReturn?: string[]
 }
 
 /**
@@ -34,11 +45,6 @@ type PlanReplicationResult = ReplicationSelection & {
  * rest.
  */
 const MAX_POINTS_PER_RUN = 500
-/**
- * Age after which the objects of an incomplete copy are deleted from a replica repository. They cannot belong to a copy in progress,
- * because only one run at a time replicates a source to a repository.
- */
-const ORPHAN_AGE_MS = 24 * 3600 * 1000
 
 /**
  * A repository that receives copies of a source's backups (`to`), and how thoroughly the copies are verified (`verify`). `wal` is true if
@@ -67,6 +73,11 @@ export function createReplicationActivities(services: Services) {
      * @throws INPUT_INVALID if the source has no such repository.
      */
     async listReplicaTargets({ source, to }: { source: string; to?: string }): Promise<{ targets: ReplicaTargetInfo[] }> {
+      if (usesPgbackrest(getSourceConfig(config, source)))
+        throw errors.inputInvalid(`Cannot replicate ${source}: pgBackRest cannot copy a backup to another repository`, {
+          object: source,
+          next: `take a backup in each of its repositories: holdfast backup ${source}`,
+        })
       const targets = to === undefined ? listReplicaTargets(getSourceConfig(config, source)) : [getReplicaTarget({ source, to })]
       if (targets.length === 0) getReplicaTarget({ source, to: '' })
       const hasWal = (to: string) => listReplicatedArchives(config, getSourceConfig(config, source), to).length > 0
@@ -91,7 +102,8 @@ export function createReplicationActivities(services: Services) {
         const unverified = states.flatMap(({ id, hasOwnVerification }) =>
           hasOwnVerification || selection.points.some((point) => point.id === id) ? [] : [id],
         )
-        return { ...selection, unverified: unverified.slice(0, MAX_POINTS_PER_RUN), ...(toRetrieve.length > 0 && { toRetrieve }) }
+        const toReturn = (await listPointsToReturn(services, source, replicas)).slice(0, MAX_POINTS_PER_RUN)
+        return { ...selection, toReturn, unverified: unverified.slice(0, MAX_POINTS_PER_RUN), ...(toRetrieve.length > 0 && { toRetrieve }) }
       })
     },
 
@@ -102,10 +114,24 @@ export function createReplicationActivities(services: Services) {
       }))
     },
 
-    async replicatePoint({ source, to, id, isRepair }: ReplicationRoute & { id: string; isRepair?: boolean }): Promise<ReplicatedPoint> {
+    /** Copies a recovery point to the replica repository `to`. With `isReturn`, copies it from there to the source's own repository. */
+    async replicatePoint({
+      source,
+      to,
+      id,
+      isRepair,
+      isReturn,
+    }: ReplicationRoute & { id: string; isRepair?: boolean; isReturn?: boolean }): Promise<ReplicatedPoint> {
       return withProgress(async ({ signal, onProgress, requireCurrent }) => {
-        const options = { signal, onProgress, requireCurrent, isRepair, bandwidth: services.limits(to).bandwidth }
-        return (await openSourceCatalog(source)).replicatePoint(await services.store(to), source, id, options)
+        const own = getSourceConfig(config, source).repository
+        const [origin, destination] = isReturn ? [to, own] : [own, to]
+        const options = { signal, onProgress, requireCurrent, isRepair, bandwidth: services.limits(destination).bandwidth }
+        return (await services.catalog(origin)).replicatePoint(
+          tolerateDeniedCleanup(await services.store(destination)),
+          source,
+          id,
+          options,
+        )
       })
     },
 
@@ -122,7 +148,7 @@ export function createReplicationActivities(services: Services) {
       })
     },
 
-    /** Deletes the objects of interrupted replications that never wrote a manifest. */
+    /** Deletes the objects of interrupted replications that never wrote a manifest. Only one run at a time replicates to a repository. */
     async removeIncompleteReplicas({ source, to }: ReplicationRoute): Promise<{ removed: number }> {
       return withProgress(async () => {
         const catalog = await services.catalog(to)
@@ -134,6 +160,23 @@ export function createReplicationActivities(services: Services) {
 }
 /** The activities of the replication workflow. */
 export type ReplicationActivities = ReturnType<typeof createReplicationActivities>
+
+/**
+ * Lists the IDs of the fallback recovery points among `replicas` that the source's own repository lacks and would retain. Throws if that
+ * repository is unreadable.
+ */
+export async function listPointsToReturn(services: Services, source: string, replicas: readonly PointSummary[]): Promise<string[]> {
+  if (!replicas.some(isFallbackPoint)) return []
+  const configured = getSourceConfig(services.config, source)
+  const catalog = await services.catalog(configured.repository)
+  await catalog.checkRepositoryId()
+  return selectPointsToReturn(
+    replicas,
+    await catalog.listPoints(source),
+    resolveRetentionRules(configured, configured.repository),
+    new Date(),
+  )
+}
 
 /** The result of copying one WAL archive to a replica repository. */
 interface WalArchiveReplicationReport {

@@ -10,6 +10,7 @@ import { checkUnchanged, hasClients, listCommitDirs, wasStartedManually } from '
 import { isFolderOpen, processesIn } from '../../src/process/find-processes.ts'
 import { run } from '../../src/process/run.ts'
 import { withFolderLock } from '../../src/process/state-lock.ts'
+import { hasOtherDataWorker } from '../../src/status/task-queues.ts'
 import { getActivityHost } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'
 import { instanceDir } from './instance-dirs.ts'
@@ -32,6 +33,8 @@ export function createInstanceActivities(services: Services) {
         return { ...listed, state: await inspectState(record) }
       })
     },
+
+    hasOtherDataWorker: ({ host }: { host: string }) => hasOtherDataWorker(services.client, host),
 
     /** Stops an instance from expiring. */
     keepInstance: ({ source, instance, keptBecause }: { source: string; instance: string; keptBecause: string }) =>
@@ -84,17 +87,24 @@ const EXPIRY_INTERVAL_MS = 60_000
  * @returns A function that stops the timer and waits for a check in progress.
  */
 export function startInstanceExpiry(getScope: () => { services: Services; hosts: (string | undefined)[] }): () => Promise<void> {
+  return startCleanupTimer(EXPIRY_INTERVAL_MS, () => {
+    const { services, hosts } = getScope()
+    return expireInstances(services, hosts)
+  })
+}
+
+/** Runs `cleanUp` now and then periodically, and logs its errors. Returns a function that stops the timer and waits for `cleanUp`. */
+export function startCleanupTimer(intervalMs: number, cleanUp: () => Promise<void>): () => Promise<void> {
   let running: Promise<void> | undefined
   const check = () => {
-    const { services, hosts } = getScope()
-    running ??= expireInstances(services, hosts)
-      .catch((error: unknown) => log.warn({ error: messageOf(error) }, 'cannot list the restored instances'))
+    running ??= cleanUp()
+      .catch((error: unknown) => log.warn({ error: messageOf(error) }, 'cannot clean up the scratch directories'))
       .finally(() => {
         running = undefined
       })
   }
   check()
-  const timer = setInterval(check, EXPIRY_INTERVAL_MS).unref()
+  const timer = setInterval(check, intervalMs).unref()
   return async () => {
     clearInterval(timer)
     await running

@@ -36,7 +36,7 @@ export function createMigrateActivities(services: Services) {
   }
   return {
     /** Validates a migration request before anything changes. `checked` is true if the migration has a check command. */
-    async planMigration(migration: MigrationRequest): Promise<{ checked: boolean }> {
+    async planMigration(migration: MigrationRequest): Promise<{ checked: boolean; host?: string }> {
       const { check } = getMigration(migration)
       refuseSelfRestore(services.config, migration.source)
       await requireInPlaceSupport(migration.source)

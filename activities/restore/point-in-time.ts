@@ -2,19 +2,24 @@
 import { mapConcurrently } from '../../src/process/concurrency.ts'
 import type { CatalogProblem } from '../../src/repository/catalog/signed-records.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
+import { usesPgbackrest } from '../../src/config/schema.ts'
 import type { ParsedInput, PitrTarget } from '../../src/contract/inputs.ts'
 import type { RecoveryReport } from '../../src/contract/results.ts'
 import { errors, FALLBACK_ERROR_CODES, HoldfastError } from '../../src/core/errors.ts'
 import { newestFirst, listPointWarnings } from '../../src/core/select-point.ts'
 import type { Manifest } from '../../src/core/records.ts'
+import { listDataWorkers } from '../../src/status/task-queues.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { prepareCopyBack } from './copy-back.ts'
 import { type PointOrigin, type RepositoryListing, searchRepositories } from '../../src/repository/select-readable-replica.ts'
 import { instanceDir, listInstanceDirs, withAttemptInstance } from './instance-dirs.ts'
 import { recordInstance, recordUnfinishedInstance } from './instance-records.ts'
 import { listSourceHosts } from '../backup/source-host.ts'
+import { createRepositoryRanker } from './rank-repositories.ts'
 import { markPointIfDamaged } from './mark-damaged-point.ts'
-import { openRecoveryPoint, type RepositoryDriver, type Services } from '../runtime/services.ts'
+import { getSourceConfig, openRecoveryPoint, type RepositoryDriver, type Services } from '../runtime/services.ts'
+import type { WindowQuery } from '../../src/contract/recovery-windows.ts'
+import { createPgbackrestInspector } from '../../src/status/recovery-windows.ts'
 
 interface RecoverToPointInput extends ParsedInput<'pointInTimeRecovery'> {
   base: SelectedBaseBackup
@@ -31,8 +36,9 @@ interface InstanceRef {
 /** Creates the activities for point-in-time recovery and for managing restored instances. */
 export function createPitrActivities(services: Services) {
   const listDirs = ({ source, instance }: InstanceRef) => listInstanceDirs(instanceDir(services, source, instance))
+  const inspectPgbackrest = createPgbackrestInspector()
   return {
-    /** Selects the base backup and its repository. Prefers the source's own repository. */
+    /** Selects the base backup and its repository. */
     planRecovery: withContext((query: BaseBackupQuery, { host }) => findBaseBackup(services, query, host)),
 
     /**
@@ -45,13 +51,23 @@ export function createPitrActivities(services: Services) {
       return { liveServerHint, windows: archive?.windows.filter(({ isBackupOnly }) => !isBackupOnly) ?? [] }
     }),
 
+    /** Returns the recovery windows in the pgBackRest repositories of a source, as this host sees them. */
+    inspectWindows: withContext((query: WindowQuery, { host }) =>
+      inspectPgbackrest(query, async (repository) =>
+        (await services.repositoryDriver(query.source, host, repository)).pointInTime?.window?.(),
+      ),
+    ),
+
     recoverToPoint: withContext((input: RecoverToPointInput, context) => recoverToPoint(services, context, input)),
 
     /**
      * Lists the hosts on which restored copies (instances) of a source may exist. For a primary and standby pair, returns both hosts,
-     * because a copy stays on its host after a failover.
+     * because a copy stays on its host after a failover. For a source without a host, returns the data workers.
      */
-    listInstanceHosts: async ({ source }: { source: string }) => ({ hosts: listSourceHosts(services.config, source) }),
+    async listInstanceHosts({ source }: { source: string }) {
+      const hosts = listSourceHosts(services.config, source)
+      return { hosts: hosts.length > 0 ? hosts : await listDataWorkers(services.client) }
+    },
 
     /** Checks whether a restored instance exists on this host, regardless of which activity attempt created the instance. */
     findInstance: async (instance: InstanceRef) => ({ found: (await listDirs(instance)).length > 0 }),
@@ -69,7 +85,7 @@ async function recoverToPoint(services: Services, context: AttemptContext, input
   const { source, target, base, repository } = input
   const { host, signal } = context
   const { manifest, artifacts } = await openRecoveryPoint(services, { source, id: base.id, repository }, signal)
-  const driver = await services.repositoryDriver(source, host)
+  const driver = await services.repositoryDriver(source, host, repository)
   const requested = { dir: instanceDir(services, source, input.instance), instance: input.instance }
   return withAttemptInstance(context, driver, requested, async ({ dir, instance }) => {
     const onCreated = () => recordUnfinishedInstance(context, source, base.id, dir)
@@ -145,7 +161,8 @@ class WalUnavailableError extends HoldfastError {}
 type RecoveryPlanner = NonNullable<RepositoryDriver['pointInTime']>['plan']
 
 /**
- * Selects the base backup for a point-in-time recovery. Searches the source's own repository first, and then its replicas.
+ * Selects the base backup for a point-in-time recovery. Searches the repositories of the source in the order of
+ * `createRepositoryRanker`.
  *
  * @throws INPUT_INVALID if the driver has no point-in-time recovery.
  * @throws TARGET_OUT_OF_RANGE if no recovery point leads to the target.
@@ -156,19 +173,29 @@ export async function findBaseBackup(
   host: string | undefined,
 ): Promise<SelectedBaseBackup & PointOrigin> {
   const { source, repository } = query
-  const driver = await services.repositoryDriver(source, host)
-  const plan = driver.pointInTime?.plan
-  if (!plan)
-    throw errors.inputInvalid(`Cannot recover ${source} to a point in time: its driver ${driver.kind} has no WAL archive`, {
+  const openPlanner = async (replica?: string): Promise<RecoveryPlanner> => {
+    const { kind, pointInTime } = await services.repositoryDriver(source, host, replica)
+    if (pointInTime?.plan) return pointInTime.plan
+    throw errors.inputInvalid(`Cannot recover ${source} to a point in time: its driver ${kind} has no WAL archive`, {
       object: source,
       next: 'restore a recovery point instead: holdfast restore; the drivers postgres-physical, raft-cluster and postgres-logical with events support point-in-time recovery',
     })
+  }
+  // Refuses an unsuitable driver before a server or repository is contacted.
+  await openPlanner()
   // Replay can only confirm that it reached the target if the WAL after the target is archived too.
   const walSwitched = query.switchWal !== false && (await trySwitchWal(services, source))
-  return searchRepositories(services, {
+  const rank = createRepositoryRanker(services, { source, host, replaysWal: true })
+  const unread: string[] = []
+  const found = await searchRepositories(services, {
     source,
     repository,
-    select: (listing) => findBaseBackupIn(services, plan, query, listing, walSwitched),
+    rank: (name) =>
+      rank(name).catch((error: unknown) => {
+        unread.push(name)
+        throw error
+      }),
+    select: async (listing) => findBaseBackupIn(services, await openPlanner(listing.repository), query, listing, walSwitched),
     canFallBack: (error) => !(error instanceof WalUnavailableError) && FALLBACK_CODES.includes(error.code),
     // No warning is needed if an old recovery point exists only in a replica repository.
     describeFallback: (own, replica, { code, message }) =>
@@ -176,6 +203,10 @@ export async function findBaseBackup(
         ? undefined
         : `Cannot read the recovery point from ${own} (${message}): the replica in ${replica} is used`,
   })
+  // Unlike a copy, each pgBackRest repository can have WAL that the others lack.
+  if (unread.length === 0 || !usesPgbackrest(getSourceConfig(services.config, source))) return found
+  const warning = `Cannot read ${unread.join(' or ')}, which may have later WAL or a newer timeline. This recovery follows timeline ${found.timeline}`
+  return { ...found, fallbackWarning: [found.fallbackWarning ?? [], warning].flat().join('. ') }
 }
 
 /**
@@ -183,6 +214,8 @@ export async function findBaseBackup(
  * segments.
  */
 export async function trySwitchWal(services: Services, source: string): Promise<boolean> {
+  // An earlier state of the archive never gets the segment.
+  if (services.config.asOf) return false
   try {
     return (await (await services.driver(source)).pointInTime?.switchWal?.()) !== undefined
   } catch {

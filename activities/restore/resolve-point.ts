@@ -3,17 +3,20 @@ import type { CatalogProblem } from '../../src/repository/catalog/signed-records
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
+import { describeMissingRecords } from '../../src/contract/expected-records.ts'
 import { type PointSelection, choosePoint, describeUnverifiedChoice, refuseOnlySafetyBackups } from '../../src/core/select-point.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { chooseForRestore } from '../../src/core/shrink.ts'
 import { findArchiveClass } from '../../src/core/storage-classes.ts'
+import { createRepositoryRanker } from './rank-repositories.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 import { type PointOrigin, searchRepositories, withRepositoryTimeout } from '../../src/repository/select-readable-replica.ts'
 
 /** The selected recovery point, warnings about it, and its repository. */
 export type ResolvedPoint = PointSelection & PointOrigin & { note?: string }
 
-interface PointQuery {
+/** Describes the recovery point to select. */
+export interface PointQuery {
   source: string
   /** The recovery point to select: `latest`, `random` or an id. */
   recoveryPoint: string
@@ -23,22 +26,30 @@ interface PointQuery {
   repository?: string
   /** If true, `latest` and `random` skip recovery points in an archive storage class, unless no other exists. */
   readable?: boolean
+  /** True if the restore replays the WAL after the recovery point. */
+  replaysWal?: boolean
+  /** The database host, if the activity runs there. The choice then considers the state of the pgBackRest repositories. */
+  host?: string
 }
 
 /** Creates the activities that select a recovery point and a fallback repository. */
 export function createPointSelectionActivities(services: Services) {
   const { config } = services
   return {
-    async resolvePoint({ source, recoveryPoint, usable = false, repository, readable = false }: PointQuery): Promise<ResolvedPoint> {
+    async resolvePoint(query: PointQuery): Promise<ResolvedPoint> {
+      const { source, host, recoveryPoint, usable = false, repository, readable = false, replaysWal = false } = query
       return searchRepositories(services, {
         source,
         repository,
-        select({ points, problems, onlyId: requested = recoveryPoint }) {
+        rank: isPointAlias(recoveryPoint) ? createRepositoryRanker(services, { source, host, replaysWal }) : undefined,
+        async select({ points, problems, repository: searched, onlyId: requested = recoveryPoint }) {
           if (!points.some(({ id }) => id === requested)) refuseUntrusted(problems, requested)
           const candidates = readable && isPointAlias(requested) ? preferReadable(points) : points
           if (!usable || requested !== 'latest') return choosePoint(candidates, source, requested)
           refuseOnlySafetyBackups(candidates)
           const choice = chooseForRestore(candidates, Date.now()) ?? choosePoint(candidates, source, requested)
+          const missing = await (await services.catalog(searched)).findMissingRecords(source, (key) => key > choice.id)
+          if (missing.length > 0) choice.warnings.unshift(describeMissingRecords(searched, choice.id, missing))
           return { ...choice, note: describeUnverifiedChoice(choice.id, points) }
         },
         describeFallback: (own, replica, failure) => describeFallback(own, replica, failure, recoveryPoint),

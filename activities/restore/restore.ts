@@ -1,4 +1,5 @@
 /** Activities that restore a recovery point to a new instance, or in place by staging and committing it. */
+import { resolveRestorePath } from '../../src/config/allowed-paths.ts'
 import type { RestoreAccess } from '../../src/config/restore-credentials.ts'
 import { type Config, isPostgres, type SourceConfig } from '../../src/config/schema.ts'
 import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
@@ -62,7 +63,7 @@ export function createRestoreActivities(services: Services) {
         const request = await openPoint(services, context, input)
         if (!inPlace) {
           // Opening the driver probes the sites of a failover group, which is slow during an outage.
-          if (input.options) (await services.repositoryDriver(source)).requireOptions(options)
+          if (input.options) (await services.repositoryDriver(source, context.host)).requireOptions(options)
           return { fingerprint: '' }
         }
         // Without a WAL switch, a target from a few seconds ago would be refused as out of range.
@@ -142,9 +143,9 @@ async function openPoint(services: Services, context: AttemptContext, { options 
   return { context, manifest, artifacts, options }
 }
 
-async function requireInPlaceSupport(services: Services, { source, credentials }: RestoreAccess & { source: string }) {
+async function requireInPlaceSupport(services: Services, { source, credentials, repository }: Omit<RestorePointRef, 'id'>) {
   refuseSelfRestore(services.config, source)
-  const { inPlace, inPlaceHint, kind } = await services.driver(source, getActivityHost(), { credentials })
+  const { inPlace, inPlaceHint, kind } = await services.driver(source, getActivityHost(), { credentials }, repository)
   if (inPlace) return inPlace
   throw errors.inputInvalid(`Cannot restore ${source} in place: the driver ${kind} does not support it`, {
     object: source,
@@ -160,8 +161,9 @@ async function restoreToNewInstance(
 ): Promise<RestoreReport> {
   const { source, id } = step
   const { host, signal } = context
-  const driver = await services.repositoryDriver(source, host)
-  const { tables } = options
+  const driver = await services.repositoryDriver(source, host, step.repository)
+  const { tables, into } = options
+  if (into !== undefined && !driver.isIntoName) options = { ...options, into: await resolveRestorePath(services.config, into) }
   const relatedTables = tables && step.relatedTables !== false ? await listRelatedTables(services, manifest, tables, signal) : []
   return withAttemptInstance(context, driver, { dir: baseDir, instance: step.instance }, async ({ dir, instance }) => {
     const onCreated = () => recordUnfinishedInstance(context, source, id, dir)

@@ -1,14 +1,17 @@
 /** Activities that plan retention, delete recovery points and host snapshots, and manage holds. */
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { hasManualHold } from '../../src/repository/catalog/annotations.ts'
-import { listReplicatedArchives, listArchiveRetention } from '../../src/config/lookup.ts'
+import { listReplicatedArchives, listArchiveRetention, listSourceRepositories } from '../../src/config/lookup.ts'
 import { resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
-import type { Config } from '../../src/config/schema.ts'
+import { type Config, usesPgbackrest } from '../../src/config/schema.ts'
 import type { RetentionReport, SnapshotExpiry } from '../../src/contract/results.ts'
 import { errors, ignoreErrorCodes } from '../../src/core/errors.ts'
 import { findNewestPoint, isFutureDated } from '../../src/core/select-point.ts'
 import { findUnclearedFailures } from '../../src/core/verification-failures.ts'
 import type { Hold, PointSummary } from '../../src/core/records.ts'
+import { isFallbackPoint } from '../../src/core/replication-policy.ts'
+import { tryRepositories } from '../../src/repository/try-repositories.ts'
+import { listPointsToReturn } from '../replicas/replicate.ts'
 import { planRetention } from '../../src/core/retention-policy.ts'
 import {
   acceptShrinkCommand,
@@ -52,13 +55,20 @@ export function createRetentionActivities(services: Services) {
      * @throws NOT_FOUND if it does not exist.
      * @throws POINT_PROTECTED if it is on hold, another recovery point depends on it, or it is the last verified one.
      */
-    async checkDeletable({ source, id, repository }: DeletionRequest): Promise<{ label?: string } & OwnRepository> {
-      const points = await (await openCatalog(source, repository)).listPoints(source)
-      return { label: requireDeletable(source, id, points).label, ownRepository: resolveRepositoryName(config, source) }
+    async checkDeletable(request: DeletionRequest): Promise<{ label?: string; repository?: string; pruneHost?: string } & OwnRepository> {
+      const { source, id } = request
+      const repository = await locatePoint(services, request)
+      const catalog = await openCatalog(source, repository)
+      const points = await catalog.listPoints(source)
+      await catalog.requireComplete(source)
+      const { label } = requireDeletable(source, id, points)
+      return { label, repository, ownRepository: resolveRepositoryName(config, source), pruneHost: getPruneHost(config, source) }
     },
 
     /** Describes the deletion of a recovery point. Throws the same errors as `checkDeletable`. */
-    async previewDeletion({ source, id, repository }: DeletionRequest): Promise<Preview & OwnRepository> {
+    async previewDeletion(request: DeletionRequest): Promise<Preview & OwnRepository> {
+      const { source, id } = request
+      const repository = await locatePoint(services, request)
       const points = await (await openCatalog(source, repository)).listPoints(source)
       const { createdAt, storedBytes, verified, description } = requireDeletable(source, id, points)
       const age = formatTimeSpan(createdAt)
@@ -86,7 +96,7 @@ export function createRetentionActivities(services: Services) {
         const { source, repository } = planned
         requireSameRepository(config, planned)
         const catalog = await openCatalog(source, repository)
-        const driver = await services.repositoryDriver(source, context.host)
+        const driver = await services.repositoryDriver(source, context.host, repository)
         const report = await keepRequiredBaseBackups(services, planned, driver)
         const locked: string[] = []
         const held: string[] = []
@@ -112,6 +122,11 @@ export function createRetentionActivities(services: Services) {
       })
     },
 
+    /** Deletes the leftovers of backups and replications whose key cannot delete. */
+    async removeLeftovers({ source, repository }: { source: string; repository?: string }): Promise<void> {
+      return withProgress(async () => (await openCatalog(source, repository)).removeLeftovers(source))
+    },
+
     /**
      * Deletes old snapshots on the source's hosts. A snapshot is deleted only if it is older than the duration `keep` and a verified
      * recovery point contains its data.
@@ -132,7 +147,7 @@ export function createRetentionActivities(services: Services) {
      */
     async holdPoint({ repository, acceptShrink: isAcceptance, ...hold }: HoldRequest): Promise<void> {
       const { source, id } = hold
-      const catalog = await openCatalog(source, repository)
+      const catalog = await openCatalog(source, await locatePoint(services, { source, id, repository }))
       if (isAcceptance) return acceptShrink(catalog, hold, parseShrinkThreshold(getSourceConfig(config, source).shrinkThreshold))
       await catalog.readManifest(source, id)
       if (!hold.held) {
@@ -144,6 +159,20 @@ export function createRetentionActivities(services: Services) {
     },
   }
 }
+
+/**
+ * Returns the replica repository in which a recovery point is held or deleted, or undefined for the source's own repository. Unless the
+ * request names a repository, only a pgBackRest backup is looked up in the replica repositories, because it exists nowhere else.
+ */
+async function locatePoint(services: Services, { source, id, repository }: DeletionRequest): Promise<string | undefined> {
+  const configured = getSourceConfig(services.config, source)
+  if (repository !== undefined || !usesPgbackrest(configured)) return repository
+  const hasPoint = async (name: string) => ((await (await services.catalog(name)).hasManifest(source, id)) ? name : undefined)
+  return (await tryRepositories(listSourceRepositories(configured).slice(1), hasPoint)).found
+}
+
+/** Only the database host can delete the backups of pgBackRest. */
+const getPruneHost = (config: Config, source: string) => (usesPgbackrest(getSourceConfig(config, source)) ? undefined : config.pruneHost)
 
 function requireDeletable(source: string, id: string, points: readonly PointSummary[]): PointSummary {
   const point = points.find((candidate) => candidate.id === id)
@@ -179,9 +208,9 @@ async function keepRequiredBaseBackups(
   { pointInTime }: RepositoryDriver,
 ): Promise<RetentionReport> {
   const findBases = pointInTime?.findBases
-  const { source, pitrWindow: window } = report
+  const { source, repository, pitrWindow: window } = report
   if (window === undefined || !findBases) return report
-  const { points } = await readPointInventory(services, source)
+  const { points } = await readPointInventory(services, source, repository)
   const bases = await findBases({ window, points })
   // Engines with their own repository identify backups by label instead of id.
   const isBase = ({ id, label = id }: { id: string; label?: string }) => bases.includes(label)
@@ -193,24 +222,39 @@ async function buildRetentionPlan(services: Services, source: string, replica: s
   const repository = resolveRepositoryName(services.config, source, replica)
   const catalog = await services.catalog(repository)
   await catalog.checkRepositoryId()
-  return toRetentionReport(services.config, source, repository, await catalog.listPoints(source))
+  const points = await catalog.listPoints(source)
+  await catalog.requireComplete(source)
+  const isReplica = repository !== resolveRepositoryName(services.config, source)
+  const fallbackIds = isReplica ? points.flatMap((point) => (isFallbackPoint(point) && !point.label ? point.id : [])) : []
+  // An unreadable own repository may lack every fallback recovery point.
+  const awaitingReturn = fallbackIds.length > 0 ? await listPointsToReturn(services, source, points).catch(() => fallbackIds) : []
+  return toRetentionReport(services.config, source, repository, points, awaitingReturn)
 }
 
 /** Returns false if a retention run would neither change nor report anything in the source's own repository. */
 export function isRetentionDue(config: Config, source: string, points: readonly PointSummary[]): boolean {
   const plan = toRetentionReport(config, source, getSourceConfig(config, source).repository, points)
-  const tasks = [plan.failed, plan.transitions, plan.walRetention, plan.pitrWindow, plan.keepSnapshots]
+  const tasks = [plan.failed, plan.transitions, plan.walRetention, plan.pitrWindow, plan.keepSnapshots, plan.pruneHost]
   return plan.delete.length > 0 || tasks.some((task) => task !== undefined)
 }
 
-function toRetentionReport(config: Config, source: string, repository: string, points: readonly PointSummary[]): RetentionReport {
+function toRetentionReport(
+  config: Config,
+  source: string,
+  repository: string,
+  points: readonly PointSummary[],
+  awaitingReturn?: string[],
+): RetentionReport {
   const configured = getSourceConfig(config, source)
   const isReplica = repository !== configured.repository
+  const hasOriginals = !isReplica || usesPgbackrest(configured)
   const failed = findUnclearedFailures(points).map(({ id }) => id)
   const healthy = failed.length === 0
   const now = new Date()
-  const keepDeclineReference = !isReplica && parseShrinkThreshold(configured.shrinkThreshold) !== undefined
-  const plan = planRetention(points, { ...resolveRetentionRules(configured, repository), keepDeclineReference }, now, { healthy })
+  const keepDeclineReference = hasOriginals && parseShrinkThreshold(configured.shrinkThreshold) !== undefined
+  const plan = planRetention(points, { ...resolveRetentionRules(configured, repository), keepDeclineReference, awaitingReturn }, now, {
+    healthy,
+  })
   const keptPoints = points.filter((point) => plan.keep.some(({ id }) => id === point.id))
   const { transitions, skippedTransitions } = planTransitions(keptPoints, getTransitions(config, repository), now, { healthy })
   const labels = new Map(points.map(({ id, label }) => [id, label]))
@@ -219,6 +263,7 @@ function toRetentionReport(config: Config, source: string, repository: string, p
   )
   const report = {
     source,
+    pruneHost: getPruneHost(config, source),
     keep: plan.keep,
     delete: plan.delete.map(({ id, reason }) => ({ id, reason, label: labels.get(id) })),
     locked: [],
@@ -228,8 +273,8 @@ function toRetentionReport(config: Config, source: string, repository: string, p
     skippedTransitions: unlessEmpty(skippedTransitions),
     walRetention: unlessEmpty(archives),
   }
-  if (isReplica) return { ...report, repository }
-  // An engine's own WAL archive and its host snapshots are pruned only together with the source's own repository.
+  if (isReplica) return { ...report, repository, pitrWindow: hasOriginals ? getPitrWindow(configured) : undefined }
+  // Host snapshots are pruned only together with the source's own repository.
   const keepSnapshots = 'keepSnapshots' in configured ? configured.keepSnapshots : undefined
   return { ...report, ownRepository: repository, pitrWindow: getPitrWindow(configured), keepSnapshots }
 }

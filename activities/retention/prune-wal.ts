@@ -7,6 +7,7 @@ import {
   listReplicasSharingArchive,
   listReplicatedArchives,
   listSourceRepositories,
+  listStanzaCatalogs,
 } from '../../src/config/lookup.ts'
 import type { SourceConfig } from '../../src/config/schema.ts'
 import type { ArchiveExpiry } from '../../src/contract/results.ts'
@@ -46,19 +47,21 @@ export function createWalPruneActivities(services: Services) {
   const { config } = services
   return {
     /** Tells a backup engine such as pgBackRest to prune its own WAL archive. */
-    async expireArchive(request: PrunedIds & { source: string; ownRepository?: string; dryRun: boolean }): Promise<ArchiveExpiry> {
+    async expireArchive(
+      request: PrunedIds & { source: string; repository?: string; ownRepository?: string; dryRun: boolean },
+    ): Promise<ArchiveExpiry> {
       return withProgress(async (context) => {
-        const { source, prunedIds, dryRun } = request
+        const { source, repository, prunedIds, dryRun } = request
         requireSameRepository(config, request)
-        const driver = await services.repositoryDriver(source, context.host)
+        const driver = await services.repositoryDriver(source, context.host, repository)
         if (!driver.pointInTime?.pruneWal) return { segments: 0, bytes: 0 }
-        const sharing = listSourcesSharingArchive(config.sources, source)
-        const inventory = await mergeInventories(sharing.map((name) => readPointInventory(services, name)))
-        const skipReason = await findPruneBlocker(services, source, inventory, context)
+        const sharing = listStanzaCatalogs(config, source, repository)
+        const inventory = await mergeInventories(sharing.map((other) => readPointInventory(services, other.source, other.repository)))
+        const skipReason = await findPruneBlocker(services, request, inventory, context)
         if (skipReason !== undefined) return { segments: 0, bytes: 0, skipReason, unhealthy: true }
         const isPruned = ({ manifest }: AssessedPoint) => manifest.source === source && prunedIds.includes(manifest.id)
         return driver.pointInTime.pruneWal({
-          window: longestWindow(sharing.flatMap((name) => getPitrWindow(getSourceConfig(config, name)) ?? [])),
+          window: longestWindow(sharing.flatMap((other) => getPitrWindow(getSourceConfig(config, other.source)) ?? [])),
           points: inventory.points.filter((point) => !isPruned(point)),
           pruned: inventory.points.filter(isPruned).map(({ manifest }) => manifest),
           dryRun,
@@ -69,10 +72,10 @@ export function createWalPruneActivities(services: Services) {
     /** Plans the pruning of a `holdfast wal push` archive, and deletes nothing. */
     async planWalPruning({ prunedIds, ...request }: WalPruneInput & PrunedIds): Promise<WalPruneReport> {
       return withProgress(async (context) => {
-        const { archive, keep, source } = request
+        const { archive, keep } = request
         const empty = { archive, keep, segments: 0, bytes: 0 }
         const inventory = await readArchiveDependents(services, request, prunedIds)
-        const blocker = await findPruneBlocker(services, source, inventory, context)
+        const blocker = await findPruneBlocker(services, request, inventory, context)
         if (blocker !== undefined) return { ...empty, skipReason: blocker, unhealthy: true }
         const analysis = await analyzeWalArchive(services, request, inventory.remaining, retentionCutoff(keep))
         if (analysis.skipReason !== undefined) return { ...empty, skipReason: analysis.skipReason }
@@ -208,22 +211,18 @@ async function readArchiveDependents(services: Services, location: WalArchiveLoc
   return { ...inventory, remaining: inventory.points.filter((point) => !pruned.has(point)) }
 }
 
-/**
- * Lists the sources that use the same pgBackRest stanza as the named source. These sources share one WAL archive, so pruning must consider
- * all of their recovery points.
- */
-function listSourcesSharingArchive(sources: Record<string, SourceConfig>, name: string): string[] {
-  const stanza = (source: SourceConfig | undefined) => (source && 'stanza' in source ? source.stanza : undefined)
-  return Object.keys(sources).filter((other) => stanza(sources[other]) !== undefined && stanza(sources[other]) === stanza(sources[name]))
-}
-
 /** Returns the reason why WAL must not be pruned now, or undefined. During a fault, a recovery may need more WAL than planned. */
-async function findPruneBlocker(services: Services, source: string, { points, untrusted }: PointInventory, context: DriverContext) {
+async function findPruneBlocker(
+  services: Services,
+  { source, repository }: Omit<WalArchiveLocation, 'archive'>,
+  { points, untrusted }: PointInventory,
+  context: DriverContext,
+) {
   if (untrusted.length > 0) return `Holdfast cannot tell which WAL ${untrusted[0]} needs, because that manifest cannot be trusted`
   const failed = points.filter((point) => point.failed).map(({ manifest }) => manifest.id)
   if (failed.length > 0) return `the verification of ${failed.join(', ')} failed`
   try {
-    const { checks } = await (await services.driver(source)).preflight(context)
+    const { checks } = await (await services.driver(source, undefined, undefined, repository)).preflight(context)
     return checks.find(({ required, ok }) => required && !ok)?.detail
   } catch (error) {
     return `Holdfast cannot tell whether WAL is archived: ${messageOf(error)}`

@@ -1,9 +1,9 @@
-/** Writes the signed audit record of a run. Records form one numbered chain per host, and outlive the workflow history. */
+/** Writes the signed audit record of a run, which outlives the workflow history, and copies records to the repositories that missed them. */
 import { Context } from '@temporalio/activity'
-import type { WorkflowResult } from '../../src/contract/results.ts'
-import { errors, messageOf } from '../../src/core/errors.ts'
-import { getLocalAuditWriter } from '../../src/repository/catalog/audit-log.ts'
-import { type Services, getSourceConfig } from './services.ts'
+import { amendError, HoldfastError, messageOf } from '../../src/core/errors.ts'
+import { logger } from '../../src/observability/logger.ts'
+import { appendToAuditLogs, catchUpAuditLogs } from '../../src/repository/audit-replication.ts'
+import type { Services } from './services.ts'
 
 export interface AuditRecordInput {
   source?: string
@@ -12,47 +12,47 @@ export interface AuditRecordInput {
   outcome: string
   /** The result of the run, or its failure and the steps up to that failure. */
   report: unknown
+  /** The run and the ISO time of its record, if that run could not write the record itself. Every error is then retryable. */
+  deferred?: { workflowId: string; runId: string; at: string }
 }
 
-/**
- * Creates the activity that appends to the audit log. It uses the repository of the run's source, or else the first configured repository.
- */
+/** Creates the activity that appends to the audit log. It prefers the repository of the run's source. */
 export function createAuditActivities(services: Services) {
   const { config } = services
   return {
-    async writeAuditRecord({ source, group, workflow, outcome, report }: AuditRecordInput): Promise<{ writer: string; number: number }> {
-      const owner = source ?? (group && config.failoverGroups[group]?.source)
-      const repository = owner ? getSourceConfig(config, owner).repository : Object.keys(config.repositories)[0]
-      if (!repository) throw errors.configInvalid('Cannot write the audit record of this run: no repository is configured')
+    async writeAuditRecord({ source, group, deferred, ...content }: AuditRecordInput): Promise<{ writer: string; number: number }> {
+      const preferred = config.sources[source ?? config.failoverGroups[group ?? '']?.source ?? '']?.repository
       const { workflowExecution, attempt } = Context.current().info
       const { workflowId = '', runId = '' } = workflowExecution ?? {}
-      const catalog = await services.catalog(repository)
-      const writer = getLocalAuditWriter()
-      const record = { at: new Date().toISOString(), workflow, subject: source ?? group, workflowId, runId, outcome, report }
-      const number = await catalog.appendAuditRecord(writer, record, attempt > 1)
-      // The record is stored, so a failure must not repeat or fail the activity. `holdfast audit verify` shows the age of the newest head.
-      if (workflow === 'replicate')
-        await publishHeads(services, { repository, writer, number }, report as Partial<WorkflowResult<'replicate'>>).catch(
-          (error: unknown) =>
-            Context.current().log.warn(`Cannot store the head of the audit log in a replica repository: ${messageOf(error)}`),
-        )
-      return { writer, number }
+      const record = { ...content, subject: source ?? group, workflowId, runId, at: new Date().toISOString(), ...deferred }
+      const isRetry = attempt > 1 || deferred !== undefined
+      return appendToAuditLogs(services, config, record, { preferred, isRetry }).catch((error: unknown) => {
+        throw deferred && error instanceof HoldfastError ? amendError(error, { retryable: true }) : error
+      })
     },
   }
 }
 
-/** Stores the number and digest of a record in the repositories that a replication reached, so that its removal can be detected. */
-async function publishHeads(
-  services: Services,
-  { repository, writer, number }: { repository: string; writer: string; number: number },
-  { replicas = [] }: { replicas?: { to: string }[] },
-): Promise<void> {
-  const repositoryId = services.config.repositories[repository]?.id
-  if (repositoryId === undefined || replicas.length === 0) return
-  const { digest } = await (await services.catalog(repository)).readAuditLink(writer, number)
-  const head = { repositoryId, writer, number, digest, at: new Date().toISOString() }
-  await Promise.all(replicas.map(async ({ to }) => (await services.catalog(to)).publishAuditHead(head)))
-}
-
 /** The activity that appends to the audit log. */
 export type AuditActivities = ReturnType<typeof createAuditActivities>
+
+const CATCH_UP_INTERVAL_MS = 15_000
+
+/** Runs `catchUpAuditLogs` regularly, while `getServices` returns services. Returns a function that stops it. */
+export function startAuditCatchUp(getServices: () => Services | undefined): () => void {
+  const stopped = new AbortController()
+  let isRunning = false
+  const timer = setInterval(async () => {
+    const services = getServices()
+    if (!services || isRunning) return
+    isRunning = true
+    await catchUpAuditLogs(services, services.config, stopped.signal).catch((error: unknown) =>
+      logger('audit').warn({ error: messageOf(error) }, 'cannot compare the audit logs of the repositories'),
+    )
+    isRunning = false
+  }, CATCH_UP_INTERVAL_MS).unref()
+  return () => {
+    clearInterval(timer)
+    stopped.abort()
+  }
+}

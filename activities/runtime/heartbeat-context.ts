@@ -2,7 +2,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks'
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
-import { hostOfQueue } from '../../src/contract/queues-and-roles.ts'
+import { hostOfQueue, isDataWorker } from '../../src/contract/queues-and-roles.ts'
 import { type Artifact, artifactSchema } from '../../src/core/records.ts'
 import type { DriverContext, Progress } from '../../src/core/progress.ts'
 import { currentWatchdog } from '../../src/process/watchdog.ts'
@@ -26,8 +26,11 @@ export interface AttemptContext extends DriverContext {
   requireCurrent(): Promise<void>
 }
 
-/** Returns the machine's name if the activity runs on a task queue for one machine, or undefined on a shared queue. */
-export const getActivityHost = (): string | undefined => hostOfQueue(Context.current().info.taskQueue)
+/** Returns the configured host whose task queue runs the activity, or undefined on a control or data worker. */
+export function getActivityHost(): string | undefined {
+  const host = hostOfQueue(Context.current().info.taskQueue)
+  return isDataWorker(host) ? undefined : host
+}
 
 /** Runs `body` with the context that drivers need, and sends its latest progress with each heartbeat. */
 export async function withProgress<T>(body: (context: AttemptContext) => Promise<T>): Promise<T> {

@@ -2,7 +2,7 @@
 import type { Client } from '@temporalio/client'
 import { acquireSignal, lockQuery, type LockRequest, type LockView } from '../../src/contract/updates-and-signals.ts'
 import { CONTROL_QUEUE } from '../../src/contract/queues-and-roles.ts'
-import { isRunOpen } from '../../src/temporal/runs/control.ts'
+import { adviseOnRun, isRunOpen } from '../../src/temporal/runs/control.ts'
 
 /**
  * Timeout of the query that asks which run holds a lock. After a timeout, the requesting run waits for the lock without showing the holder.
@@ -33,6 +33,7 @@ export function createLockActivities({ client }: { client: Client }) {
         .catch((): Partial<LockView> => ({}))
       return holder && holder.workflowId !== request.workflowId ? { behind: `${holder.description} (${holder.workflowId})` } : {}
     },
+    adviseOnRun: ({ workflowId }: { workflowId: string }) => adviseOnRun(client, workflowId),
     isRunOpen: ({ workflowId, runId }: { workflowId: string; runId: string }) => isRunOpen(client, workflowId, runId),
   }
 }

@@ -30,14 +30,15 @@ export interface Services {
   catalog(repository: string): Promise<Catalog>
   /**
    * Opens the driver of a source. In a failover group, the driver uses the site on `host`, or else the current primary. With `restore`, it
-   * uses the privileged login for restores.
+   * uses the privileged login for restores. `repository` selects the pgBackRest repository, by default the source's own.
    */
-  driver(source: string, host?: string, restore?: RestoreAccess): Promise<Source>
+  driver(source: string, host?: string, restore?: RestoreAccess, repository?: string): Promise<Source>
   /**
    * Opens a source's driver for operations that use only the repository and not the live source. Uses the source's settings for `host`.
-   * Works even while a failover group has no primary.
+   * Works even while a failover group has no primary. `repository` selects the pgBackRest repository, by default the source's own.
+   * With `walRepository`, the archives of `holdfast wal push` are read only from that repository.
    */
-  repositoryDriver(source: string, host?: string): Promise<RepositoryDriver>
+  repositoryDriver(source: string, host?: string, repository?: string, walRepository?: string): Promise<RepositoryDriver>
   /**
    * Returns the connection string of a PostgreSQL source, including the password. In a failover group, the string points to the primary.
    * With `restore`, it has the privileged login for restores.

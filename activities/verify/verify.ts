@@ -13,6 +13,7 @@ import { recordInstance, recordUnfinishedInstance } from '../restore/instance-re
 import { createRetrievalActivities } from '../restore/retrieve-archived.ts'
 import { createPointSelectionActivities } from '../restore/resolve-point.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
+import { suggestUndeleteOnce } from '../runtime/hidden-objects.ts'
 import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
 import { recordVerification } from './record-result.ts'
 
@@ -65,8 +66,10 @@ export function createVerifyActivities(services: Services) {
       const seconds = (Date.now() - started) / 1000
       await context.requireCurrent()
       const verification = { source, id, depth, seconds, manifestDigest: job.digest, checks, workflowId, runId }
-      const error = await recordVerification(job.catalog, verification)
+      // A result for an earlier state of the repository says nothing about the present objects.
+      const error = services.config.asOf ? undefined : await recordVerification(job.catalog, verification)
       const failures = checks.filter(({ ok }) => !ok).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
+      const advice = failures.length > 0 && (await suggestUndeleteOnce(services.config))
       return {
         ...results,
         ok: failures.length === 0,
@@ -77,7 +80,7 @@ export function createVerifyActivities(services: Services) {
         location: hostname(),
         checks: checks.length,
         passed: checks.length - failures.length,
-        failures: failures.slice(0, MAX_PROBLEMS_LISTED),
+        failures: failures.slice(0, MAX_PROBLEMS_LISTED).concat(advice || []),
         notRecorded: error && { code: error.code, message: error.message },
       }
     }),
@@ -97,7 +100,7 @@ const requireAnyCheck = (checks: VerificationCheck[]): VerificationCheck[] =>
 async function verifyInstance(services: Services, context: AttemptContext, input: VerifyInstanceInput) {
   const { source, instance, connection, database, isReplayed } = input
   const { manifest } = await openRecoveryPoint(services, input, context.signal)
-  const driver = await services.repositoryDriver(source, context.host)
+  const driver = await services.repositoryDriver(source, context.host, input.repository)
   const target = {
     kind: isReplayed ? 'new-instance' : 'scratch',
     dir: instanceDir(services, source, instance),
@@ -122,7 +125,7 @@ async function verifyInstance(services: Services, context: AttemptContext, input
 async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'): Promise<CheckResults> {
   const { services, context, manifest, artifacts } = job
   const source = getSourceConfig(services.config, job.source)
-  const driver = await services.repositoryDriver(job.source, context.host)
+  const driver = await services.repositoryDriver(job.source, context.host, job.repository)
   // Uses only the end of the run id, because a Unix socket path is limited to 107 bytes.
   const getDir = (attempt: number) => join(services.scratchRoot(source), `verify-${job.runId.slice(-12)}-${attempt}`)
   // Removes the directories of earlier attempts. A stale attempt that resumes then fails.
@@ -216,8 +219,15 @@ async function checkObjectContents({ store, manifest, readOptions }: Verificatio
   return mapConcurrently(manifest.artifacts, check, DOWNLOAD_CONCURRENCY)
 }
 
-async function checkEngineRepository({ services, context, source, manifest, depth }: VerificationJob): Promise<VerificationCheck[]> {
-  const { kind, externalRepository } = await services.repositoryDriver(source, context.host)
+async function checkEngineRepository({
+  services,
+  context,
+  source,
+  repository,
+  manifest,
+  depth,
+}: VerificationJob): Promise<VerificationCheck[]> {
+  const { kind, externalRepository } = await services.repositoryDriver(source, context.host, repository)
   if (!externalRepository) return [failedCheck('engine', 'the state of the referenced backup', `the driver ${kind} cannot check it`)]
   const listed = await externalRepository.check(context, manifest)
   // Skips the expensive read if the listing has already failed.

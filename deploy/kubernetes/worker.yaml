@@ -1,4 +1,4 @@
-# The worker that runs the workflows and backs up sources over the network, and the page.
+# The worker that runs the workflows, and the page.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -23,7 +23,7 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
       initContainers:
-        # Verification loads the graph into a temporary server. Use the version of your FalkorDB server.
+        # An offline restore loads the graph into a temporary server. Use the version of your FalkorDB server.
         - name: falkordb
           image: docker.io/falkordb/falkordb:v4.18.11
           command: [cp, -L, /usr/local/bin/redis-server, /usr/local/bin/redis-check-rdb, /var/lib/falkordb/bin/falkordb.so, /opt/falkordb]
@@ -49,13 +49,12 @@ spec:
       containers:
         - name: worker
           image: *image
-          args: [worker, --roles, "control,data"]
+          args: [worker, --roles, control]
           env: *env
           securityContext: *restricted
           volumeMounts: *mounts
-          # Add the size of the graph, which is loaded into memory after each backup.
           resources:
-            requests: { cpu: 500m, memory: 1Gi }
+            requests: { cpu: 250m, memory: 512Mi }
         # Listens on the pod's loopback address: kubectl port-forward deployment/holdfast 8600
         - name: page
           image: *image
@@ -74,7 +73,7 @@ spec:
         - { name: data, persistentVolumeClaim: { claimName: holdfast } }
         - { name: tmp, emptyDir: {} }
 ---
-# Tokens, sessions, and the scratch space for verifications and restores.
+# Tokens, sessions, and the scratch space for commands that run in this pod.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

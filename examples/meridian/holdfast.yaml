@@ -20,6 +20,10 @@ notifications:
   channels:
     desktop: { type: ntfy, url: "${file:/home/meridian/.config/holdfast/ntfy-topic}" } # such as https://ntfy.sh/a-name-that-nobody-guesses
 
+access:
+  importDirs: [/home/meridian/.meridian/backups]
+  restoreDirs: [/home/meridian/restored]
+
 sources:
   meridian:
     driver: rocksdb

@@ -55,7 +55,8 @@ sources:
     connection: ${file:/run/secrets/nexus-physical-dsn}
     host: nexus-db
     stanza: nexus
-    pgbackrestConfig: /etc/pgbackrest/pgbackrest.conf # its repo2 is in another region
+    pgbackrestConfig: /etc/pgbackrest/pgbackrest.conf
+    replicas: [{ to: far, pgbackrestConfig: /etc/pgbackrest/far.conf }] # a backup of its own in the other region
     repository: near
     schedules:
       full: { calendar: "daily 01:00", retention: 30d, weekly: 52 }

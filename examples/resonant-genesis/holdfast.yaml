@@ -1,12 +1,18 @@
 # ResonantGenesis: PostgreSQL with failover between two regions, a bucket, configuration, Vault and logs.
 # A full backup every Sunday, incremental ones on the other days. Any moment of the last 7 days can be recovered. Files and
-# configuration are backed up every day. This follows docs/plans/resonant-genesis.md.
+# configuration are backed up every day. This follows docs/plans/resonant-genesis.md and docs/two-regions.md.
+# Temporal and the control worker run outside both regions.
 
 temporal: { address: temporal.resonant.internal:7233, namespace: holdfast }
 
 repositories: # create each one once, which adds its id: holdfast repository init <name>
-  primary: { type: s3, bucket: resonant-backups, region: us-east-1 }
-  dr: { type: s3, bucket: resonant-backup-dr, region: us-west-2, storageClass: STANDARD_IA }
+  primary: { type: s3, site: us-east-1, bucket: resonant-backups, region: us-east-1 }
+  dr: { type: s3, site: us-west-2, bucket: resonant-backup-dr, region: us-west-2, storageClass: STANDARD_IA }
+
+hosts: # db-east and db-west are in the sites of their failover group
+  api-east: { site: us-east-1 }
+  es-east: { site: us-east-1 }
+  api-west: { site: us-west-2 }
 
 encryption:
   recipients: [age1thekeythatholdfastinitprints]
@@ -47,8 +53,9 @@ sources:
     host: db-east
     group: region
     stanza: resonant
-    pgbackrestConfig: /etc/pgbackrest/pgbackrest.conf # its repo2 is in the other region
+    pgbackrestConfig: /etc/pgbackrest/us-east-1.conf # one file for each region, on both database hosts
     repository: primary
+    replicas: [{ to: dr, pgbackrestConfig: /etc/pgbackrest/us-west-2.conf }]
     schedules:
       full: { calendar: "Sun 02:00", retention: 90d }
       incremental: { calendar: "Mon-Sat 02:00", retention: 30d }
@@ -84,6 +91,7 @@ sources:
     region: us-east-1
     replication: { bucket: resonant-files-dr, region: us-west-2, within: 15m }
     repository: primary
+    replicas: [dr]
     schedules:
       incremental: { calendar: "daily 03:00", retention: 30d } # the first one is complete
     verify: { restore: monthly }
@@ -97,6 +105,7 @@ sources:
     gpg: { recipients: [backup@resonantgenesis.xyz] }
     applications: [resonant-api]
     repository: primary
+    replicas: [dr]
     schedules:
       scheduled: { calendar: "daily 04:00", retention: 90d }
     verify: { restore: monthly }
@@ -108,6 +117,7 @@ sources:
     root: /srv/resonant/config
     git: { commit: true, push: origin, message: "Configuration backup {id}" }
     repository: primary
+    replicas: [dr]
     schedules:
       scheduled: { calendar: "daily 04:00", retention: 90d }
     freshness: 25h
@@ -120,6 +130,7 @@ sources:
     secrets: { allow: [/secrets.yaml] }
     gpg: { recipients: [backup@resonantgenesis.xyz] }
     repository: primary
+    replicas: [dr]
     schedules:
       scheduled: { calendar: "daily 04:00", retention: 90d }
     freshness: 25h
@@ -135,6 +146,7 @@ sources:
       restoredToken: ${file:/run/secrets/vault-restored-token}
       unsealKeys: ["${file:/run/keys/1}", "${file:/run/keys/2}", "${file:/run/keys/3}"]
     repository: primary
+    replicas: [dr]
     schedules:
       scheduled: { calendar: "daily 04:00", retention: 90d }
     verify: { restore: monthly }
@@ -153,6 +165,7 @@ sources:
       fingerprint: [/etc/holdfast/es, fingerprint]
       cleanup: [/etc/holdfast/es, cleanup]
     repository: primary
+    replicas: [dr]
     schedules:
       scheduled: { calendar: "daily 01:00", retention: 30d } # choose when
     freshness: 25h
@@ -206,20 +219,11 @@ failoverGroups:
           stop: [systemctl, stop, postgresql@15-main]
           mask: [systemctl, mask, postgresql@15-main]
           unmask: [systemctl, unmask, postgresql@15-main]
-    fence:
-      - { type: stop-instance, timeout: 60s }
-      - type: command # if the host does not answer
-        site: us-east-1
-        isolate: [aws, ec2, stop-instances, --force, --instance-ids, i-0east]
-        verify:
-          [
-            sh,
-            -c,
-            'test "$(aws ec2 describe-instances --instance-ids i-0east --query "Reservations[].Instances[].State.Name" --output text)" = stopped',
-          ]
-        release: [aws, ec2, start-instances, --instance-ids, i-0east]
+    # A region's cloud API is lost with the region, so there is no fence command. If db-east does not answer, an operator attests the
+    # fence, and the worker on db-east stops the old primary as soon as it returns.
+    fence: [{ type: stop-instance }]
     traffic:
-      - type: route53
+      - type: route53 # AWS runs this API in us-east-1; see docs/plans/resonant-genesis.md
         zone: Z0EXAMPLE
         record: api.resonantgenesis.xyz
         recordType: ALIAS
@@ -248,11 +252,13 @@ failoverGroups:
     approvals: { count: 1, within: 30m }
 
 scenarios:
-  server-failure: { rto: 5m, rpo: 0s }
+  server-failure: { lose: nothing, rto: 5m, rpo: 0s }
   zone-failure: { rto: 15m, rpo: 0s }
-  data-corruption: { rto: 4h, rpo: 1h }
+  data-corruption: { lose: nothing, rto: 4h, rpo: 1h }
+  planned-switch: { lose: nothing, rto: 1h, rpo: 0s } # a failover drill needs both regions
   region-failure:
     description: us-east-1 is unreachable
+    lose: us-east-1
     rto: 1h
     rpo: 15m
     people: { ana: [], bo: [], cy: [mail] } # each with any channels that also get their questions
@@ -268,6 +274,6 @@ drills:
   rehearsal: { scope: rehearsal, group: region, scenario: region-failure, schedule: { calendar: "monthly 3 06:00" } }
   tabletop: { scope: tabletop, scenario: region-failure, schedule: { calendar: "quarterly 10 15:00" }, notice: 7d, channels: [chat] }
   failover-test:
-    { scope: failover, group: region, scenario: region-failure, stay: 1h, schedule: { calendar: "Mar,Sep 15 15:00" }, notice: 48h }
+    { scope: failover, group: region, scenario: planned-switch, stay: 1h, schedule: { calendar: "Mar,Sep 15 15:00" }, notice: 48h }
   full-dr-drill: # serves a whole day from the DR region
-    { scope: failover, group: region, scenario: region-failure, stay: 24h, schedule: { calendar: "Jun 15 15:00" }, notice: 7d }
+    { scope: failover, group: region, scenario: planned-switch, stay: 24h, schedule: { calendar: "Jun 15 15:00" }, notice: 7d }

@@ -8,8 +8,9 @@ import { hash } from 'node:crypto'
 import { globSync, readFileSync } from 'node:fs'
 import { readFile, rm, writeFile } from 'node:fs/promises'
 import { basename, dirname, join, relative } from 'node:path'
-import { build, type BuildOptions, type Metafile, type Plugin } from 'esbuild'
+import { build, type BuildOptions, type Plugin } from 'esbuild'
 import { bundleWorkflows, prebuiltBundlePath } from '../../workers/workflow-bundle.ts'
+import { createSbom } from './sbom.ts'
 
 const ROOT = join(import.meta.dirname, '..', '..')
 const DIST = join(ROOT, 'dist')
@@ -104,10 +105,23 @@ const bundleLoader: Plugin = {
 const backupOnly: Plugin = {
   name: 'backup-only',
   setup({ onResolve }) {
-    onResolve({ filter: /\/(driver|services|worker-command|up|program|wal|list-points|format-status)\.ts$/ }, ({ path, kind }) =>
-      kind === 'dynamic-import' ? { path, external: true } : undefined,
+    onResolve(
+      { filter: /\/(driver|services|worker-command|up|program|wal|pgbackrest|list-points|format-status)\.ts$/ },
+      ({ path, kind }) => (kind === 'dynamic-import' ? { path, external: true } : undefined),
     )
   },
+}
+
+/** The folders of the packages that have code in `dist`, like `node_modules/fastify`. */
+const bundledFolders = new Set<string>()
+
+function addBundledFiles(files: readonly string[]): void {
+  for (const folder of files.flatMap((file) => /node_modules\/(.*node_modules\/)?(@[^/]+\/)?[^/]+/.exec(file)?.[0] ?? []))
+    bundledFolders.add(folder)
+}
+
+async function bundle(options: BuildOptions): Promise<void> {
+  addBundledFiles(Object.keys((await build({ ...options, metafile: true })).metafile.inputs))
 }
 
 await rm(DIST, { recursive: true, force: true })
@@ -122,20 +136,25 @@ const commandLine = {
   supported: { 'dynamic-import': false, 'template-literal': false },
   banner: { js: "'use strict';" },
 } satisfies BuildOptions
-const { metafile } = await build({ ...commandLine, metafile: true, plugins })
-await build({ ...commandLine, entryNames: 'backup', plugins: [backupOnly, ...plugins] })
+await bundle({ ...commandLine, plugins })
+await bundle({ ...commandLine, entryNames: 'backup', plugins: [backupOnly, ...plugins] })
 const define = { BUNDLE_HASH: JSON.stringify(hash('sha256', await readFile(join(DIST, 'command-line.cjs'))).slice(0, 16)) }
-await build({ ...ESM_OPTIONS, entryPoints: ['workers/holdfast.ts'], define, plugins: [bundleLoader] })
+await bundle({ ...ESM_OPTIONS, entryPoints: ['workers/holdfast.ts'], define, plugins: [bundleLoader] })
 const programs = globSync('{src,workers}/**/*-program.ts', { cwd: ROOT }).filter((file) => ![REPLAY_PROGRAM, BUNDLE_PROGRAM].includes(file))
-await build({ ...ESM_OPTIONS, entryPoints: [...programs, WORKFLOW_THREAD], plugins })
-await build({ ...ESM_OPTIONS, entryPoints: [REPLAY_PROGRAM], external: DEPENDENCIES, plugins })
-await writeFile(join(DIST, 'LICENSES.txt'), collectLicenses(metafile))
-for (const traced of [false, true]) await writeFile(prebuiltBundlePath(traced), await bundleWorkflows(undefined, undefined, traced))
+await bundle({ ...ESM_OPTIONS, entryPoints: [...programs, WORKFLOW_THREAD], plugins })
+await bundle({ ...ESM_OPTIONS, entryPoints: [REPLAY_PROGRAM], external: DEPENDENCIES, plugins })
+for (const traced of [false, true]) {
+  const code = await bundleWorkflows(undefined, undefined, traced)
+  await writeFile(prebuiltBundlePath(traced), code)
+  // webpack uses the path of each file as the key of its module.
+  addBundledFiles(code.match(/(?<=^\/\*\*\*\/ ")[^"]+/gm) ?? [])
+}
+await writeFile(join(DIST, 'LICENSES.txt'), collectLicenses())
+await writeFile(join(DIST, 'sbom.cdx.json'), await createSbom(ROOT, [...bundledFolders]))
 
 /** Returns the license texts of the bundled packages. */
-function collectLicenses({ inputs }: Metafile): string {
-  const folders = new Set(Object.keys(inputs).flatMap((file) => /^.*node_modules\/(@[^/]+\/)?[^/]+/.exec(file)?.[0] ?? []))
-  const sections = [...folders].sort().map((folder) => {
+function collectLicenses(): string {
+  const sections = [...bundledFolders].sort().map((folder) => {
     const { name, version, license } = JSON.parse(readFileSync(join(ROOT, folder, 'package.json'), 'utf8'))
     const files = globSync('{LICEN[CS]E,licen[cs]e,NOTICE}{,.*,-*}', { cwd: join(ROOT, folder) })
     return [`${name} ${version} (${license})`, ...files.map((file) => readFileSync(join(ROOT, folder, file), 'utf8'))].join('\n\n')

@@ -21,6 +21,8 @@ interface WriterOptions {
   clients: number
   /** Pause between two writes of a client. With 0 it writes as fast as the server responds, which saturates the machine. */
   pauseMs: number
+  /** Pause before a client connects again after a failed write. The default is 0. */
+  retryMs?: number
   first: number
 }
 
@@ -67,7 +69,7 @@ async function runClient(): Promise<void> {
     try {
       client = await connect()
     } catch {
-      await pause(50)
+      await pause(options.retryMs ?? 50)
       continue
     }
     while (!stopping) {
@@ -82,6 +84,7 @@ async function runClient(): Promise<void> {
       }
     }
     await client.end().catch(() => {})
+    if (options.retryMs) await pause(options.retryMs)
   }
 }
 

@@ -34,7 +34,8 @@ export async function startRoundsSession(
   }
   const stack = await startStack(say, cleanup, signal, {
     synchronous: true,
-    settings: { wal_level: 'logical' },
+    // The slow dumps continue on the old primary once it is a standby. Without the feedback, they would stall its replay for 30 seconds.
+    settings: { wal_level: 'logical', hot_standby_feedback: 'on' },
     // Without bundling, the backup and restore of each round make one S3 request for each of more than a thousand small files.
     pgbackrestSettings: { 'repo1-bundle': 'y' },
     adjust,

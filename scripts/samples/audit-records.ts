@@ -25,12 +25,21 @@ export const SAMPLE_FAILOVER_RECORD = {
   ...{ writer: 'control-1', number: 1, at: at(370), workflow: 'failover', subject: 'shop', outcome: 'success' },
   ...{ workflowId: 'failover/shop', runId: '019cd1a4-52e0-7b3a-9c41-6f0a1b2c3d4e' },
   report: {
-    ...{ group: 'shop', mode: 'unplanned', from: 'east', to: 'west', requestedBy: 'ana', reason: 'INC-4702: east lost power', trace },
+    ...{
+      group: 'shop',
+      mode: 'unplanned',
+      from: 'east',
+      to: 'west',
+      requestedBy: 'ana',
+      authentication: 'oidc',
+      reason: 'INC-4702: east lost power',
+      trace,
+    },
     fence: { verified: true, method: 'command' },
     firstWrite: { at: at(369), checks: [{ name: 'GET https://shop.example.com/health', ok: true, detail: 'status 200' }] },
     guaranteesLost: [],
     actions: [
-      { at: at(131), actor: 'bo', action: 'approve', reason: 'east does not answer' },
+      { at: at(131), actor: 'bo', authentication: 'oidc', action: 'approve', reason: 'east does not answer' },
       { at: at(366), actor: 'ana', action: 'retryStep', step: 'updateDns', reason: 'renewed the key' },
     ],
     measurement: {

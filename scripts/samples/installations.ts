@@ -77,6 +77,11 @@ const FAILOVER_GROUP = {
   fence: [{ type: 'stop-instance' }],
 }
 const CHECKED = { at: ago(12), ready: true, primary: 'east', standby: 'west', lag: '0.4 s behind', failing: [] }
+const OBSERVED: GroupOverview['observed'] = {
+  observedAt: ago(0),
+  sites: { east: { state: 'primary' }, west: { state: 'standby' } },
+  alarms: [],
+}
 
 const typical: SampleInstallation = {
   config: {
@@ -108,7 +113,7 @@ const typical: SampleInstallation = {
       sampleRun('backup', 'orders', 14 + (day + 1) * DAY, 640 - day, day === 2 ? 'degraded' : day === 24 ? 'failed' : 'success'),
     ),
   ],
-  groups: [{ group: 'shop', command: '', checked: CHECKED }],
+  groups: [{ group: 'shop', command: '', checked: CHECKED, observed: OBSERVED }],
 }
 
 const SERVICES = ['accounts', 'billing', 'catalog', 'events', 'inventory', 'mail', 'payments', 'reviews', 'search', 'shipping']
@@ -132,7 +137,7 @@ const large: SampleInstallation = {
     ),
   ),
   runs: NAMES.map((name, at) => sampleRun('backup', name, at === 13 ? 5 : 20 + at * 3, 40, at === 13 ? 'failed' : 'success')),
-  groups: [{ group: 'payments', command: '', checked: { ...CHECKED, ...SLOW_STANDBY } }],
+  groups: [{ group: 'payments', command: '', checked: { ...CHECKED, ...SLOW_STANDBY }, observed: OBSERVED }],
 }
 
 const LOCAL_CONFIG = {

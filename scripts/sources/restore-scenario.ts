@@ -42,7 +42,7 @@ export async function runRestoreScenario(run: WorkflowRunner, source: string, sa
  * Returns the identifier (fingerprint) of the live system, which a restore requires as confirmation before it overwrites the data. Starts
  * the restore with a wrong confirmation, and reads the fingerprint from the resulting error.
  */
-async function fetchTargetFingerprint(run: WorkflowRunner, input: WorkflowInput<'restore'>): Promise<string> {
+export async function fetchTargetFingerprint(run: WorkflowRunner, input: WorkflowInput<'restore'>): Promise<string> {
   const failure = await run('restore', { ...input, confirm: 'unknown' }).then(
     () => undefined,
     (error: unknown) => error,

@@ -6,7 +6,7 @@ import { BENCH_PINNED, OPTIONAL_PINNED, QUICKSTART_PINNED, type ToolboxOrigins }
 /** The PostgreSQL major version of each Debian release. */
 const POSTGRES_BY_RELEASE: Readonly<Record<string, number>> = { bookworm: 15, trixie: 17, forky: 18 }
 const RELEASE = existsSync('/etc/os-release') ? /^VERSION_CODENAME=(\w+)/m.exec(readFileSync('/etc/os-release', 'utf8'))?.[1] : undefined
-const POSTGRES_MAJOR = POSTGRES_BY_RELEASE[RELEASE ?? ''] ?? 15
+export const POSTGRES_MAJOR = POSTGRES_BY_RELEASE[RELEASE ?? ''] ?? 15
 
 /** The bin directory of the system's PostgreSQL. It is used instead of Debian's wrappers on PATH, which may select another version. */
 export const POSTGRES_BIN = `/usr/lib/postgresql/${POSTGRES_MAJOR}/bin`
@@ -40,6 +40,7 @@ const QUICKSTART_DEBIAN = {
   bind9: ['named', 'tsig-keygen', 'named-checkconf'],
   'bind9-dnsutils': ['nsupdate', 'dig'],
   'util-linux': ['setpriv', 'flock', 'unshare', 'nsenter', 'runuser'],
+  bubblewrap: ['bwrap'],
   openssl: ['openssl'],
 } as const
 
@@ -72,6 +73,7 @@ const CONTAINER_DEBIAN = {
   'aardvark-dns': ['aardvark-dns'],
   iptables: ['iptables'],
   iproute2: ['ip'],
+  nftables: ['nft'],
   curl: ['curl'],
 } as const
 
@@ -183,6 +185,12 @@ export const OPTIONAL: readonly ToolboxProgram[] = [
   ...pinnedPrograms(OPTIONAL_PINNED),
   ...releasePrograms(OPTIONAL_RELEASES),
   ...EXTENSION_SERVERS,
+]
+
+/** The programs that `npm run disasters` needs. */
+export const DISASTER_PROGRAMS: readonly ToolboxProgram[] = [
+  ...QUICKSTART_PROGRAMS,
+  ...OPTIONAL.filter(({ name }) => ['ip', 'nft', 'curl'].includes(name)),
 ]
 
 /** The programs that a benchmark installs when it is selected. No test needs them. */

@@ -1,7 +1,7 @@
 /** Starts a local S3 server with TLS and a private CA: versitygw if it is installed, otherwise SeaweedFS. */
 import { randomBytes } from 'node:crypto'
 import { existsSync, readFileSync } from 'node:fs'
-import { chmod, mkdir } from 'node:fs/promises'
+import { chmod, mkdir, writeFile } from 'node:fs/promises'
 import { Agent as HttpAgent, request as httpRequest } from 'node:http'
 import { Agent as HttpsAgent, request as httpsRequest } from 'node:https'
 import { join } from 'node:path'
@@ -27,6 +27,8 @@ export interface S3Options {
   credentials?: { accessKeyId: string; secretAccessKey: string }
   /** If true, the credentials can only read and list objects. Requires `program: 'weed'`. */
   isReadOnly?: boolean
+  /** Access key IDs of further users, who share the secret key and have only the rights of bucket policies. Requires versitygw. */
+  users?: string[]
 }
 
 export interface S3Server extends Server {
@@ -62,6 +64,8 @@ export async function startS3(options: S3Options = {}): Promise<S3Server> {
   }
   const endpoint = `${tls ? 'https' : 'http'}://127.0.0.1:${port}`
   const gateway = { dir, port, certificate, isReadOnly: options.isReadOnly, ...keys }
+  const accounts = options.users?.map((access) => [access, { access, secret: keys.secretAccessKey, role: 'user' }])
+  if (accounts) await writeFile(join(dir, 'users.json'), JSON.stringify({ accessAccounts: Object.fromEntries(accounts) }), { mode: 0o600 })
   const server = await startServer({
     what: `the S3 server on ${endpoint}`,
     command: name === 'weed' ? await seaweedCommand(program, gateway) : versityCommand(program, gateway),
@@ -100,6 +104,7 @@ function versityCommand(program: string, { dir, port, certificate, accessKeyId, 
     args: [
       ...['--port', `127.0.0.1:${port}`, '--quiet', '--health', HEALTH_PATH, '--keep-alive'],
       ...(certificate ? ['--cert', certificate.certFile, '--key', certificate.keyFile] : []),
+      ...(existsSync(join(dir, 'users.json')) ? ['--iam-dir', dir] : []),
       ...['posix', '--versioning-dir', join(dir, 'versions'), join(dir, 'data')],
     ],
     env: { ROOT_ACCESS_KEY_ID: accessKeyId, ROOT_SECRET_ACCESS_KEY: secretAccessKey },

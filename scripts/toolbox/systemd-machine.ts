@@ -1,4 +1,5 @@
 /** Boots a minimal Debian with a real systemd, PostgreSQL and sudo in a container without a network. Needs root. */
+import { hash } from 'node:crypto'
 import { mkdir, readFile, rename, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { cacheDir } from '../../src/process/command.ts'
@@ -9,7 +10,7 @@ import { pathExists } from '../../src/repository/stores/missing-files.ts'
 import { findDebianMirror } from './debian-release.ts'
 
 const RELEASE = 'bookworm'
-const PACKAGES = ['systemd-sysv', 'dbus', 'sudo', 'postgresql', 'age', 'zstd']
+const PACKAGES = ['systemd-sysv', 'dbus', 'sudo', 'postgresql', 'age', 'zstd', 'bubblewrap']
 const ANY_EXIT = Array.from({ length: 256 }, (_, code) => code)
 
 export interface SystemdMachine {
@@ -56,7 +57,7 @@ export async function bootSystemdMachine(dir: string, binds: readonly string[]):
 
 /** Returns the cached root directory. The first call builds it, which takes a minute or two. */
 async function ensureRootTemplate(): Promise<string> {
-  const template = join(cacheDir(), `systemd-root-${RELEASE}`)
+  const template = join(cacheDir(), `systemd-root-${RELEASE}-${hash('sha256', PACKAGES.join()).slice(0, 8)}`)
   await withLock(template, async () => {
     if (await pathExists(template)) return
     const staging = `${template}.partial`

@@ -3,21 +3,24 @@ import { userInfo } from 'node:os'
 import type { Client } from '@temporalio/client'
 import { InvalidArgumentError, Option } from 'commander'
 import type { Catalog } from '../repository/catalog/catalog.ts'
+import { viewConfigAsOf } from '../config/as-of.ts'
 import type { Config } from '../config/schema.ts'
 import { errors, EXIT } from '../core/errors.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import type { Source } from '../drivers/source.ts'
+import type { SandboxProblem } from '../process/sandbox.ts'
 import type { Store } from '../repository/stores/store.ts'
 import type { TemporalEndpoint } from '../temporal/connection.ts'
 import type { CommandOutput } from './output.ts'
+import type { WalDrivers } from '../status/recovery-windows.ts'
 
 /** Direct access to repositories and drivers, without Temporal. */
 export interface OpenedServices {
   store(repository: string): Promise<Store>
   catalog(repository: string): Promise<Catalog>
-  driver(source: string): Promise<Source>
+  driver(source: string, host?: string, restore?: undefined, repository?: string): Promise<Source>
   /** Returns the driver methods that read only the repository. These methods work while the source is down. */
-  repositoryDriver(source: string): Promise<Pick<Source, 'pointInTime'>>
+  repositoryDriver: WalDrivers['repositoryDriver']
   close(): Promise<void>
 }
 
@@ -45,7 +48,7 @@ export interface UpOptions {
   uiPort?: number
   /** If false, schedules are not changed and no first backups are taken. */
   hasSchedules: boolean
-  onReady(info: { config: Config; pageUrl: string; stateFile: string; uiUrl?: string }): Promise<void>
+  onReady(info: { config: Config; pageUrl: string; stateFile: string; uiUrl?: string; sandboxProblem?: SandboxProblem }): Promise<void>
   /** Receives messages for the user, such as the outcome of a reload. */
   report(message: string): void
 }
@@ -62,7 +65,8 @@ export interface CliWiring {
 /** The first argument of every command handler. */
 export interface CommandContext {
   wiring: CliWiring
-  options: { config: string; json: boolean }
+  /** `asOf` is the value of `--as-of`, if the command has that option. */
+  options: { config: string; json: boolean; asOf?: string }
   output: CommandOutput
   /** The value of `--by`, if the command has that option. */
   actor?: string
@@ -119,7 +123,7 @@ export async function withClientOf<T>(endpoint: TemporalEndpoint, use: (client: 
 
 /** Loads the configuration of a command. The parser is imported here, so that `holdfast backup` can start without it. */
 export const loadCommandConfig = async ({ options }: Pick<CommandContext, 'options'>): Promise<Config> =>
-  (await import('../config/load.ts')).loadConfig(options.config)
+  viewConfigAsOf(await (await import('../config/load.ts')).loadConfig(options.config), options.asOf)
 
 /** Opens the repositories and drivers, runs the callback `use`, and closes them afterwards. Does not need Temporal. */
 export async function withServices<T>(
@@ -175,6 +179,14 @@ export const DETACH_OPTION = ['--detach', 'print the ID of the run without waiti
 
 /** The `--retrieve` option. Retrieval from an archive storage class costs money, so the user must request it. */
 export const RETRIEVE_OPTION = ['--retrieve', 'retrieve data from an archive storage class first, which takes hours', false] as const
+
+function parseTime(text: string): string {
+  if (/^\d{4}-.*T.*(Z|[+-]\d\d:\d\d)$/.test(text) && Date.parse(text)) return new Date(text).toISOString()
+  throw new InvalidArgumentError('Write a time with its offset, like 2026-01-15T12:00:00Z')
+}
+
+/** The `--as-of` option. {@link loadCommandConfig} applies it. */
+export const AS_OF_OPTION = ['--as-of <time>', 'use the objects that an S3 bucket with versioning had at this time', parseTime] as const
 
 /** The `--scenario` option, for recoveries that are measured against objectives. */
 export const SCENARIO_OPTION = ['--scenario <name>', 'measure the recovery against the objectives of this scenario'] as const

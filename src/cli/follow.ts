@@ -6,6 +6,7 @@ import { readTemporalEndpoint } from '../config/temporal-endpoint.ts'
 import { DRILL_WAITING_PHASES } from '../contract/drills.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
 import { type RunCompletion, type RunView, type StepView, viewQuery } from '../contract/updates-and-signals.ts'
+import { listRunCommands } from '../contract/run-commands.ts'
 import type { WorkflowResult } from '../contract/results.ts'
 import { messageOf } from '../core/errors.ts'
 import { isRetentionDegraded } from '../core/retention-policy.ts'
@@ -77,7 +78,8 @@ async function withStartedRun<R>(
 export async function followRun<T>(context: CommandContext, handle: WorkflowHandle): Promise<T> {
   const result = await showProgressUntilEnd(context, handle)
   const { recordMissing, outcome } = (result ?? {}) as Partial<RunCompletion>
-  if (recordMissing !== undefined) context.output.note(`The run finished, but its audit record could not be written: ${recordMissing}`)
+  if (recordMissing !== undefined)
+    context.output.note(`The run finished, but its audit record is delayed until a repository accepts it: ${recordMissing}`)
   // The retention workflow returns an array with one report per source.
   if (Array.isArray(result) ? result.some(isRetentionDegraded) : outcome === 'degraded') context.isDegraded = true
   return result as T
@@ -91,6 +93,7 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
   let isInterrupted = false
   // Identifies the request for approval that was printed last.
   let shownExpiry: string | undefined
+  let shownCommands = ''
   const onEnd = () => {
     hasEnded = true
     stopped.resolve(undefined)
@@ -115,6 +118,9 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
         shownExpiry = view.decision?.expiresAt
         const progress = await fetchProgressText(handle, output.live)
         showFinishedSteps(output, view)
+        const commands = formatRunCommands(listRunCommands(handle.workflowId, view)).join('\n')
+        if (commands !== '' && commands !== shownCommands) output.note(commands)
+        shownCommands = commands
         output.progress([formatRunPhase(view), progress].filter(Boolean).join(': '))
       }
     }
@@ -172,11 +178,15 @@ export function formatStep({ name, status, seconds, detail }: StepView): string 
   return `  ${status.padEnd(8)} ${name}${seconds === undefined ? '' : ` ${seconds.toFixed(1)} s`}${detail ? `: ${detail}` : ''}`
 }
 
+/** Formats the commands that a run accepts now. Returns no lines if there are none. */
+export const formatRunCommands = (commands: string[]): string[] =>
+  commands.length > 0 ? ['Possible now:', ...commands.map((command) => `  ${command}`)] : []
+
 /** Formats the current phase of a run, or the approval or event that it waits for. */
 export function formatRunPhase(view: RunView): string {
   if (view.decision?.kind === 'confirmation') return 'waiting for a confirmation'
   if (view.awaiting) return `waiting for you: ${view.awaiting.subject}: ${view.awaiting.reason} (${view.awaiting.actions.join(', ')})`
-  if (view.phase === 'approval' && view.plan) {
+  if ((view.phase === 'approval' || view.decision) && view.plan) {
     return `approval: plan ${view.plan.hash}: ${view.plan.text.join('; ')} (${view.plan.approvals.length} of ${view.plan.requiredApprovals})`
   }
   if (view.blockedBy) return `${view.phase}: waiting for ${view.blockedBy}`

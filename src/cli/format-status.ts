@@ -2,10 +2,18 @@
 import { formatBytes, formatConfigSize, formatDuration } from '../core/format.ts'
 import type { RepositoryUsage } from '../core/quota.ts'
 import type { CatalogListing } from '../repository/catalog/list.ts'
-import { formatHealthHeadline, formatReasonTitle, type SourceOverview, type Overview } from '../status/health.ts'
+import {
+  formatHealthHeadline,
+  formatReasonTitle,
+  type HealthReason,
+  isGroupAlarm,
+  type SourceOverview,
+  type Overview,
+} from '../status/health.ts'
 import { describeMissedObjective, type SourceStatus } from '../status/recovery-objectives.ts'
 import type { SourceStats } from '../status/growth-stats.ts'
 import { formatColumns } from './output.ts'
+import { formatSiteLoss } from '../status/site-loss.ts'
 
 /** Formats a table with the health and the newest recovery point of each source. */
 export function formatSourceTable(sources: readonly SourceOverview[]): string[] {
@@ -20,12 +28,16 @@ export function formatSourceTable(sources: readonly SourceOverview[]): string[] 
 
 /** Formats each health problem with the command that fixes it, followed by a one-sentence summary of the overall health. */
 export function formatVerdict(overview: Overview): string[] {
-  const lines = overview.reasons.flatMap((reason) => [
-    `${reason.health.toUpperCase()} ${formatReasonTitle(reason)}${reason.detail === undefined ? '' : `: ${reason.detail}`}`,
-    `  next: ${reason.command}`,
-  ])
-  return [...lines, formatHealthHeadline(overview)]
+  return [...overview.reasons.filter((reason) => !isGroupAlarm(reason)).flatMap(formatReason), formatHealthHeadline(overview)]
 }
+
+/** Formats the alarms about the primaries of failover groups, which `formatVerdict` omits. */
+export const formatGroupAlarms = ({ reasons }: Overview): string[] => reasons.filter(isGroupAlarm).flatMap(formatReason)
+
+const formatReason = (reason: HealthReason): string[] => [
+  `${reason.health.toUpperCase()} ${formatReasonTitle(reason)}${reason.detail === undefined ? '' : `: ${reason.detail}`}`,
+  `  next: ${reason.command}`,
+]
 
 /** Formats the potential data loss and restore time next to the objectives. Returns no lines for a source without objectives. */
 export function formatObjectives(status: SourceStatus): string[] {
@@ -51,11 +63,10 @@ export function formatRepositoryUsage({ repository, usedBytes, warnBytes, maxByt
 
 /** Formats the point-in-time recovery windows of a source and the gaps in its WAL. */
 export function formatRecoveryWindows({ source, window, windowProblem }: SourceStatus): string[] {
-  if (windowProblem) return [`window of ${source}: UNKNOWN: ${windowProblem}`]
-  if (!window) return []
+  const lines = windowProblem ? [`window of ${source}: UNKNOWN: ${windowProblem}`] : []
+  if (!window) return lines
   const { windows, gaps } = window
-  if (windows.length === 0) return [`window of ${source}: NONE: there is no backup with its WAL`]
-  const lines: string[] = []
+  if (windows.length === 0 && !windowProblem) return [`window of ${source}: NONE: there is no backup with its WAL`]
   for (const { from } of windows.filter(({ isBackupOnly }) => isBackupOnly))
     lines.push(`only the moment ${from.time} (${from.lsn}) of ${source}, from ${from.label}: the WAL after it has expired`)
   for (const { timeline, from, to } of windows.filter(({ isBackupOnly }) => !isBackupOnly))
@@ -74,6 +85,14 @@ export function formatReplicas({ source, replicas = [] }: Pick<SourceOverview, '
       ? `replicas of ${source} in ${repository}: ${points}, the newest ${newest}, ${ageHours.toFixed(1)} h old`
       : `replicas of ${source} in ${repository}: NONE`,
   )
+}
+
+/** Formats one line per site and source: whether the source could be restored without that site. */
+export function formatSiteLosses(sources: readonly SourceOverview[]): string[] {
+  const lines = sources.flatMap(({ source, withoutSite = [] }) =>
+    withoutSite.map((outcome) => `without ${outcome.site}: ${source} ${formatSiteLoss(outcome)}`),
+  )
+  return lines.sort()
 }
 
 /** Formats the output of `holdfast point stats`. */

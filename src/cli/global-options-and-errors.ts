@@ -88,9 +88,12 @@ export function buildProgram(groups: CommandGroups, wiring: CliWiring, streams?:
   let exitCode: number = EXIT.ok
   const program: CliCommand = new CliCommand('holdfast', async (handler, values) => {
     const { config, json } = program.opts()
-    const options = { config: config || process.env['HOLDFAST_CONFIG'] || DEFAULT_CONFIG_FILE, json }
+    const options = { config: config || process.env['HOLDFAST_CONFIG'] || DEFAULT_CONFIG_FILE, json, asOf: values['asOf'] }
     const context: CommandContext = { wiring, options, output: createOutput(json, streams), actor: values['requestedBy'] }
-    exitCode = (await handler(context, values)) || (context.isDegraded ? EXIT.degraded : EXIT.ok)
+    const explain = async (error: unknown) => {
+      throw error instanceof HoldfastError ? await (await import('./hidden-objects.ts')).explainError(error, context, values) : error
+    }
+    exitCode = (await handler(context, values).catch(explain)) || (context.isDegraded ? EXIT.degraded : EXIT.ok)
   })
   const exitCodes = Object.entries(EXIT).map(([name, code]) => `  ${String(code).padStart(3)}  ${EXIT_MEANINGS[name as keyof typeof EXIT]}`)
   program

@@ -8,6 +8,7 @@ import { addFailoverCommands } from './commands/failover.ts'
 import { addInitCommands } from './commands/init.ts'
 import { addKeyCommands } from './commands/keys.ts'
 import { addNotifyCommand } from './commands/notify.ts'
+import { addPgbackrestCommands } from './commands/pgbackrest.ts'
 import { addPointCommands } from './commands/points.ts'
 import { addPruneCommand } from './commands/prune.ts'
 import { addReportCommand } from './commands/report.ts'
@@ -25,7 +26,7 @@ import type { Streams } from './output.ts'
 const COMMAND_GROUPS: CommandGroups = {
   'Setup:': [addInitCommands, addSetupCommands, addKeyCommands, addAccessCommands],
   'Services:': [addServerCommands, addServiceCommands],
-  'Backup:': [addBackupCommands, addPruneCommand, addPointCommands, addSetCommands, addWalCommands],
+  'Backup:': [addBackupCommands, addPruneCommand, addPointCommands, addSetCommands, addWalCommands, addPgbackrestCommands],
   'Restore:': [addRestoreCommands],
   'Failover:': [addFailoverCommands, addDrillCommands],
   'Monitoring:': [addStatusCommand, addRunCommands, addReportCommand, addAuditCommands, addNotifyCommand],

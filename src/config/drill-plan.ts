@@ -1,7 +1,10 @@
 /** Identifies the configuration that a drill tests, so that a later change of that configuration is noticed. */
 import { hash } from 'node:crypto'
 import canonicalize from 'canonicalize'
+import { NO_SITE } from '../contract/drills.ts'
 import type { Config, DrillConfig } from './schema.ts'
+import { listGroupSources } from './sites.ts'
+import { removeSite } from './without-site.ts'
 
 /** Returns the name of the source, set, failover group or scenario that a drill tests. */
 export function getDrillTarget(drill: DrillConfig): string {
@@ -28,7 +31,12 @@ const INLINE_PASSWORD = /(?<=password=)('(\\.|[^'])*'|\S+)|(?<=:\/\/)[^/@\s]+(?=
 export function hashDrillPlan(config: Config, drill: DrillConfig): string {
   const scenario = drill.scenario === undefined ? undefined : config.scenarios[drill.scenario]
   const questions = drill.scope === 'tabletop' ? scenario?.questions : undefined
-  const plan = { ...collectTested(config, drill), scenario: scenario && { ...omitUnrelated(scenario), questions } }
+  // Without a site, a recovery depends on the replicas and on the site of each host.
+  const isOutage = drill.scope !== 'tabletop' && (scenario?.lose ?? NO_SITE) !== NO_SITE
+  const plan = {
+    ...collectTested(isOutage ? removeSite(config, { site: scenario?.lose ?? '' }) : config, drill),
+    scenario: scenario && { ...omitUnrelated(scenario), questions },
+  }
   const withoutCredentials: unknown = JSON.parse(JSON.stringify(plan), (key, value: unknown) => {
     const isPrivateKey = key === 'key' && typeof value === 'string'
     if (isPrivateKey || CREDENTIAL_SETTING.test(key)) return undefined
@@ -46,9 +54,7 @@ function collectTested(config: Config, drill: DrillConfig): object {
     return { set: omitUnrelated(set), sources: collectSources(config, members) }
   }
   const group = config.failoverGroups[target]
-  const members = Object.entries(config.sources).flatMap(([name, source]) =>
-    name === group?.source || ('group' in source && source.group === target) ? name : [],
-  )
+  const members = listGroupSources(config, target)
   const groupJson = JSON.stringify(group ?? {})
   const applications = Object.entries(config.applications).filter(([name]) => groupJson.includes(`"application":"${name}"`))
   return { group: omitUnrelated(group), sources: collectSources(config, members), applications: Object.fromEntries(applications) }

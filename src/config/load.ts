@@ -99,7 +99,8 @@ function mapPaths(value: unknown, change: (path: string, at: ConfigPath) => stri
 }
 
 function isPathSetting(at: ConfigPath): boolean {
-  const [part, , key, inner] = at
+  const [part, name, key, inner] = at
+  if (part === 'access' && String(name).endsWith('Dirs')) return true
   if (part === 'repositories' && key === 'path') return true
   if (part === 'sources' && key === 'gpg' && inner === 'home') return true
   return PATH_KEY.test(String(at.at(-1))) && !USER_KEYED_MAPPINGS.includes(String(at.at(-2)))

@@ -1,7 +1,10 @@
 /** Lookups in the configuration: entries by name, and the repositories and WAL archives that belong to a source. */
 import { errors } from '../core/errors.ts'
 import { ENTRY_RANGE_PATTERN } from '../core/wal-entry-ranges.ts'
+import { listPgbackrestRepositories, type PgbackrestRepository } from '../drivers/postgres-physical/pgbackrest/repositories.ts'
 import type { Config, DrillConfig, SourceConfig } from './schema.ts'
+
+export { listPgbackrestRepositories, type PgbackrestRepository }
 
 /**
  * Returns the entry with this name from a section of the configuration.
@@ -51,6 +54,32 @@ export function listSourceRepositories(source: Pick<SourceConfig, 'repository' |
 }
 
 /**
+ * Lists the catalogs that can refer to the backups and WAL of one pgBackRest repository: one for each source that uses the stanza there,
+ * including the source `name`. Empty if that source does not use pgBackRest.
+ *
+ * @param repository - A replica repository of the source. By default, its own repository.
+ */
+export function listStanzaCatalogs(config: Pick<Config, 'sources'>, name: string, repository?: string) {
+  const own = getSourceConfig(config, name)
+  if (!('stanza' in own)) return []
+  const replicaFile = listReplicaTargets(own).find(({ to }) => to === repository)?.pgbackrestConfig
+  return Object.entries(config.sources).flatMap(([source, other]) => {
+    if (!('stanza' in other) || other.stanza !== own.stanza) return []
+    const match = listPgbackrestRepositories(other).find(
+      ({ pgbackrestConfig }) => pgbackrestConfig === (replicaFile ?? own.pgbackrestConfig),
+    )
+    // The paths of two sources can differ for the same repository, for example because they are on different hosts.
+    return match || !replicaFile ? { source, repository: (match ?? other).repository } : []
+  })
+}
+
+/** Returns the site of a host: from `hosts`, or else the site of a failover group that runs on it. Undefined if it has none. */
+export function getHostSite({ hosts, failoverGroups }: Pick<Config, 'hosts' | 'failoverGroups'>, host: string): string | undefined {
+  const groupSites = Object.values(failoverGroups).flatMap(({ sites }) => Object.entries(sites))
+  return hosts[host]?.site ?? groupSites.find(([, site]) => site.host === host)?.[0]
+}
+
+/**
  * Returns the repositories to search for a recovery point: `repository` if it is given, otherwise all repositories of the source.
  *
  * @param name - The name of the source, for the error message.
@@ -71,7 +100,7 @@ export function selectRepositories(
 }
 
 /** Returns the names of the source's `holdfast wal push` archives: the current archive first, then the archives that it used earlier. */
-function listSourceArchives(source: SourceConfig): string[] {
+export function listSourceArchives(source: SourceConfig): string[] {
   const wal = 'wal' in source ? source.wal : undefined
   return wal && 'archive' in wal ? [wal.archive, ...wal.previousArchives] : []
 }

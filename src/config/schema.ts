@@ -35,6 +35,13 @@ export const configSchema = z.strictObject({
     })
     .default({ address: '127.0.0.1:7233', namespace: 'default' }),
   repositories: z.record(name, repositorySchema),
+  pruneHost: name
+    .optional()
+    .describe('host whose worker deletes from the repositories, so that the keys of all others need only read and add'),
+  hosts: z
+    .record(name, z.strictObject({ site: name.describe('site or region whose loss would make this host unavailable, like east') }))
+    .default({})
+    .describe('the site of each host. The host of a site of a failover group needs no entry'),
   encryption: z.strictObject({
     recipients: z
       .array(z.string().regex(/^age1/, 'an age recipient begins with age1'))
@@ -66,5 +73,5 @@ export const configSchema = z.strictObject({
   access: accessSchema.prefault({}),
   notifications: notificationsSchema.prefault({}),
 })
-/** A parsed configuration with defaults applied. Secret references are not resolved. */
-export type Config = z.infer<typeof configSchema>
+/** A parsed configuration with defaults applied. Secret references are not resolved. Only `viewConfigAsOf` sets `asOf` and `present`. */
+export type Config = z.infer<typeof configSchema> & { asOf?: string; present?: Config }

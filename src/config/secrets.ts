@@ -50,7 +50,11 @@ async function resolveReference(reference: string, inner: string): Promise<strin
     throw secretMissingError(reference, 'it is not a reference to a secret', `write ${example('env')} or ${example('file')}`)
   const value = kind === 'env' ? process.env[name] : await readSecretFile(reference, name)
   if (value === undefined)
-    throw secretMissingError(reference, 'there is no such environment variable', `set the environment variable ${name} for the worker`)
+    throw secretMissingError(
+      reference,
+      'there is no such environment variable',
+      `set the environment variable ${name} for the worker, and restart it`,
+    )
   if (value === '') throw secretMissingError(reference, 'it is empty', `give ${name} a value`)
   hideSecret(value)
   return value

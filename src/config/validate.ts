@@ -10,6 +10,7 @@ import { kindOfSchedule } from '../core/ids.ts'
 import { sortByDependencies } from '../core/sets.ts'
 import { isArchiveClass } from '../core/storage-classes.ts'
 import { parseDateRange, parseWeeklyWindow } from '../core/time-windows.ts'
+import { NO_SITE } from '../contract/drills.ts'
 import { type ConfigPath, didYouMean } from './locate-problems.ts'
 import { canAnnounceDrills } from './schema/drills.ts'
 import { SCHEDULE_RULES } from './schema/retention.ts'
@@ -30,7 +31,9 @@ export function validateSemantics(config: unknown, report: Report): void {
       checkSyntax(['bandwidth', 'at', index, 'window'], asFields(limit).window, parseWeeklyWindow, reportRepository)
     checkTimezone(['bandwidth', 'timezone'], timezone, reportRepository)
     const pgbackrestSources = asEntries(sources).flatMap(([name, source]) =>
-      source.repository === key && usesPgbackrest(source) ? name : [],
+      usesPgbackrest(source) && [source.repository, ...asList(source.replicas).map((replica) => asFields(replica).to)].includes(key)
+        ? name
+        : [],
     )
     checkTransitions(repository, pgbackrestSources, reportRepository)
   }
@@ -56,6 +59,31 @@ export function validateSemantics(config: unknown, report: Report): void {
   if (hasMixedRecipientTypes([...asList(recipients), breakGlass].filter((entry) => typeof entry === 'string')))
     report(['encryption'], 'age cannot encrypt for post-quantum keys (age1pq1…) and other keys together: use one kind, also for breakGlass')
   checkSigning(asFields(signing), report)
+  checkSiteNames(sections, report)
+}
+
+/**
+ * Reports a scenario that loses an unknown site, and a site that resembles a site of a failover group in which no repository is. A
+ * repository with a misspelled site would seem to survive the loss of its real site.
+ */
+function checkSiteNames(sections: Fields, report: Report): void {
+  const listNamed = (section: string) =>
+    asEntries(sections[section]).flatMap(([key, { site }]) => (typeof site === 'string' ? { path: [section, key, 'site'], site } : []))
+  const named = [...listNamed('repositories'), ...listNamed('hosts')]
+  const ofGroups = asEntries(sections.failoverGroups).flatMap(([, { sites }]) =>
+    asEntries(sites).map(([name, { host }]) => String(asFields(asFields(sections.hosts)[String(host)]).site ?? name)),
+  )
+  const vacant = ofGroups.filter((name) => !listNamed('repositories').some(({ site }) => site === name))
+  const sortLetters = (name: string) => [...name].sort().join('')
+  for (const { path, site } of named.filter(({ site }) => !ofGroups.includes(site))) {
+    const resembles = (name: string) =>
+      didYouMean(site, [name]) || sortLetters(site) === sortLetters(name) || name.includes(site) || site.includes(name)
+    const meant = vacant.find(resembles)
+    if (meant)
+      report(path, `did you mean "${meant}", the site of a failover group? If "${site}" is another site, give it a less similar name`)
+  }
+  const known = Object.fromEntries([...ofGroups, ...named.map(({ site }) => site), NO_SITE].map((name) => [name, true]))
+  for (const [key, { lose }] of asEntries(sections.scenarios)) checkReference(['scenarios', key, 'lose'], lose, 'site', known, report)
 }
 
 /** Returns a `report` function whose paths are relative to `prefix`. */
@@ -168,6 +196,11 @@ function checkDrill(drill: Fields, sections: Fields, report: Report): void {
   const scenario = asFields(scenarios)[String(drill.scenario)]
   if (drill.scope === 'tabletop' && scenario !== undefined && asList(asFields(scenario).questions).length === 0)
     report(['scenario'], `a tabletop exercise needs questions: add them to scenarios.${drill.scenario}.questions`)
+  if (drill.scope === 'failover' && (asFields(scenario).lose ?? NO_SITE) !== NO_SITE)
+    report(
+      ['scenario'],
+      'a failover drill needs both sites, so it cannot test the loss of one: use the scope rehearsal, or another scenario',
+    )
   if (drill.notice !== undefined) checkNotice(drill, sections, report)
 }
 
@@ -240,12 +273,16 @@ function asList(value: unknown): unknown[] {
 /** Reports unknown and duplicate replica repositories, invalid schedules, and sources that cannot be replicated. */
 function checkReplicaTargets(source: Fields, repositories: unknown, report: Report): void {
   const replicas = asList(source.replicas).map((replica): Fields => (typeof replica === 'string' ? { to: replica } : asFields(replica)))
-  if (replicas.length > 0 && usesPgbackrest(source)) {
-    const hint = 'leave replicas out, and configure a second repository there (repo2-path, or repo2-type=s3)'
-    report(['replicas'], `postgres-physical keeps its backups in the repository of pgBackRest: ${hint}`)
-  }
-  for (const [index, { to, schedule }] of replicas.entries()) {
+  for (const [index, replica] of replicas.entries()) {
+    const { to, schedule, pgbackrestConfig } = replica
     const path = ['replicas', index]
+    if (usesPgbackrest(source) && pgbackrestConfig === undefined)
+      report(path, 'a replica of a source that uses pgBackRest needs its own pgbackrestConfig: see docs/two-regions.md')
+    for (const key of usesPgbackrest(source) ? ['kinds', 'newest', 'schedule'] : [])
+      if (key in replica)
+        report([...path, key], 'each pgBackRest repository takes its own backups, on the schedules of the source: remove this setting')
+    if (!usesPgbackrest(source) && pgbackrestConfig !== undefined)
+      report([...path, 'pgbackrestConfig'], 'this source does not use pgBackRest: remove this setting')
     checkReference(path, to, 'repository', repositories, report)
     checkSchedule([...path, 'schedule'], schedule, report)
     if (typeof to !== 'string') continue

@@ -1,6 +1,7 @@
 /** Requests that wait for a person: the confirmation of a destructive operation, and the approval of a failover. */
 import { defineUpdate } from '@temporalio/workflow'
 import { z } from 'zod'
+import { AUTHENTICATIONS } from '../core/person-names.ts'
 
 /** The existing items, such as files, that an operation would overwrite or remove. */
 export interface ItemsAtRisk {
@@ -43,8 +44,11 @@ export interface PendingDecision {
   notice?: string
 }
 
+/** The fields that identify the sender of an update. Only the server sets `authentication`, and no API route accepts either field. */
+export const actorFields = { actor: z.string().min(1), authentication: z.enum(AUTHENTICATIONS).optional() }
+
 export const confirmationInput = z.strictObject({
-  actor: z.string().min(1),
+  ...actorFields,
   preview: z.number().int().positive().describe('the number of the preview that was reviewed'),
   reason: z.string().optional().describe('a comment for the audit log'),
 })

@@ -15,6 +15,15 @@ export type { ObjectiveResult, RecoveryMeasurement } from '../core/measurement.t
 export const DRILL_SCOPES = ['restore', 'rehearsal', 'failover', 'tabletop'] as const
 export type DrillScope = (typeof DRILL_SCOPES)[number]
 
+/** The value of a scenario's `lose` if no site is lost, as after the corruption of data. */
+export const NO_SITE = 'nothing'
+
+/** The site that a drill treats as lost. `host` restores the sources whose own host is lost with it. */
+export interface SiteOutage {
+  site: string
+  host?: string
+}
+
 /** One comparison that a run made. */
 export interface CheckOutcome {
   name: string
@@ -72,6 +81,8 @@ export interface DrillIdentity {
   /** The tested source, set, failover group or, for a tabletop exercise, scenario. */
   target: string
   scenario?: string
+  /** The site that the drill was not allowed to use. */
+  lose?: string
   /** The hash of the configuration that the drill tested. The drill counts only while this hash is current. */
   planHash: string
   verdict: DrillVerdict

@@ -37,7 +37,6 @@ export interface FailoverPlan {
   source?: string
   /** True if the worker on the old primary's host answered in time. */
   fromReachable: boolean
-  fromRunning: boolean
   lag: {
     known: boolean
     /** True if the standby had to confirm every commit. `text` then states the assumptions, and the lag limit does not apply. */
@@ -78,6 +77,10 @@ export interface PlanStep {
   text: string
   /** The host whose worker runs the step. By default, a control worker runs it. */
   host?: string
+  /** In an unplanned failover, true if `host` is in the old primary's site and that primary's worker does not answer. */
+  isInLostSite?: boolean
+  /** True if the step does not run, because its host is in the lost site and does not answer either. */
+  isLeftOut?: boolean
   timeoutSeconds: number
   /** True if a rollback undoes the step. */
   hasUndo: boolean
@@ -118,6 +121,8 @@ export interface PromoteSummary {
   timeline: number
   forkLsn: string
   alreadyPromoted: boolean
+  /** True if `restore_command` stalled, so that the standby was restarted and promoted without it. */
+  isArchiveSkipped?: boolean
   lastCanary?: string
   /** The commit time of the last transaction that the standby replayed before its promotion. */
   lastCommitAt?: string
@@ -159,10 +164,10 @@ export interface SwitchReport {
   /**
    * The data that the failover may have lost.
    *
-   * - `boundBytes`: an estimate of the loss, taken from the replication lag. Set only if the last WAL could not be replayed.
+   * - `isUnknown`: true if the fence was not verified, so that the loss has no upper bound.
    * - `lastCanary`: the time of the last test write that reached the new primary.
    */
-  loss: { isZero: boolean; boundBytes?: number; lastCanary?: string; text: string }
+  loss: { isZero: boolean; isUnknown?: boolean; lastCanary?: string; text: string }
   firstWrite: FirstWriteSummary
   /** The time until which the old primary was kept closed to clients. Absent if DNS was not changed. */
   dnsCacheExpiresAt?: string
@@ -174,8 +179,16 @@ export interface SwitchReport {
 
 /** The report of a completed failover. */
 export interface FailoverReport extends SwitchReport {
+  /** The WAL segment and the recovery point that protect a new primary without a standby. Each is absent unless it was observed. */
+  protection?: { segment?: string; backup?: string }
   approvals: string[]
   guaranteesLost: string[]
+}
+
+/** The memo `unprotected` of a switch: `source` needs a backup that starts after `since` (ISO 8601). */
+export interface UnprotectedSource {
+  source: string
+  since: string
 }
 
 /** Writes that the old primary committed but did not replicate before the failover. */
@@ -258,6 +271,9 @@ export interface SynchronousEvidence {
   standbyStartedAt: string
 }
 
+/** The result of connecting to a database port. `no answer` covers dropped packets and missing routes, and proves nothing. */
+export type PortState = 'answers' | 'refused' | 'no answer'
+
 /** The state of one site, as reported by the worker on its host. `reachable` is false if that worker did not answer in time. */
 export interface SiteFacts {
   reachable: boolean
@@ -269,6 +285,8 @@ export interface SiteFacts {
   /** True if a fence blocks the start of the site's PostgreSQL server. */
   isFenced: boolean
   epoch: number
+  /** The epoch of the failover that made the site the primary, if Holdfast promoted it. */
+  promotedEpoch?: number
   /** Set if the server answers. */
   synchronous?: SynchronousState
   /** The same settings from the configuration files. Set if the server does not answer, but its files can be read. */
@@ -289,4 +307,6 @@ export interface SiteFacts {
   walLevel?: string
   /** The `host:port` at which the site's PostgreSQL server accepts connections. Only set if the site's Holdfast worker is unreachable. */
   listenAddress?: string
+  /** On a standby before an unplanned failover: its observations of the primary. The times are in ISO 8601 format. */
+  peer?: { port: PortState; lastMessageAt?: string; lastCommitAt?: string }
 }

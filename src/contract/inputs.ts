@@ -3,6 +3,7 @@
  * connection strings.
  */
 import { z } from 'zod'
+import { FALLBACK_TAG, IMPORTED_TAG } from '../core/ids.ts'
 import { DRILL_SCOPES } from './drills.ts'
 import { POINT_KINDS, VERIFICATION_DEPTHS } from './queues-and-roles.ts'
 
@@ -39,12 +40,15 @@ const confirmable = {
 }
 const shortDuration = z.string().regex(/^\d{1,2}[sm]$/, 'write up to 99 seconds or minutes, like 15m')
 const duration = z.string().regex(/^\d+[smhd]$/, 'write a duration as a number and s, m, h or d, like 15m')
-const schemaVersion = z.union([z.string().min(1), z.number()])
+/** A version becomes part of a migration's command, so it must not be able to add an option, a shell command or SQL. */
+const SCHEMA_VERSION = 'write a version with letters, digits and . _ + -, like 3 or 2026.1'
+const schemaVersion = z.union([z.string().regex(/^\w+([.+-]\w+)*$/, SCHEMA_VERSION), z.number().nonnegative(SCHEMA_VERSION)])
 
 const TIME = 'write a time with its offset, like 2026-01-15T12:00:00+01:00'
 const TIMELINE = 'a timeline must be a whole number from 1, like 2'
 const SEQUENCE = 'a sequence must be an event sequence number, like 12345'
 const time = z.iso.datetime({ offset: true, error: TIME })
+const asOf = time.optional().describe('read the repositories as they were at this time; needs S3 buckets with versioning')
 const sequence = z.number(SEQUENCE).int(SEQUENCE).nonnegative(SEQUENCE)
 
 /** The target of a point-in-time recovery. Exactly one field must be set, apart from the optional `timeline`. */
@@ -94,6 +98,7 @@ export const WORKFLOWS = {
         schemaVersion: z.union([z.string(), z.number()]).optional(),
         verify: z.enum(VERIFICATION_DEPTHS).optional().describe('verify the backup immediately, at this depth'),
         wait: z.boolean().optional().describe('if another run holds the source, wait instead of failing with BUSY'),
+        repository: repository.describe('store the backup only in this repository of the source'),
       })
     },
     example: { source: 'orders' },
@@ -124,6 +129,7 @@ export const WORKFLOWS = {
         depth: z.enum(VERIFICATION_DEPTHS).default('full'),
         keep: z.boolean().default(false),
         repository,
+        asOf,
         retrieve: z.boolean().default(false).describe('retrieve the recovery point from an archive storage class first, which takes hours'),
       })
     },
@@ -138,6 +144,7 @@ export const WORKFLOWS = {
         requestedBy: person,
         target: z.enum(['new-instance', 'in-place']).default('new-instance'),
         repository,
+        asOf,
         scenario,
         confirm: z.string().optional().describe('restore in place without a preview: the fingerprint of the live system that is replaced'),
         ...confirmable,
@@ -174,6 +181,7 @@ export const WORKFLOWS = {
           .optional()
           .describe('false: use only archived WAL, and do not make the live server archive its current segment'),
         repository,
+        asOf,
         scenario,
         reason: reason.optional(),
       })
@@ -215,6 +223,7 @@ export const WORKFLOWS = {
           .describe('the id of a recovery set, like 20251018_214530_everything; by default the newest complete one'),
         requestedBy: person,
         confirm: z.string().optional().describe('restore without a preview: the fingerprint that an earlier preview showed'),
+        asOf,
         scenario,
         ...confirmable,
       })
@@ -292,7 +301,7 @@ export const WORKFLOWS = {
         discardOldData: z
           .boolean()
           .default(false)
-          .describe('set by a restore in place: the standby has no data of its own, so nothing is exported or kept'),
+          .describe('internal, and refused in a request: a restore in place sets it if the standby has no data of its own'),
       })
     },
     example: { group: 'orders', requestedBy: 'ana' },
@@ -314,7 +323,7 @@ export const WORKFLOWS = {
           target: z.string().min(1).optional().describe('the source, set, failover group or, for a tabletop exercise, scenario'),
           scenario: z.string().min(1).optional().describe('the scenario whose objectives apply'),
           from: z.enum(['newest', 'random', 'random-time']).optional().describe('restore: the recovery point or moment to restore'),
-          host: z.string().min(1).optional().describe('rehearsal: the host of the scratch servers'),
+          host: z.string().min(1).optional().describe('rehearsal, or restore without a site: the host of the scratch servers'),
           stay: duration.optional().describe('failover: how long the other site serves'),
           answerWithin: duration.optional().describe('tabletop: the time allowed for each answer'),
           dueAt: time.optional().describe('send the notice as configured, and start at this time instead of now'),
@@ -433,6 +442,25 @@ export const WORKFLOWS = {
     example: { source: 'orders' },
   },
 } as const
+
+/**
+ * The input values that only a parent workflow may set, by field. They discard a standby's data, lift the quota and the queue order of a
+ * backup, or change how it is replicated and pruned.
+ */
+const INTERNAL_VALUES: Record<string, unknown[]> = {
+  discardOldData: [true],
+  kind: ['pre_restore', 'post_failover'],
+  tags: [FALLBACK_TAG, IMPORTED_TAG],
+}
+
+/** Returns the reason to refuse a valid input that comes from a client or a schedule, or undefined if it has no internal value. */
+export function findInternalValue(input: Record<string, unknown>): string | undefined {
+  for (const [field, internal] of Object.entries(INTERNAL_VALUES))
+    for (const value of [input[field]].flat())
+      if (internal.includes(value)) return `the value ${value} of ${field} is internal: only Holdfast's own workflows may set it`
+  return undefined
+}
+
 /** The name of a public workflow. */
 export type WorkflowType = keyof typeof WORKFLOWS
 /** The input of a workflow as a caller writes it: fields with a default are optional. */

@@ -5,7 +5,7 @@ import { isoTime } from '../core/records.ts'
 const listedInstanceSchema = z.object({
   source: z.string(),
   instance: z.string(),
-  host: z.string().optional().describe('absent if the instance is on a worker of the shared data queue'),
+  host: z.string().optional().describe('the host of the source, or else the name of the data worker'),
   recoveryPoint: z.string().describe('the restored recovery point, or the base backup of a point-in-time recovery'),
   recoveredTo: z.string().optional().describe('the time or position at which a point-in-time recovery stopped'),
   owner: z.string().optional().describe('who started the restore'),

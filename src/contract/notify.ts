@@ -4,12 +4,19 @@
 export const SEVERITIES = ['P1', 'P2', 'P3', 'P4'] as const
 export type Severity = (typeof SEVERITIES)[number]
 
+/** The signal that makes a `notify` run check for incidents at once. */
+export const CHECK_NOW_SIGNAL = 'checkNow'
+
 /** Every kind of incident with its default severity, which `notifications.incidents` can override. */
 export const INCIDENT_KINDS = {
+  /** The incident kind for a failover group that has no primary or two, or whose old primary may still accept writes. */
+  primary: 'P1',
   /** The incident kind for a failover or failback that is running, or that failed part-way. */
   switch: 'P1',
   /** The incident kind for a run that is waiting for an operator's decision. */
   waiting: 'P1',
+  /** The incident kind for a repository that has lost records without a signed deletion. */
+  loss: 'P1',
   /** The incident kind for a source whose last backup or verification failed. */
   failing: 'P2',
   stale: 'P2',

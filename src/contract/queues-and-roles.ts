@@ -17,6 +17,11 @@ export const hostQueue = (host: string): string => `${HOST_QUEUE}${host}`
 /** Returns the host of a host task queue, or undefined for any other queue. */
 export const hostOfQueue = (queue: string): string | undefined =>
   queue.startsWith(HOST_QUEUE) ? queue.slice(HOST_QUEUE.length) : undefined
+/**
+ * Returns true for the name of a data worker, such as `data-3fa9c1d2@node1`. Workflows use such a name like a host, to reach the worker
+ * that has their files. The name of a configured host never contains `@`.
+ */
+export const isDataWorker = (host: string | undefined): host is string => host?.includes('@') === true
 
 const LONG_ACTIVITIES = [
   'importBackup',

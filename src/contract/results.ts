@@ -31,6 +31,10 @@ export interface BackupResult {
   notes?: string[]
   /** The result of the verification, if one was requested with the backup. */
   verification?: { ok: boolean; depth: string }
+  /** The replica repository that has the recovery point `id`, if the source's own repository did not receive the backup. */
+  repository?: string
+  /** Every repository that has the backup, starting with that of `id`. Each pgBackRest repository has a recovery point of its own. */
+  storedIn: { repository: string; id: string }[]
   /** The repositories that now have a replica of the recovery point. */
   replicas?: string[]
   /** Data that retention deleted after this backup, one entry per repository. Absent if nothing was deleted. */
@@ -238,6 +242,8 @@ export interface ReplicationSummary {
   pruned?: PruneSummary[]
   to: string
   replicated: string[]
+  /** IDs of the backups that went to this repository during an outage, and were now copied to the source's own repository. */
+  returned?: string[]
   /** Number of bytes transferred. */
   bytes: number
   /** Number of replicas that this run verified. */
@@ -279,6 +285,15 @@ export interface ArchiveExpiry {
   unhealthy?: true
 }
 
+/** The state of one pgBackRest repository after a WAL switch. */
+export interface WalCatchUp {
+  repository: string
+  /** The number of WAL files that the repository had missed, and has now received from another repository. */
+  copied: number
+  /** Set if the repository may still lack WAL, for example because it is unreachable. */
+  problem?: string
+}
+
 /** The result of pruning the snapshots that a database engine keeps on the source host. */
 export interface SnapshotExpiry {
   removed: number
@@ -293,6 +308,8 @@ export interface RetentionReport {
   repository?: string
   /** The source's own repository at the time of planning. Absent for a replica. */
   ownRepository?: string
+  /** The host whose worker deletes, if the configuration names one. */
+  pruneHost?: string
   keep: { id: string; reasons: string[] }[]
   delete: { id: string; reason: string; label?: string }[]
   /** Recovery points that were not deleted because of an object lock. */
@@ -421,7 +438,7 @@ export interface WorkflowResults {
   rotateKeys: { sources: RotationReport[] } & RunCompletion
   checkKeys: { sources: KeyCheck[] } & RunCompletion
   notify: NotifyState & Pick<RunCompletion, 'outcome'>
-  walSwitch: { segment: string }
+  walSwitch: { segment: string; repositories?: WalCatchUp[]; warnings?: string[] }
 }
 
 /** The result of the workflow type `T`. */

@@ -1,13 +1,17 @@
 /** Updates, queries and signals that the CLI, the web UI and running workflows exchange. */
 import { defineQuery, defineSignal, defineUpdate } from '@temporalio/workflow'
 import { z } from 'zod'
-import type { PendingDecision } from './decisions.ts'
+import type { Authentication } from '../core/person-names.ts'
+import { actorFields, type PendingDecision } from './decisions.ts'
 import type { RunPhase } from './search-attributes.ts'
 
-export const actionInput = z.strictObject({ actor: z.string().min(1), reason: z.string().min(1) })
+export const actionInput = z.strictObject({ ...actorFields, reason: z.string().min(1) })
 const approveInput = actionInput.extend({ planHash: z.string().min(1) })
 const stepInput = actionInput.extend({ step: z.string().min(1) })
 const attestInput = actionInput.extend({ secondPerson: z.string().min(1) })
+const continuationInput = actionInput.extend({ acceptLoss: z.boolean().optional() })
+/** A request to continue a planned switch as an unplanned failover. */
+export type Continuation = z.infer<typeof continuationInput>
 export type OperatorActionInput = z.infer<typeof actionInput>
 export type Approval = z.infer<typeof approveInput>
 export type StepAction = z.infer<typeof stepInput>
@@ -54,6 +58,10 @@ export const UPDATES = {
   completeStep: { schema: stepInput, description: 'report that a manual step of a failover plan is done' },
   abort: { schema: actionInput, description: 'stop a run and undo its steps; refused after the promotion' },
   attestFenced: { schema: attestInput, description: 'confirm with a second person that an unreachable host accepts no writes' },
+  continueUnplanned: {
+    schema: continuationInput,
+    description: 'continue a parked planned switch as an unplanned failover, after a new approval',
+  },
 } as const
 
 /** `stopped` is the status of a step that was running when its run was cancelled or ended. */
@@ -81,9 +89,20 @@ export interface RunView {
   decision?: PendingDecision
   plan?: { hash: string; text: string[]; approvals: string[]; requiredApprovals: number }
   /** The actions of operators, in order. `refused` is the reason why an action had no effect. */
-  log: { at: string; actor: string; action: string; reason: string; step?: string; secondPerson?: string; refused?: string }[]
+  log: {
+    at: string
+    actor: string
+    authentication?: Authentication
+    action: string
+    reason: string
+    step?: string
+    secondPerson?: string
+    refused?: string
+  }[]
   /** True once the run has passed its point of no return, such as the promotion of a standby, and can no longer be aborted. */
   isIrreversible: boolean
+  /** True while a finished switch only waits, for DNS caches or a backup. A cancellation ends that wait. */
+  isCancellable?: boolean
 }
 /** Returns the current progress of a run. */
 export const viewQuery = defineQuery<RunView>('view')
@@ -96,6 +115,8 @@ export interface LockRequest {
   priority: number
   wait: boolean
   description: string
+  /** If true, a preempted backup gets no time to stop, because its host is unreachable. */
+  isHostLost?: boolean
   /** The parent of the requesting workflow, if any. A child workflow shares the lock that its parent holds. */
   parent?: { workflowId: string; runId: string }
 }
@@ -130,7 +151,7 @@ export const lockQuery = defineQuery<LockView>('holder')
 /** The outcome fields that workflow results share. */
 export interface RunCompletion {
   outcome: 'success' | 'degraded'
-  /** The reason why the run's audit record could not be written. Absent if the record was written. */
+  /** The reason why the run's audit record could not be written. A worker writes it later. Absent if it was written. */
   recordMissing?: string
   /** The time that the run and its children waited for people. Absent if they did not wait. */
   waitingSeconds?: number

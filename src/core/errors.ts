@@ -105,7 +105,7 @@ export const ERRORS = {
   POINT_PROTECTED: entry(false, EXIT.refused, 'release the hold, or first delete the recovery points that depend on it'),
   BUSY: entry(false, EXIT.busy, 'wait for the other run to finish, or cancel it'),
   PREEMPTED: entry(false, EXIT.busy, 'start the run again after the failover has finished'),
-  APPROVAL_REFUSED: entry(false, EXIT.refused, 'ask another person to approve the current plan'),
+  APPROVAL_REFUSED: entry(false, EXIT.refused, 'see which actions the run accepts now: holdfast run show <run>'),
   REJECTED: entry(false, EXIT.refused, 'read the reason for the rejection, then start a new run'),
   ABORTED: entry(false, EXIT.refused, 'read the reason for the abort before you start a new run'),
   PAST_NO_RETURN: entry(
@@ -117,7 +117,7 @@ export const ERRORS = {
   LAG_TOO_LARGE: entry(
     false,
     EXIT.refused,
-    'wait until the standby has caught up, or accept the loss: holdfast failover <group> --accept-loss --reason <text>',
+    'if the primary runs, wait until the standby has caught up; otherwise accept the loss: holdfast failover <group> --accept-loss --reason <text>',
   ),
   FENCE_UNVERIFIED: entry(
     false,

@@ -15,6 +15,11 @@ export const POINT_KINDS = [
 ] as const
 export type PointKind = (typeof POINT_KINDS)[number]
 
+/** The tag of every imported recovery point, whatever its kind. */
+export const IMPORTED_TAG = 'imported'
+/** The tag of a backup that went to a replica repository instead of the source's own repository. */
+export const FALLBACK_TAG = 'fallback'
+
 /** Returns the kind of recovery point that a schedule with this name creates, or undefined if it creates none. */
 export function kindOfSchedule(name: string): PointKind | undefined {
   // Logical dumps have no kind of their own. `scheduled` distinguishes them from manual backups.

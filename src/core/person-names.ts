@@ -5,6 +5,10 @@
  * parentheses, so the two are never mistaken for each other.
  */
 
+/** How the server identified a person. `declared` means that nobody checked the name, as on the command line. */
+export const AUTHENTICATIONS = ['token', 'link', 'oidc', 'proxy', 'declared'] as const
+export type Authentication = (typeof AUTHENTICATIONS)[number]
+
 const OIDC_NAME = /^(.*) \(oidc:([0-9a-f]+)\)$/
 
 /** Returns the recorded name of an OIDC user. `accountId` is in hex, and must not change when the user renames the account. */
@@ -13,11 +17,20 @@ export const formatOidcName = (displayName: string, accountId: string): string =
 /** Returns a name without the ID of an OIDC account. */
 export const getDisplayName = (name: string): string => OIDC_NAME.exec(name)?.[1] ?? name
 
+/** Removes the differences in case, accents, character width, spaces, punctuation and invisible characters. */
+const normalizeName = (name: string): string =>
+  getDisplayName(name.replace(/ \(agent\)$/, ''))
+    .normalize('NFKD')
+    .toLowerCase()
+    // Maps the remaining variants of a letter, such as ß and the final sigma.
+    .toUpperCase()
+    .replace(/[\u0300-\u036f]|[\p{P}\p{Z}\p{Cc}\p{Default_Ignorable_Code_Point}]/gu, '')
+
 /**
  * Returns true if two names may belong to one person, for the rules that need two people. Neither a renamed OIDC account nor a token with
- * the display name of that account counts as a second person.
+ * the display name of that account counts as a second person. Nor does another spelling of a name, or the agent of a person.
  */
 export function isSamePerson(first: string, second: string): boolean {
   const accountId = OIDC_NAME.exec(first)?.[2]
-  return getDisplayName(first) === getDisplayName(second) || (accountId !== undefined && accountId === OIDC_NAME.exec(second)?.[2])
+  return normalizeName(first) === normalizeName(second) || (accountId !== undefined && accountId === OIDC_NAME.exec(second)?.[2])
 }

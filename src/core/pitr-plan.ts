@@ -7,6 +7,8 @@ import {
   formatLsn,
   parseLsn,
   parseSegmentName,
+  parseSegmentTimeline,
+  type TimelineFork,
   type SegmentRange,
   listContiguousRanges,
   type WalSegmentId,
@@ -49,7 +51,13 @@ export interface RecoveryWindow {
   to: { lsn: string; time: string; wal: string }
   /** True if the window consists of a single backup, because the WAL after that backup was pruned. */
   isBackupOnly?: true
+  /** The time (ISO 8601) after which the timeline may hold only discarded writes, because another one has replaced it. */
+  replacedAt?: string
 }
+
+/** Returns the time up to which a window recovers the current history of its source, in epoch milliseconds. */
+export const getWindowEnd = ({ to, replacedAt = to.time }: RecoveryWindow): number => Math.min(Date.parse(to.time), Date.parse(replacedAt))
+
 export interface RecoveryGap {
   timeline: number
   afterWal: string
@@ -99,7 +107,7 @@ export function computePitrWindows(archive: WalArchiveListing, bases: readonly P
       const expired = after && isPrunedGap(range, after, archive, bases) ? true : undefined
       if (first && range.last.number >= forkSegment)
         windows.push({ ...buildWindow(timeline, range, first, archive), isBackupOnly: expired })
-      if (!after || after.first.number < forkSegment || after.first.number < oldest) continue
+      if (!after || after.first.number < forkSegment || after.first.number < oldest || isAbandoned(after, archive)) continue
       gaps.push({
         timeline,
         missing: after.first.number - range.last.number - 1,
@@ -119,7 +127,7 @@ export function computePitrWindows(archive: WalArchiveListing, bases: readonly P
  * @throws INPUT_INVALID if the target is malformed.
  * @throws NOT_FOUND if no backup exists.
  * @throws TARGET_OUT_OF_RANGE if the target is not recoverable. The message names the recoverable range.
- * @throws TARGET_AMBIGUOUS if several timelines differ at the target, or if all backups belong to another database system.
+ * @throws TARGET_AMBIGUOUS if several timelines differ at the target, if only a replaced timeline reaches it, or if all backups belong to another database system.
  */
 export function choosePitrBase(
   all: readonly PitrBase[],
@@ -133,10 +141,19 @@ export function choosePitrBase(
   const candidates = timelines.flatMap((timeline) => findCandidates(goal, timeline, archive, bases))
   // A timeline that has not diverged from an earlier candidate at the target yields the same state.
   const [only, ...others] = candidates.filter(
-    (branch, index) => !candidates.slice(0, index).some((earlier) => isBeforeFork(goal, earlier, branch, archive)),
+    (branch, index) => !candidates.slice(0, index).some((earlier) => isBeforeFork(goal, earlier.timeline, branch.timeline, archive)),
   )
   if (!only) throw outOfRangeError(target, bases, archive, timelines)
   if (others.length > 0) throw ambiguousTargetError(target, [only, ...others])
+  // The timeline that replaced it has a gap, but has received WAL more recently.
+  const successor = timelines.findLast(
+    (timeline) =>
+      timeline > only.timeline &&
+      !candidates.some((candidate) => candidate.timeline === timeline) &&
+      !isBeforeFork(goal, only.timeline, timeline, archive) &&
+      archive.segments.some(({ wal, storedAt }) => parseSegmentTimeline(wal) === timeline && storedAt > only.window.to.time),
+  )
+  if (successor) throw replacedTimelineError(target, only.timeline, successor)
   return { ...only, label: only.base.label }
 }
 
@@ -217,8 +234,8 @@ function selectBaseInRange(
   }
 }
 
-function isBeforeFork(goal: ParsedTarget, first: TimelineCandidate, other: TimelineCandidate, archive: WalArchiveListing): boolean {
-  const divergence = findDivergenceLsn(first.timeline, other.timeline, archive.histories)
+function isBeforeFork(goal: ParsedTarget, first: number, other: number, archive: WalArchiveListing): boolean {
+  const divergence = findDivergenceLsn(first, other, archive.histories)
   if (divergence === undefined) return false
   if (goal.kind === 'lsn') return goal.lsn <= divergence
   if (goal.kind !== 'time') return false
@@ -254,6 +271,16 @@ export function isInTimelineHistory(base: PitrBase, timeline: number, { historie
   if (base.timeline === timeline) return true
   const fork = histories[timeline]?.find((ancestor) => ancestor.timeline === base.timeline)
   return fork !== undefined && parseLsn(base.lsnStop) <= parseLsn(fork.lsn)
+}
+
+/**
+ * Returns true if the range starts after a child timeline forked, and archiving continued on that child. An old primary leaves such a range
+ * in a repository that it could not reach for a while. The gap before the range does not affect the current history.
+ */
+function isAbandoned({ first, lastStoredAt }: SegmentRange, { segments, histories, segmentBytes }: WalArchiveListing): boolean {
+  const hasForked = ({ timeline, lsn }: TimelineFork) =>
+    timeline === first.timeline && segmentNumberAt(parseLsn(lsn), segmentBytes) <= first.number
+  return segments.some(({ wal, storedAt }) => storedAt > lastStoredAt && histories[parseSegmentTimeline(wal)]?.some(hasForked))
 }
 
 /**
@@ -329,6 +356,15 @@ function ambiguousTargetError(target: RecoveryTargetSpec, branches: TimelineCand
     details: { timelines, windows: branches.map((branch) => branch.window) },
   })
 }
+
+const replacedTimelineError = (target: RecoveryTargetSpec, timeline: number, successor: number): HoldfastError =>
+  errors.targetAmbiguous(
+    `${describeTarget(target)} can be reached only on timeline ${timeline}, which timeline ${successor} has replaced`,
+    {
+      object: describeTarget(target),
+      next: `use a repository that has all WAL of timeline ${successor}, or add --timeline ${timeline} for the writes that a restore or failover discarded`,
+    },
+  )
 
 /** Formats a target for a message, such as `lsn 0/3000148 on timeline 2`. */
 export function describeTarget(target: RecoveryTargetSpec): string {

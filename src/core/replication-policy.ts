@@ -1,10 +1,13 @@
 /** Decides which recovery points to replicate, and since when a replica lags behind. */
-import type { PointKind } from './ids.ts'
+import { FALLBACK_TAG, type PointKind } from './ids.ts'
 import { newestFirst, findNewestPoint } from './select-point.ts'
 import { describeVerificationFailure } from './verification-failures.ts'
 import type { PointSummary } from './records.ts'
 import { planRetention, type RetentionRules } from './retention-policy.ts'
 import { findArchiveClass } from './storage-classes.ts'
+
+/** Returns true if the recovery point was stored in a replica repository instead of the source's own repository. */
+export const isFallbackPoint = ({ tags }: Pick<PointSummary, 'tags'>): boolean => tags.includes(FALLBACK_TAG)
 
 export interface ReplicationRules {
   kinds?: readonly PointKind[]
@@ -72,6 +75,16 @@ export function selectPointsToReplicate(
   }
 }
 
+/**
+ * Returns the IDs of the fallback recovery points that must be copied from a replica repository to the source's own repository, each after
+ * the backups that it depends on. Omits recovery points that the retention `rules` of the own repository would prune, that failed
+ * verification, or whose data is in pgBackRest.
+ */
+export function selectPointsToReturn(replica: readonly PointSummary[], own: readonly PointSummary[], rules: RetentionRules, now: Date) {
+  const candidates = replica.filter((point) => isFallbackPoint(point) && !point.label && !describeVerificationFailure(point, replica))
+  return withParents(selectRetainedMissing(candidates, own, rules, now), replica, own)
+}
+
 const isReplicatedKind = (kind: PointKind, kinds: ReplicationRules['kinds']) => (kinds ? kinds.includes(kind) : kind !== 'pre_restore')
 
 /**
@@ -89,7 +102,8 @@ export function findReplicaLagStart(
   const pending = newer.filter((point) => isReplicatedKind(point.kind, kinds) && describeVerificationFailure(point, primary) === undefined)
   const [oldest, next = Number.POSITIVE_INFINITY] = pending.map(({ createdAt }) => Date.parse(createdAt)).sort((a, b) => a - b)
   if (oldest === undefined) return undefined
-  if (!hasPoint(primary, newestReplica.id)) return newestReplica.createdAt
+  // A pgBackRest backup (with a label) never has a counterpart with the same ID.
+  if (!newestReplica.label && !hasPoint(primary, newestReplica.id)) return newestReplica.createdAt
   // Retention may have pruned earlier pending recovery points. The first was taken about one backup interval after `newestReplica`.
   return new Date(Math.min(oldest, Date.parse(newestReplica.createdAt) + next - oldest)).toISOString()
 }

@@ -1,6 +1,6 @@
 /** Decides which recovery points to keep and which to prune. Planning has no side effects, so a dry run matches a real run. */
 import { parseDurationSeconds } from './format.ts'
-import type { PointKind } from './ids.ts'
+import { IMPORTED_TAG, type PointKind } from './ids.ts'
 import { isFutureDated, newestFirst } from './select-point.ts'
 import { describeVerificationFailure } from './verification-failures.ts'
 import type { PointSummary } from './records.ts'
@@ -33,6 +33,8 @@ export interface RetentionRules extends KeepRules {
    * gradual loss of data.
    */
   keepDeclineReference?: boolean
+  /** IDs of the recovery points in a replica repository that the source's own repository has yet to receive. */
+  awaitingReturn?: readonly string[]
 }
 
 export interface RetentionPlan {
@@ -80,7 +82,8 @@ type KeepReasons = Map<PointSummary, string[]>
  * - The recovery points that a hold protects from deletion.
  * - All backups that a kept recovery point depends on.
  *
- * A count rule such as `daily: 7` is applied twice: to all recovery points, and to the verified ones only.
+ * A count rule such as `daily: 7` is applied twice: to all recovery points, and to the verified ones only. Backups of the current day (UTC)
+ * and imports never displace another recovery point of an earlier day, because taking a backup needs fewer rights than deleting one.
  */
 export function planRetention(
   points: readonly PointSummary[],
@@ -106,29 +109,50 @@ export function planRetention(
 function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Date): KeepReasons {
   const kept: KeepReasons = new Map()
   const keep = (point: PointSummary | undefined, reason: string) => {
-    if (point) kept.set(point, [...(kept.get(point) ?? []), reason])
+    if (point && !kept.get(point)?.includes(reason)) kept.set(point, [...(kept.get(point) ?? []), reason])
   }
   // Future-dated recovery points must not count as the newest. Otherwise every new backup would be pruned immediately.
   for (const point of all) if (isFutureDated(point, now.getTime())) keep(point, 'dated in the future')
   const points = all.filter((point) => !kept.has(point))
-  const regular = points.filter((point) => point.kind !== 'pre_restore')
-  keep(regular[0], 'newest')
-  keep(regular.find((point) => point.verified) ?? points.find((point) => point.verified), 'newest verified')
+  for (const [suffix, counted] of listCountedSubsets(points, now)) {
+    const reasons = [...selectByRules(counted, rules, now)].filter(([point]) => point && !(suffix && kept.has(point)))
+    for (const [point, reason] of reasons) keep(point, reason + suffix)
+  }
   const shrinkHold = findShrinkHold(all)
   keep(shrinkHold, 'held until the shrink of the source is accepted')
   for (const point of points) if (point.held && point !== shrinkHold) keep(point, 'held')
-  if (rules.keepDeclineReference) keep(findDeclineReference(points), 'largest recent backup, and the source is smaller now')
-  if (rules.pitrWindow)
-    for (const point of selectWindowBases(points, rules.pitrWindow, now))
-      keep(point, `needed for the ${rules.pitrWindow} point-in-time recovery window`)
+  for (const point of points) if (rules.awaitingReturn?.includes(point.id)) keep(point, "not yet copied to the source's own repository")
   for (const point of points)
     if (point.kind === 'pre_restore' && ageSeconds(point.createdAt, now) <= SAFETY_BACKUP_DAYS * 86_400)
       keep(point, `safety backup of the last ${SAFETY_BACKUP_DAYS} days`)
-  for (const { label, group, rules: groupRules } of groupByRules(regular, rules))
-    for (const [point, name] of applyKeepRules(group, groupRules, now))
-      if (!kept.get(point)?.includes(label + name)) keep(point, label + name)
   keepDependencies(all, kept, keep)
   return kept
+}
+
+/** Returns the distinct subsets of recovery points to which the rules apply, each with the suffix for its reasons. */
+function listCountedSubsets(points: PointSummary[], now: Date): [suffix: string, points: PointSummary[]][] {
+  const today = utcDay(now.toISOString())
+  const earlier = points.filter(({ createdAt }) => utcDay(createdAt) < today)
+  const withoutImports = (some: PointSummary[]) => some.filter(({ tags }) => !tags.includes(IMPORTED_TAG))
+  const subsets = Object.entries({
+    ' before today': earlier,
+    ' without imports': withoutImports(points),
+    ' before today, without imports': withoutImports(earlier),
+  })
+  return [['', points], ...subsets.filter(([, subset]) => subset.length < points.length)]
+}
+
+/** Applies the rules for which one recovery point can displace another. */
+function* selectByRules(points: PointSummary[], rules: RetentionRules, now: Date): Iterable<[PointSummary | undefined, string]> {
+  const regular = points.filter((point) => point.kind !== 'pre_restore')
+  yield [regular[0], 'newest']
+  yield [regular.find((point) => point.verified) ?? points.find((point) => point.verified), 'newest verified']
+  if (rules.keepDeclineReference) yield [findDeclineReference(points), 'largest recent backup, and the source is smaller now']
+  if (rules.pitrWindow)
+    for (const point of selectWindowBases(points, rules.pitrWindow, now))
+      yield [point, `needed for the ${rules.pitrWindow} point-in-time recovery window`]
+  for (const { label, group, rules: groupRules } of groupByRules(regular, rules))
+    for (const [point, name] of applyKeepRules(group, groupRules, now)) yield [point, label + name]
 }
 
 /**
@@ -165,7 +189,8 @@ function* applyKeepRules(points: PointSummary[], rules: KeepRules, now: Date): I
   // Count rules include recovery points that failed verification, because such a backup may still be the only copy of some data.
   const countedGroups = [points, points.filter(({ verified }) => verified)]
   for (const { rule, bucketOf } of COUNT_RULES) {
-    const count = rules[rule] ?? 0
+    const count = rules[rule]
+    if (!count) continue
     const name = rule === 'keepLast' ? `last ${count}${rules.byDefault ? ' by default' : ''}` : `${rule} ${count}`
     for (const counted of countedGroups)
       for (const [newest] of [...Map.groupBy(counted, bucketOf).values()].slice(0, count)) if (newest) yield [newest, name]
@@ -174,9 +199,11 @@ function* applyKeepRules(points: PointSummary[], rules: KeepRules, now: Date): I
 
 /**
  * The retention rules that take a count. For example, `daily: 7` keeps the newest recovery point of each of the last 7 days with a backup.
+ * `keepLast` also counts days, so that the many backups of one day cannot displace all earlier days on the next day.
  */
 const COUNT_RULES = [
   { rule: 'keepLast', bucketOf: ({ id }: PointSummary) => id },
+  { rule: 'keepLast', bucketOf: ({ createdAt }: PointSummary) => utcDay(createdAt) },
   { rule: 'daily', bucketOf: ({ createdAt }: PointSummary) => utcDay(createdAt) },
   { rule: 'weekly', bucketOf: ({ createdAt }: PointSummary) => utcWeekStart(createdAt) },
   { rule: 'monthly', bucketOf: ({ createdAt }: PointSummary) => utcDay(createdAt).slice(0, 7) },

@@ -67,7 +67,10 @@ export function findVerifiedAlternative(id: string, points: readonly PointSummar
 /** Returns the note that the selected recovery point `id` is newer than the newest verified one, if it is. */
 export function describeUnverifiedChoice(id: string, points: readonly PointSummary[]): string | undefined {
   const verified = findVerifiedAlternative(id, points)
-  return verified && `${id} is not verified yet. The newest verified recovery point is ${verified.id}, which lacks the writes since then`
+  return (
+    verified &&
+    `${id} was not verified when it was selected. The newest verified recovery point was ${verified.id}, which lacks the writes since then`
+  )
 }
 
 /** Throws NOT_FOUND if a source has only safety backups, which are restored only if the user names them. */

@@ -16,6 +16,8 @@ export const setMemberSchema = z.looseObject({
   barrier: z.record(z.string(), z.string()),
   /** The recovery point ID. Absent if the backup failed, in which case `problem` has the reason. */
   id: z.string().optional(),
+  /** Further recovery points of the same backup run, one for each other pgBackRest repository. */
+  alternatives: z.array(z.string()).optional(),
   problem: z.string().optional(),
 })
 /** One source in a recovery set. */

@@ -22,6 +22,7 @@ export interface InPlaceCommandOptions {
   to?: string
   toSequence?: number
   repository?: string
+  asOf?: string
   /** A secret reference, never a secret. */
   credentials?: string
   safetyBackup?: boolean
@@ -30,7 +31,7 @@ export interface InPlaceCommandOptions {
 /** Formats the `holdfast restore --in-place` command line for a request, so that an error message can suggest it to the operator. */
 export function formatInPlaceCommand(request: InPlaceCommandOptions): string {
   const { source, recoveryPoint, confirm, parts, into, mode, to, toSequence, repository, credentials, safetyBackup = true } = request
-  const options = { confirm, part: parts, into, mode, to, 'to-sequence': toSequence, repository, credentials }
+  const options = { confirm, part: parts, into, mode, to, 'to-sequence': toSequence, repository, 'as-of': request.asOf, credentials }
   const words = Object.entries(options).flatMap(([option, value]) =>
     [value ?? []].flat().map((item) => `--${option} ${quoteShellArg(String(item))}`),
   )

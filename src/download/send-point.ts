@@ -4,28 +4,23 @@ import type { Writable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import type { Config } from '../config/schema.ts'
 import { amendError, errors, HoldfastError, messageOf } from '../core/errors.ts'
+import type { Authentication } from '../core/person-names.ts'
 import { listStoredObjects, type Manifest, type StoredObject } from '../core/records.ts'
 import { logger } from '../observability/logger.ts'
 import { mapConcurrently } from '../process/concurrency.ts'
-import { getLocalAuditWriter } from '../repository/catalog/audit-log.ts'
-import type { Catalog } from '../repository/catalog/catalog.ts'
+import { appendToAuditLogs, type RepositoryOpener } from '../repository/audit-replication.ts'
+import type { NewAuditRecord } from '../repository/catalog/audit-log.ts'
 import { parsePointKey } from '../repository/catalog/layout.ts'
 import { readWithReplicaFallback } from '../repository/select-readable-replica.ts'
-import type { Store } from '../repository/stores/store.ts'
 import { type ArtifactSourceOptions, checkDecryptable, createArtifactSource } from '../repository/stream/artifact-source.ts'
 import { requireStoredObject } from '../repository/stream/download.ts'
 import { streamPointAsZip } from './zip.ts'
-
-/** Opens repositories by name. */
-export interface RepositoryOpener {
-  store(repository: string): Promise<Store>
-  catalog(repository: string): Promise<Catalog>
-}
 
 export interface DownloadRequest {
   source: string
   id: string
   requestedBy: string
+  authentication: Authentication
   /** The IP address of the client, for the audit log. */
   address: string
   /** Aborts when the client disconnects. */
@@ -52,9 +47,10 @@ export async function prepareDownload(services: RepositoryOpener, config: Config
     const readOptions = { store: await services.store(repository), identityFile, findHeaders: catalog.headers(), signal }
     await mapConcurrently(listStoredObjects(manifest), (object) => requireReadableObject(manifest, object, readOptions))
     await requireKeys(manifest, readOptions)
-    return { catalog, manifest, readOptions }
+    return { manifest, readOptions }
   })
-  return { ...found, repository, request }
+  const appendRecord = (record: NewAuditRecord) => appendToAuditLogs(services, config, record, { preferred: repository })
+  return { ...found, repository, request, appendRecord }
 }
 export type PreparedDownload = Awaited<ReturnType<typeof prepareDownload>>
 
@@ -88,8 +84,8 @@ async function requireKeys({ source, id, artifacts }: Manifest, options: Artifac
  * @throws The error of the repository or the signing key if the first audit record cannot be written. No data is sent then.
  */
 export async function sendDownload(download: PreparedDownload, openOutput: (fileName: string) => Writable): Promise<void> {
-  const { catalog, manifest, readOptions, repository } = download
-  const { source, id, requestedBy, address, signal } = download.request
+  const { appendRecord, manifest, readOptions, repository } = download
+  const { source, id, requestedBy, authentication, address, signal } = download.request
   const identity = {
     workflow: 'download',
     subject: source,
@@ -97,8 +93,8 @@ export async function sendDownload(download: PreparedDownload, openOutput: (file
     runId: randomUUID(),
   }
   const audit = (outcome: string, failure?: object) => {
-    const report = { source, id, repository, requestedBy, address, ...failure }
-    return catalog.appendAuditRecord(getLocalAuditWriter(), { ...identity, at: new Date().toISOString(), outcome, report })
+    const report = { source, id, repository, requestedBy, authentication, address, ...failure }
+    return appendRecord({ ...identity, at: new Date().toISOString(), outcome, report })
   }
   const auditEnd = (outcome: string, failure?: object) =>
     audit(outcome, failure).catch((error: unknown) =>

@@ -1,7 +1,8 @@
 /** Interfaces for the optional capabilities of a driver: snapshots, point-in-time recovery, external repositories and import. */
-import type { ArchiveExpiry, SnapshotExpiry } from '../contract/results.ts'
+import type { ArchiveExpiry, SnapshotExpiry, WalCatchUp } from '../contract/results.ts'
 import type { PointKind } from '../core/ids.ts'
 import type { RecoveryWindows } from '../core/pitr-plan.ts'
+import type { DriverContext } from '../core/progress.ts'
 import type { Manifest, VerificationCheck } from '../core/records.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArchivedWalFile } from '../repository/wal/list.ts'
@@ -35,6 +36,8 @@ export interface PointInTime<C> {
   window?(source: SourceContext<C>): Promise<RecoveryWindows>
   /** Ends the current WAL segment, waits until the segment is archived, and returns its name. */
   switchWal?(source: SourceContext<C>): Promise<string>
+  /** Copies missed WAL, up to the segment `last`, between the repositories that the server archives to. */
+  catchUpWal?(source: SourceContext<C>, context: DriverContext, last: string): Promise<WalCatchUp[]>
   /** Returns the labels of the base backups that must be kept, so that every moment in the configured recovery window stays recoverable. */
   findBases?(source: SourceContext<C>, retention: Pick<WalRetentionRequest, 'window' | 'points'>): Promise<string[]>
   /** Selects the segments of a Holdfast WAL archive that no recovery point needs, without deleting them. */

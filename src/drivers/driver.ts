@@ -34,6 +34,8 @@ export interface Driver<C> {
 
   /** The options that the driver supports for a restore to a new instance. Holdfast rejects any other option. */
   restoreOptions?: readonly RestoreOption[]
+  /** Set this if the option `into` is a name inside the new instance. Otherwise it is a folder, which `access.restoreDirs` must allow. */
+  isIntoName?: true
   /**
    * Describes what the restore option `parts` selects for this driver, such as `collections`. Shown in the restore form of the web page.
    */

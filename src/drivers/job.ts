@@ -15,8 +15,11 @@ export interface SourceContext<C> {
   connection: string
   /** Returns the value of a secret, given its reference in the configuration. Call this only when the value is needed. */
   secret(reference: string): Promise<string>
-  /** Opens a WAL archive by name. With `includeReplicas`, reads also use the archive's replicas, which may have older segments. */
-  archive?(name: string, options?: { includeReplicas?: boolean }): Promise<FetchableWalArchive>
+  /**
+   * Opens a WAL archive by name. With `includeReplicas`, reads also use the archive's replicas, which may have older segments. With
+   * `isPresent`, they ignore `--as-of`.
+   */
+  archive?(name: string, options?: { includeReplicas?: boolean; isPresent?: boolean }): Promise<FetchableWalArchive>
   /** The Temporal server and namespace that Holdfast runs on, which a restore must never overwrite. */
   orchestrator: { address: string; namespace: string }
 }

@@ -63,6 +63,7 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
     /** The options that a restore to a new instance or a restore in place supports. */
     restoreOptions: [...new Set([...(driver.restoreOptions ?? []), ...(driver.inPlace?.restoreOptions ?? [])])],
     partsHint: driver.partsHint,
+    isIntoName: driver.isIntoName,
     /** Throws INPUT_INVALID unless a restore to a new instance supports the options. */
     requireOptions,
     preflight: (context: DriverContext) => runJob(context, driver.preflight),

@@ -4,10 +4,9 @@
  */
 import { chown, mkdir, readdir, rename, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import type { Command } from '../process/command.ts'
 import { run } from '../process/run.ts'
 import { ifMissing } from '../repository/stores/missing-files.ts'
-import { type Site, siteUser } from './site.ts'
+import { type Site, toSiteCommand } from './site.ts'
 
 /** A file in pg_wal to be archived. */
 export interface WalFileToArchive {
@@ -20,11 +19,8 @@ export interface WalFileToArchive {
   pgPath: string
 }
 
-/**
- * Builds the command that archives one WAL file, from the server's `archive_command`. The command runs as the PostgreSQL server's operating
- * system user, unless its `user` field is set.
- */
-export type ArchivePush = (file: WalFileToArchive) => Command
+/** Archives one WAL file. Throws PROCESS_FAILED if the archive rejects it. */
+export type ArchivePush = (file: WalFileToArchive) => Promise<unknown>
 
 /** Matches a segment, a partial segment from a promotion, or a timeline history file. */
 const ARCHIVABLE_FILE = /^([0-9A-F]{8})([0-9A-F]{16}(\.partial)?|\.history)$/
@@ -72,23 +68,23 @@ export async function markArchived(walDir: string, name: string): Promise<void> 
 export async function readSiteSetting(site: Site, name: string): Promise<string> {
   const config = site.configDir ? ['-c', `config_file=${join(site.configDir, 'postgresql.conf')}`] : []
   const args = ['-D', site.dataDir, ...config, '-C', name]
-  const { stdout } = await run({ program: join(site.binDir, 'postgres'), args, user: siteUser(site), cwd: '/' }, { signal: site.signal })
+  const command = await toSiteCommand(site, { program: join(site.binDir, 'postgres'), args, cwd: '/' })
+  const { stdout } = await run(command, { signal: site.signal })
   return stdout.trim()
 }
 
-/** Returns a function that builds the site's `archive_command` for a file, or undefined if the site does not archive with a command. */
+/** Returns a function that runs the site's `archive_command` for a file, or undefined if the site does not archive with a command. */
 export async function readArchiveCommand(site: Site): Promise<ArchivePush | undefined> {
   if ((await readSiteSetting(site, 'archive_mode')) === 'off') return undefined
   const template = await readSiteSetting(site, 'archive_command')
   if (template === '' || template === '(disabled)') return undefined
-  return ({ name, path, pgPath }) => ({
-    program: 'sh',
-    args: ['-c', expandCommandTemplate(template, { p: path, f: name })],
+  return async ({ name, path, pgPath }) => {
+    const args = ['-c', expandCommandTemplate(template, { p: path, f: name })]
     // PostgreSQL also runs the command in the data directory. pgBackRest is pointed at `pgPath` because it needs the control file, which
     // fencing renames.
-    cwd: site.dataDir,
-    env: { PGBACKREST_PG1_PATH: pgPath },
-  })
+    const command = await toSiteCommand(site, { program: 'sh', args, cwd: site.dataDir, env: { PGBACKREST_PG1_PATH: pgPath } })
+    return run(command, { signal: site.signal, timeoutMs: 120_000 })
+  }
 }
 
 /** Expands placeholders such as `%p`, `%f` and `%%` in the same way as PostgreSQL. */

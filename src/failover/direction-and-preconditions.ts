@@ -1,12 +1,16 @@
 /** Decides from the state of both sites which site a failover promotes, and checks the failover's preconditions. Performs no I/O. */
+import type { FailoverGroupConfig } from '../config/schema.ts'
 import type { FailoverMode, FailoverPlan, SiteFacts } from '../contract/failover.ts'
 import { errors, type HoldfastError } from '../core/errors.ts'
+import { adviseOnTwoPrimaries } from './promotion-records.ts'
 
 export interface FailoverPlanInput {
   group: string
   mode: FailoverMode
   /** The site that is primary in normal times. */
   home: string
+  /** The configured sites, for the commands in error messages. */
+  sites?: FailoverGroupConfig['sites']
   facts: Record<string, SiteFacts>
 }
 
@@ -30,15 +34,14 @@ export interface FailoverDecision {
  * @throws NOT_READY if the primary cannot be determined, for example if both sites accept writes, or if a failback is requested while the
  *   configured primary site is already the primary. Also if another cluster manager, such as Patroni, manages a site.
  */
-export function decideFailover({ group, mode, home, facts }: FailoverPlanInput): FailoverDecision {
+export function decideFailover({ group, mode, home, sites, facts }: FailoverPlanInput): FailoverDecision {
   const names = Object.keys(facts)
   const running = names.filter((name) => facts[name]?.role === 'primary')
   const notReady = (reason: string, next: string) => notReadyError(group, reason, next)
   const manager = Object.values(facts).find(({ clusterManager }) => clusterManager)?.clusterManager
   // Comes first, because the advice of the other errors is wrong for managed servers. A readiness check lists it with the other checks.
   if (manager && (mode !== 'planned' || running.length !== 1)) throw notReady(manager.detail, manager.next)
-  if (running.length > 1)
-    throw notReady(`both ${running.join(' and ')} accept writes`, 'find out which one is the primary, and stop the other one now')
+  if (running.length > 1) throw notReady(`both ${running.join(' and ')} accept writes`, adviseOnTwoPrimaries(group, facts, sites).advice)
   const primary = running[0]
   const from = mode === 'unplanned' ? (primary ?? findFailedPrimary(names, facts, home)) : primary
   if (!from) throw noPrimaryError(group, facts)
@@ -112,7 +115,7 @@ function noPrimaryError(group: string, facts: FailoverPlanInput['facts']): Holdf
   return notReadyError(
     group,
     `Holdfast cannot tell which site accepts writes: ${reasons.join('; ')}`,
-    `check its server and the worker on its host; if the site is lost: holdfast failover ${group} --reason <text>`,
+    `check its server and the worker on its host; if the site is lost: holdfast failover ${group} --accept-loss --reason <text>`,
   )
 }
 

@@ -236,7 +236,8 @@ async function killLockHolders(path: string): Promise<number[]> {
   return all
 }
 
-async function listDescendants(roots: number[]): Promise<number[]> {
+/** Lists the processes below `roots`, the direct children first. */
+export async function listDescendants(roots: number[]): Promise<number[]> {
   const parents = new Map<number, number>()
   for (const pid of await listPids()) {
     const status = await readStatus(pid)

@@ -7,7 +7,7 @@ import type { HealthCheckResult } from '../drivers/job.ts'
 import { queryRow, queryValue } from '../postgres/client.ts'
 import { until } from '../process/wait.ts'
 import { ifMissing } from '../repository/stores/missing-files.ts'
-import { querySite, type Site, siteConnectionString } from './site.ts'
+import { querySite, type Site, withSite } from './site.ts'
 
 /** Replication lag of a standby. Unknown lag is never reported as zero. */
 export interface ReplicationLag {
@@ -57,7 +57,7 @@ const PRIMARY_POSITION_SQL = `select case when pg_is_in_recovery() then null els
 export async function measureLag(primary: Site | undefined, standby: Site): Promise<ReplicationLag> {
   let row: StandbyRow
   try {
-    row = await queryRow<StandbyRow>(siteConnectionString(standby), STANDBY_STATUS_SQL)
+    row = await withSite(standby, (client) => queryRow<StandbyRow>(client, STANDBY_STATUS_SQL))
   } catch (error) {
     return { known: false, streaming: false, reason: `site ${standby.name} does not answer: ${messageOf(error)}` }
   }
@@ -203,7 +203,7 @@ export async function checkIdleSlots(site: Site): Promise<HealthCheckResult> {
 /** Checks that `max_slot_wal_keep_size` is set. Without it, the slot of a failed standby can fill the disk with WAL. */
 export async function checkSlotWalLimit(site: Site): Promise<HealthCheckResult> {
   const name = `slots of ${site.name} are bounded`
-  const limit = await queryValue(siteConnectionString(site), 'show max_slot_wal_keep_size')
+  const limit = await withSite(site, (client) => queryValue(client, 'show max_slot_wal_keep_size'))
   if (limit !== '-1') return { name, ok: true, detail: `max_slot_wal_keep_size is ${limit}` }
   return {
     name,

@@ -1,19 +1,25 @@
 /** Connects to one site of a failover group and inspects its processes, role and WAL position. Read-only. */
 import type { FailoverGroupConfig, SiteConfig } from '../config/schema.ts'
-import { messageOf } from '../core/errors.ts'
+import { errors, messageOf } from '../core/errors.ts'
 import { type Client, formatConnection, queryRow, queryRows, withClient } from '../postgres/client.ts'
-import { resolvePostgresUser } from '../postgres/isolated-instance.ts'
+import { resolvePostgresUser, sandboxPostgres } from '../postgres/isolated-instance.ts'
 import { findBinDir, readDataDirVersion, type WithPrograms } from '../postgres/programs.ts'
 import { psqlEnvironment } from '../postgres/session-settings.ts'
+import { callPeer, probePort } from '../process/circuit-breaker.ts'
+import type { Command } from '../process/command.ts'
 import { processesIn } from '../process/find-processes.ts'
+import type { Endpoint } from '../process/sandbox.ts'
 import { isStartBlocked, readSiteControlData, type SiteControlData } from './control-data.ts'
 import { readEpoch } from './epoch.ts'
+import { readPromotionRecords } from './promotion-records.ts'
 
 /** A configured site with its name, the group's database settings with resolved secrets, and a cancellation signal. */
 export interface Site extends WithPrograms<SiteConfig> {
   name: string
   database: FailoverGroupConfig['database']
   signal?: AbortSignal
+  /** Set only in a rehearsal, whose restored data is untrusted. `peer` is the other server, and `toolsDir` a directory for programs. */
+  sandbox?: { peer: Endpoint; toolsDir: string }
 }
 
 /**
@@ -42,6 +48,7 @@ export interface SiteState {
   systemId?: string
   isFenced: boolean
   epoch: number
+  promotedEpoch?: number
 }
 
 /** Returns a libpq connection string with the site's address and SSL mode, and the parameters that are defined. */
@@ -60,12 +67,22 @@ export function siteConnectionString(site: Site, options: { dbname?: string; tim
 /** Returns the environment for psql. Sets `role` to `none`, which overrides any default role that the database owner has configured. */
 export const sitePsqlEnvironment = (site: Site) => psqlEnvironment(siteConnectionString(site), { role: 'none' })
 
+/** The GSSENCRequest message. A server answers it with one byte, without a login and without an entry in its log. */
+const PROBE_MESSAGE = Buffer.from('0000000804d21630', 'hex')
+
 /**
- * Runs `use` in a session on the site.
- * @throws SOURCE_UNREACHABLE if the connection fails.
+ * Runs `use` in a session on the site. A statement may take any time, as long as the server answers new connections.
+ * @throws SOURCE_UNREACHABLE if the connection fails, or if the server goes silent.
  */
 export function withSite<T>(site: Site, use: (client: Client) => Promise<T>): Promise<T> {
-  return withClient(siteConnectionString(site), {}, use)
+  const { address: host, port } = site
+  const server = `${host}:${port}`
+  const peer = {
+    key: `postgres://${server}`,
+    probe: (signal: AbortSignal) => probePort({ host, port }, PROBE_MESSAGE, signal),
+    createError: () => errors.sourceUnreachable(`Cannot connect to ${server}: the server does not answer`, { object: server }),
+  }
+  return callPeer(peer, (signal) => withClient(siteConnectionString(site), { signal }, use))
 }
 
 /**
@@ -73,11 +90,22 @@ export function withSite<T>(site: Site, use: (client: Client) => Promise<T>): Pr
  * @throws SOURCE_UNREACHABLE if the connection fails.
  */
 export function querySite<Row extends object>(site: Site, sql: string, ...values: unknown[]): Promise<Row[]> {
-  return queryRows<Row>(siteConnectionString(site), sql, ...values)
+  return withSite(site, (client) => queryRows<Row>(client, sql, ...values))
 }
 
 /** Returns the operating system user for running PostgreSQL programs on the site. */
 export const siteUser = (site: Site): string | undefined => resolvePostgresUser(site.osUser)
+
+/**
+ * Returns a command that runs as the site's user. In a rehearsal it runs in a sandbox with `dataDir`, because the server can write its
+ * configuration files, which name libraries and commands.
+ */
+export async function toSiteCommand(site: Site, command: Command, { dataDir = site.dataDir, needsPeer = false } = {}): Promise<Command> {
+  if (!site.sandbox) return { ...command, user: siteUser(site) }
+  // A process in the data directory would count as a part of the server.
+  const { toolsDir, peer } = site.sandbox
+  return sandboxPostgres(command, { dir: toolsDir, writable: [dataDir], peers: needsPeer ? [peer] : [] })
+}
 
 /** Lists the PIDs of the processes that use the site's data directory, in ascending order. */
 export async function listSitePids(site: { dataDir: string }): Promise<number[]> {
@@ -88,7 +116,8 @@ export async function listSitePids(site: { dataDir: string }): Promise<number[]>
 export async function inspectSite(site: Site): Promise<SiteState> {
   const [pids, isFenced, epoch, answer] = await Promise.all([listSitePids(site), isStartBlocked(site), readEpoch(site), queryRole(site)])
   const control = await readSiteControlData(site).catch(() => undefined)
-  return { running: pids.length > 0, pids, isFenced, epoch, ...stateFromControlData(control), ...answer }
+  const { promotedEpoch } = await readPromotionRecords(site)
+  return { running: pids.length > 0, pids, isFenced, epoch, promotedEpoch, ...stateFromControlData(control), ...answer }
 }
 
 function stateFromControlData(control: SiteControlData | undefined): Partial<SiteState> {

@@ -49,6 +49,12 @@ export function planNotifications({ overview, reasons }: NotificationInput, conf
     ...channelIncidents(last.deliveryFailures, Object.keys(notifications.channels)),
   ]
   const unknown = new Set(overview.sources.flatMap(({ source, isUnknown }) => (isUnknown ? [`source/${source}`] : [])))
+  for (const repository of Object.keys(overview.unreachable)) unknown.add(`loss/${repository}`)
+  for (const { group, observed, isUnobserved } of overview.groups) {
+    if (isUnobserved || observed?.noPrimarySince) unknown.add(`primary/${group}`).add(`fence/${group}`)
+    if (isUnobserved || observed?.alarms.length) unknown.add(`ready/${group}`)
+    if (isUnobserved || observed?.twoPrimariesSince) unknown.add(`primaries/${group}`)
+  }
   const isUnknown = (id: string) => unknown.has(id) || (hasUnreachable && (id === 'records' || /^(log|replica|drill)\//.test(id)))
   const updated = updateThreads(last, { at, incidents, isUnknown }, notifications)
   return {

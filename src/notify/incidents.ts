@@ -108,9 +108,14 @@ function customerSwitchIncidents(run: RunListing, status: GroupOverview, service
 
 /** Explains the impact of a health problem in notifications. Problems with an obvious impact have no entry. */
 const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
+  noPrimary: 'Clients probably cannot write. A failover needs an approval, and its plan shows the possible loss.',
+  twoPrimaries: 'Writes to the old primary do not reach the new one.',
   walGap: 'Point-in-time recovery cannot reach a time inside a gap. Later backups are not affected.',
   repositoryUnreachable: 'Backups to this repository and restores from it fail.',
+  recordsMissing:
+    'Someone may have the storage key, and a restore may return older data. Replace the key first. If the loss is permanent: holdfast audit accept-loss --help',
   recordsUntrusted: 'The records are damaged, or were written without the signing key. Holdfast does not use them.',
+  primaryUnprotected: 'It has no standby. If its host failed now, the writes since the failover could be lost.',
   groupNotReady: 'If the primary site failed now, a failover could fail or lose data.',
   drillFailed: 'A real recovery could fail in the same way, or miss its objectives.',
   drillPlanChanged: 'The changed recovery plan is untested.',

@@ -1,25 +1,45 @@
 /** Tracks the secrets that this process has resolved, and removes them from log output. */
 
 const secrets = new Set<string>()
-/** The minimum length of a secret that is redacted. Shorter values would match ordinary words. */
-const MIN_SECRET_LENGTH = 4
+
+/** Matches a secret that may also occur in ordinary text: a very short one, a number like a port, or a single word. */
+const ORDINARY_WORD = /^(.{1,3}|\d{1,5}|\p{L}\p{Ll}{1,14}|\p{Lu}{1,15})$/u
+/** Matches the text before a credential, like `password=`, `PGPASSWORD: ` or `"token":"`. */
+const CREDENTIAL_LABEL = /(pass(word|wd|phrase)?|pwd|token|secret|key)(\\?["'])?\s*([=:]\s*(\\?["'])?|\\?["'])$/i
+/** Matches the text before a credential in a command, like `--password ` or Redis's `AUTH user `. */
+const CREDENTIAL_ARGUMENT = /(--[\w-]*(pass(word)?|token|secret|key)|\bAUTH( \S+)?) $/
+/** Matches the text before the password of a URL. */
+const URL_USER = /:\/\/[^:/@\s]*:$/
 
 /** Registers a secret for redaction from log output. For a connection string, also registers the password on its own. */
 export function hideSecret(value: string): void {
   for (const word of [value, ...extractPasswords(value)]) {
-    if (word.length < MIN_SECRET_LENGTH) continue
     secrets.add(word)
     // Log lines are JSON, so also register the escaped form.
     secrets.add(JSON.stringify(word).slice(1, -1))
   }
 }
 
-/** Replaces every registered secret in the text with `[hidden]`. */
-export function redact(text: string): string {
-  let result = text
+/** Replaces the registered secrets in the text with `[hidden]`, as {@link maskSecrets} does. */
+export const redact = (text: string): string => maskSecrets(text, secrets, '[hidden]')
+
+/**
+ * Replaces the given secrets in the text with `mask`. A secret that looks like an ordinary word is replaced only if it is labelled as a
+ * credential, because a gap in a known sentence would reveal the word.
+ */
+export function maskSecrets(text: string, values: Iterable<string>, mask = '***'): string {
   // Replace the longest first, because one secret may contain another.
-  for (const secret of [...secrets].sort((a, b) => b.length - a.length)) result = result.replaceAll(secret, '[hidden]')
-  return result
+  const sorted = [...values].filter(Boolean).sort((a, b) => b.length - a.length)
+  return sorted.reduce(
+    (rest, secret) =>
+      rest.replaceAll(secret, (_, at: number) => {
+        if (!ORDINARY_WORD.test(secret)) return mask
+        const [before, after = ''] = [rest.slice(Math.max(0, at - 100), at), rest[at + secret.length]]
+        const isLabelled = !/\w/.test(after) && (CREDENTIAL_LABEL.test(before) || CREDENTIAL_ARGUMENT.test(before))
+        return isLabelled || (after === '@' && URL_USER.test(before)) ? mask : secret
+      }),
+    text,
+  )
 }
 
 function extractPasswords(connection: string): string[] {

@@ -8,6 +8,7 @@
  * @see https://www.postgresql.org/docs/18/libpq-connect.html#LIBPQ-PARAMKEYWORDS
  */
 import { existsSync } from 'node:fs'
+import { resolve } from 'node:path'
 import { errors, type HoldfastError } from '../core/errors.ts'
 
 /** Connection parameters by libpq keyword, such as `host` and `dbname`. */
@@ -86,7 +87,7 @@ const PARAMETERS: Record<string, Parameter> = {
   sslcompression: {},
   tcp_user_timeout: {},
 
-  service: { refusal: 'copy the parameters of the service into the connection' },
+  service: { env: 'PGSERVICE', refusal: 'copy the parameters of the service into the connection' },
   replication: { refusal: 'remove it: Holdfast opens replication connections itself' },
   sslpassword: { refusal: 'use an unencrypted key file that only the worker can read: openssl pkey -in KEY -out NEW_KEY' },
   sslkeylogfile: { refusal: 'remove it' },
@@ -98,15 +99,41 @@ const PARAMETERS: Record<string, Parameter> = {
   oauth_scope: UNSUPPORTED_LOGIN,
 }
 
-/** Throws CONFIG_INVALID for a parameter or value that Holdfast does not support. The message never contains a value. */
-export function validateParameters(params: ConnectionParams): void {
+/**
+ * Throws CONFIG_INVALID for a parameter or value that Holdfast does not support. The message never contains a value.
+ *
+ * @param variable - The environment variable that is the origin of the parameter, for the message.
+ */
+export function validateParameters(params: ConnectionParams, variable?: string): void {
   for (const [keyword, value] of Object.entries(params)) {
     const unknown = { refusal: 'correct the name: see "Connection parameters" in docs/sources.md' }
     const { values, refusal }: Parameter = (Object.hasOwn(PARAMETERS, keyword) && PARAMETERS[keyword]) || unknown
-    if (refusal) throw invalidConnectionError(`the connection parameter "${keyword}" is not supported`, refusal)
+    const name = `the connection parameter "${keyword}"${variable ? ` from the environment variable ${variable}` : ''}`
+    if (refusal) throw invalidConnectionError(`${name} is not supported`, refusal)
     if (values && value !== '' && !values[0].test(value))
-      throw invalidConnectionError(`the value of the connection parameter "${keyword}" is not supported`, `set ${keyword} to ${values[1]}`)
+      throw invalidConnectionError(`the value of ${name} is not supported`, `set ${keyword} to ${values[1]}`)
   }
+}
+
+/** The parameters that only tune a session. A shell's values for them would not suit backups. */
+const SESSION_PARAMETERS = ['connect_timeout', 'options', 'application_name', 'client_encoding', 'target_session_attrs']
+const PATH_PARAMETER = /^(passfile|ssl(rootcert|crl|crldir|cert|key))$/
+
+/**
+ * Adds the parameters from libpq's environment variables to `given`, for a connection that is saved and later used in another environment
+ * and working directory. Paths of files become absolute.
+ *
+ * @throws CONFIG_INVALID with the name of a variable that Holdfast does not support.
+ */
+export function addEnvironmentParameters(given: ConnectionParams, environment: NodeJS.ProcessEnv): ConnectionParams {
+  const params = { ...given }
+  for (const [keyword, { env = '' }] of Object.entries(PARAMETERS)) {
+    const value = given[keyword] || (SESSION_PARAMETERS.includes(keyword) ? undefined : environment[env])
+    if (!value) continue
+    validateParameters({ [keyword]: value }, env)
+    params[keyword] = PATH_PARAMETER.test(keyword) && value !== 'system' ? resolve(value) : value
+  }
+  return params
 }
 
 /**

@@ -17,10 +17,14 @@ export type { ConnectionParams }
  * @throws CONFIG_INVALID if it is malformed, or has an unsupported parameter. The message never contains a value.
  */
 export function parseConnection(connection: string): ConnectionParams {
-  const params = /^postgres(ql)?:\/\//.test(connection) ? parseUrl(connection) : parseKeywordValues(connection)
+  const params = parseAnyConnection(connection)
   validateParameters(params)
   return params
 }
+
+/** Like {@link parseConnection}, but accepts every parameter. Use it for a string that only PostgreSQL connects with. */
+export const parseAnyConnection = (connection: string): Record<string, string> =>
+  /^postgres(ql)?:\/\//.test(connection) ? parseUrl(connection) : parseKeywordValues(connection)
 
 /** Formats parameters as a libpq keyword/value string. Entries in `change` override them, and an undefined entry removes the parameter. */
 export function formatConnection(params: ConnectionParams, change: Record<string, string | undefined> = {}): string {

@@ -68,7 +68,7 @@ export async function measureContent(clients: Client | readonly Client[], option
   const relations = allRelations
     .filter(({ populated, unlogged }) => populated && (backupKind === 'logical' || !unlogged))
     // Before PostgreSQL 18, COPY cannot read a materialized view.
-    .filter(({ kind, plansUserCode }) => kind === 'table' || !plansUserCode)
+    .filter(({ kind, isSafeToQuery }) => kind === 'table' || isSafeToQuery)
     .filter(filter)
   const [tables, schema] = await Promise.all([
     measureTables(readers, relations, options),
@@ -110,16 +110,22 @@ async function readDumpConditions(client: Client): Promise<Map<number, string>> 
  */
 const TABLE_DIGEST_SQL = `coalesce(sum(hashtextextended(textin(record_out(holdfast_row.*)) collate "C", 0)), 0)::text`
 
+/** Reads a table with COPY, which runs no user-defined code, and returns the count and digest of its rows. */
+export async function digestWithCopy(client: Client, table: string): Promise<RowDigest> {
+  const copied = new RowDigest()
+  for await (const chunk of client.query(copyTo(`copy ${table} to stdout`))) copied.updateFrom(chunk as Buffer)
+  return copied
+}
+
 async function measureTable(
   client: Client,
-  { kind, name, plansUserCode }: Relation,
+  { kind, name, isSafeToQuery }: Relation,
   depth: ContentOptions['depth'] = 'digests',
   condition = '',
 ) {
-  if (plansUserCode && !condition) {
+  if (!isSafeToQuery && !condition) {
     // The restored table has the same definition, so it gets the same kind of digest.
-    const copied = new RowDigest()
-    for await (const chunk of client.query(copyTo(`copy ${name} to stdout`))) copied.updateFrom(chunk as Buffer)
+    const copied = await digestWithCopy(client, name)
     return { rows: copied.rows, digest: depth === 'digests' ? copied.digest() : '' }
   }
   const digest = depth === 'digests' ? TABLE_DIGEST_SQL : `''`

@@ -21,7 +21,7 @@ const UNDEFINED_TABLE = '42P01'
  * Runs the probe of each extension in a read-only transaction, and returns its check. An extension that has tables or sequences but no
  * probe gets a passed check whose name ends in `(not checked)`.
  *
- * @param connection - A superuser's connection to a restored database, which may be in recovery.
+ * @param connection - A connection to a restored database, which may be in recovery. Its role must be able to read all tables.
  * @param options - If `database` is set, that database is checked, and the names of the checks include it.
  */
 export function probeExtensions(connection: string, options: ProbeOptions): Promise<VerificationCheck[]> {

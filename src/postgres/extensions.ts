@@ -1,8 +1,8 @@
 /**
  * Lists what Holdfast knows about PostgreSQL extensions. Supporting another extension takes one entry in `EXTENSIONS`.
  *
- * The SQL in this file runs as a superuser, with only system schemas on the search path. `@extschema@` stands for the schema of the
- * extension, as in an extension's own scripts.
+ * The SQL in this file runs with only system schemas on the search path, and as a superuser, except for the probes of a restore in place.
+ * `@extschema@` stands for the schema of the extension, as in an extension's own scripts.
  */
 import type { Manifest } from '../core/records.ts'
 import { type Client, queryRows } from './client.ts'
@@ -101,8 +101,8 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
     managedRelationsSql: 'select relation::oid as oid, null as parent from ag_catalog.ag_label',
     repairedTables: ['ag_catalog.ag_graph', 'ag_catalog.ag_label'],
     probe: {
-      // A stale OID shows only when a vertex is built, which `count(*)` would skip.
-      setup: `load 'age'; set local search_path = pg_catalog, ag_catalog, pg_temp`,
+      // A stale OID shows only when a vertex is built, which `count(*)` would skip. The cast loads the library without a superuser.
+      setup: `select '1'::ag_catalog.agtype; set local search_path = pg_catalog, ag_catalog, pg_temp`,
       queries: `select format('graph %s', name), format(
           'select (select count(n) from cypher(%L, $$ match (n) return n limit 1 $$) as (n agtype)) = exists (select from %s._ag_label_vertex)::int',
           name, namespace) from ag_graph`,

@@ -1,18 +1,21 @@
 /**
- * Starts, finds and destroys isolated PostgreSQL instances: private socket only, no archiving, no replication, and no background
- * jobs.
+ * Starts, finds and destroys isolated PostgreSQL instances. They run in a sandbox, with a private socket, no archiving, no replication,
+ * and no background jobs.
  *
  * A restarted worker finds a running instance through its pid file. Stopping an instance also removes its shared memory.
  */
+import { globSync, realpathSync } from 'node:fs'
 import { lchown, mkdir, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../core/errors.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { createMarkedDir, linkShortPath, removeMarkedDir, requireMarkedDir, shortPath } from '../drivers/kit/scratch-dir.ts'
+import { type Command, requireProgram } from '../process/command.ts'
 import { processesIn, stopProcessesIn } from '../process/find-processes.ts'
-import { lookUpOsUser } from '../process/launch.ts'
+import { lookUpOsUser, SCRATCH_USER } from '../process/launch.ts'
 import { createUsageProbe, sendSignal } from '../process/procfs.ts'
 import { run } from '../process/run.ts'
+import { findSandboxProblem, type Sandbox, sandboxed } from '../process/sandbox.ts'
 import { until } from '../process/wait.ts'
 import { currentWatchdog } from '../process/watchdog.ts'
 import { ifMissing, pathExists } from '../repository/stores/missing-files.ts'
@@ -20,11 +23,13 @@ import { parseMajorVersion, readDataDirVersion } from './programs.ts'
 import { formatSettings, type ServerSettings } from './server-settings.ts'
 
 export interface InstanceOptions {
+  /** The data directory. See `giveToScratchUser` for its owner. */
   dataDir: string
   /** Directory for the server's Unix socket. Defaults to the directory `socket` next to the data directory. */
   socketDir?: string
   binDir: string
-  osUser?: string | undefined
+  /** The paths that the server needs besides its data directory, its socket and its installation. */
+  mounts?: Pick<Sandbox, 'readable' | 'writable'>
   /**
    * Additional server settings. The settings are passed on the command line, so they override all configuration files and must not contain
    * secrets.
@@ -36,16 +41,6 @@ export interface InstanceOptions {
   timeoutMs?: number
   signal?: AbortSignal
 }
-
-/** The contents of `postmaster.pid` for a running instance. */
-export interface RunningPostmaster {
-  pid: number
-  port: number
-  socketDir: string
-  status: string
-}
-
-export type PostgresInstance = Omit<RunningPostmaster, 'status'> & { logFile: string }
 
 /** The settings that keep a copy of a cluster from affecting other systems. */
 export const ISOLATION_SETTINGS = {
@@ -75,24 +70,44 @@ export const ISOLATION_SETTINGS = {
 /** Returns the socket directory of the instance in scratch folder `dir`, for use as a connection's `host`. */
 export const scratchSocketDir = (dir: string): string => join(shortPath(dir), 'socket')
 
+/** Files of extensions outside PostgreSQL's installation: Debian's dictionaries, and the libraries of PostGIS on Red Hat. */
+const EXTENSION_PATHS = ['/var/cache/postgresql/dicts', '/usr/{gdal,geos,proj,lib}*']
+
+/** Returns a command that runs a PostgreSQL program in a sandbox. A root worker runs it as `SCRATCH_USER`. */
+export function sandboxPostgres(command: Command, sandbox: Sandbox): Promise<Command> {
+  // PostgreSQL finds its other files relative to the program, and the sandbox would show a symbolic link as a file.
+  const program = command.program.includes('/') ? realpathSync(requireProgram(command)) : command.program
+  const readable = [...globSync(EXTENSION_PATHS), ...(sandbox.readable ?? [])]
+  return sandboxed({ ...command, program, user: SCRATCH_USER }, { ...sandbox, readable })
+}
+
+/** Runs initdb with `args` for the cluster `<dir>/data`. `dir` must belong to `SCRATCH_USER`. */
+export async function initScratchCluster(dir: string, binDir: string, args: string[], signal?: AbortSignal): Promise<void> {
+  const initdb = { program: join(binDir, 'initdb'), args: ['-D', join(dir, 'data'), ...args] }
+  if (!(await findSandboxProblem())) return void (await run(await sandboxPostgres(initdb, { dir }), { signal }))
+  // initdb requires an account, which `SCRATCH_USER` has only in a sandbox.
+  await giveTreeToPostgres(dir, 'nobody')
+  await run({ ...initdb, user: 'nobody', cwd: dir }, { signal })
+  await giveTreeToPostgres(dir, SCRATCH_USER)
+}
+
 /**
  * Starts a PostgreSQL instance and waits until it accepts connections, which are read-only during recovery. Returns immediately if the
  * instance is already running.
  *
  * @throws PROCESS_FAILED if the server does not start. The message contains the last error from its log.
  */
-export async function startInstance(options: InstanceOptions): Promise<PostgresInstance> {
-  const { dataDir, socketDir = scratchSocketDir(dirname(dataDir)) } = options
+export async function startInstance(options: InstanceOptions): Promise<void> {
+  const { dataDir, socketDir = scratchSocketDir(dirname(dataDir)), mounts } = options
   const logFile = options.logFile ?? `${dataDir}.log`
   const socket = join(socketDir, `.s.PGSQL.${ISOLATION_SETTINGS.port}`)
   if (!options.socketDir) await linkShortPath(dirname(dataDir))
-  const running = await findRunningInstance(dataDir)
-  if (running) return { pid: running.pid, port: running.port, socketDir: running.socketDir, logFile }
+  if (await findRunningInstance(dataDir)) return
 
   await cleanUpAfterCrash(dataDir, socket)
-  await makePostgresFolder(socketDir, options.osUser)
+  await makePostgresFolder(socketDir, SCRATCH_USER)
   const saved = await readScratchSettings(dataDir)
-  const files = await writeConfigFiles(dataDir, saved, options.osUser)
+  const files = await writeConfigFiles(dataDir, saved)
   const own = { ...selectPreloadSettings(saved), unix_socket_directories: socketDir }
   const version = await readDataDirVersion(dataDir)
   const newer = version !== undefined && parseMajorVersion(version) >= 15 ? { archive_library: '' } : {}
@@ -103,15 +118,17 @@ export async function startInstance(options: InstanceOptions): Promise<PostgresI
   const seconds = Math.ceil((options.timeoutMs ?? 120_000) / 1000)
   watchInstance(dataDir)
   try {
-    const args = ['start', '-D', dataDir, '-l', logFile, '-w', '-t', String(seconds), '-s', '-o', serverOptions]
-    const pgCtl = { program: join(options.binDir, 'pg_ctl'), args, user: resolvePostgresUser(options.osUser), cwd: dataDir }
-    await run(pgCtl, { timeoutMs: seconds * 1000 + 15_000, mustProgress: true, signal: options.signal })
+    const args = ['start', '-D', dataDir, '-w', '-t', String(seconds), '-s', '-o', serverOptions]
+    const sandbox = { ...mounts, dir: dataDir, writable: [socketDir, ...(mounts?.writable ?? [])], outlivesWorker: true }
+    const pgCtl = await sandboxPostgres({ program: join(options.binDir, 'pg_ctl'), args }, sandbox)
+    // The sandbox keeps its output open for as long as the server runs, and ignores SIGTERM.
+    const logged = { ...pgCtl, program: 'sh', args: ['-c', 'umask 077; exec "$@" >>"$0" 2>&1', logFile, pgCtl.program, ...pgCtl.args] }
+    await run(logged, { timeoutMs: seconds * 1000 + 15_000, mustProgress: true, graceMs: 100, signal: options.signal })
   } catch (error) {
     throw await startError(dataDir, logFile, error)
   }
-  const started = await findRunningInstance(dataDir)
-  if (!started) throw await startError(dataDir, logFile, new Error('the server exited immediately after starting'))
-  return { pid: started.pid, port: started.port, socketDir, logFile }
+  if (!(await findRunningInstance(dataDir)))
+    throw await startError(dataDir, logFile, new Error('the server exited immediately after starting'))
 }
 
 /**
@@ -150,15 +167,17 @@ export async function destroyInstance(dir: string): Promise<void> {
 }
 
 /**
- * Returns the running postmaster of a data directory, or undefined. A pid file can be stale, so the process must also have its working
- * directory in `dataDir`.
+ * Returns the running postmaster of a data directory, or undefined. A pid file can be stale or forged, so the process must also have its
+ * working directory in `dataDir`. The result has the PID that the worker sees, while the file has the PID inside the server's sandbox.
  */
-export async function findRunningInstance(dataDir: string): Promise<RunningPostmaster | undefined> {
-  const lines = await readPidFile(dataDir)
-  const pid = Number(lines?.[0])
-  if (!lines || !Number.isInteger(pid) || pid <= 0) return undefined
-  const alive = (await processesIn(dataDir)).some((process) => process.pid === pid)
-  return alive ? { pid, port: Number(lines[3]), socketDir: lines[4] ?? '', status: (lines[7] ?? '').trim() } : undefined
+export async function findRunningInstance(dataDir: string): Promise<{ pid: number } | undefined> {
+  const recorded = (await readPidFile(dataDir))?.[0]
+  if (!recorded) return undefined
+  for (const { pid } of await processesIn(dataDir)) {
+    const status = await readFile(`/proc/${pid}/status`, 'utf8').catch(() => '')
+    if ((/^NSpid:.*\s(\d+)$/m.exec(status)?.[1] ?? String(pid)) === recorded) return { pid }
+  }
+  return undefined
 }
 
 async function stopPostmaster(dataDir: string, graceMs: number): Promise<void> {
@@ -197,7 +216,7 @@ async function readPidFile(dataDir: string): Promise<string[] | undefined> {
   return text?.split('\n')
 }
 
-/** Removes the System V shared memory segment of a killed postmaster. `pidFile` holds the lines of its postmaster.pid. */
+/** Removes the System V shared memory of a killed postmaster that had no sandbox. `pidFile` holds the lines of its postmaster.pid. */
 async function removeSharedMemory(pidFile: string[] | undefined): Promise<void> {
   // Line 7 of the pid file has the segment's key and ID.
   const [, segmentKey, segmentId] = /^\s*(\d+)\s+(\d+)/.exec(pidFile?.[6] ?? '') ?? []
@@ -232,11 +251,7 @@ export const selectPreloadSettings = (settings: ServerSettings): ServerSettings 
  * Writes minimal configuration files, because the source's files refer to paths, certificates and access rules that must not apply to a
  * scratch instance. Returns their paths by setting name.
  */
-export async function writeConfigFiles(
-  dataDir: string,
-  settings: ServerSettings,
-  osUser: string | undefined,
-): Promise<Record<string, string>> {
+export async function writeConfigFiles(dataDir: string, settings: ServerSettings): Promise<Record<string, string>> {
   const files = {
     config_file: ['holdfast.conf', formatSettings(settings)],
     hba_file: ['holdfast_hba.conf', '# the socket folder is private to the user\nlocal all all trust\n'],
@@ -246,7 +261,7 @@ export async function writeConfigFiles(
   for (const [setting, [name, text]] of Object.entries(files)) {
     const path = join(dataDir, name)
     await writeFile(path, text, { mode: 0o600 })
-    await giveToPostgres(path, osUser)
+    await giveToPostgres(path, SCRATCH_USER)
     paths[setting] = path
   }
   return paths
@@ -255,7 +270,7 @@ export async function writeConfigFiles(
 async function startError(dataDir: string, logFile: string, cause: unknown): Promise<Error> {
   if (hasErrorCode(cause, 'CANCELLED', 'TOOL_MISSING')) return cause
   const lastLines = (await readFile(logFile, 'utf8').catch(() => '')).trimEnd().split('\n').slice(-12)
-  const reason = lastLines.findLast((line) => /(FATAL|PANIC|ERROR): /.test(line)) ?? messageOf(cause)
+  const reason = lastLines.findLast((line) => /(FATAL|PANIC|ERROR|^bwrap): /.test(line)) ?? messageOf(cause)
   return errors.processFailed(`Cannot start PostgreSQL in ${dataDir}: ${reason}`, {
     object: dataDir,
     cause,
@@ -280,14 +295,35 @@ export function resolvePostgresUser(osUser: string | undefined): string | undefi
 export async function makeScratchFolder(dir: string, osUser?: string): Promise<void> {
   const user = resolvePostgresUser(osUser)
   await createMarkedDir(dir, user)
-  if (!user) return
-  const writeTest = await run({ program: 'test', args: ['-w', dir], user, cwd: '/' }, { accept: [0, 1] })
-  if (writeTest.exitCode !== 0) {
-    throw errors.sourceUnfit(`Cannot use ${dir}: the user ${user} cannot access it`, {
-      object: dir,
-      next: `make all parent folders accessible (chmod o+x), or choose another scratchDir`,
-    })
-  }
+  if (user) await requireWritable(dir, user, { program: 'test', args: ['-w', dir], user, cwd: '/' })
+}
+
+/**
+ * Makes `SCRATCH_USER` the owner of `dir` and its contents, so that a scratch server has no rights on the files of a live server. Does
+ * nothing unless the worker is root.
+ *
+ * @throws SOURCE_UNFIT if that user cannot reach the folder from its sandbox.
+ */
+export async function giveToScratchUser(dir: string): Promise<void> {
+  if (!resolvePostgresUser(SCRATCH_USER)) return
+  await giveTreeToPostgres(dir, SCRATCH_USER)
+  await requireWritable(dir, SCRATCH_USER, await sandboxPostgres({ program: 'test', args: ['-w', dir] }, { dir }))
+}
+
+async function requireWritable(dir: string, user: string, test: Command): Promise<void> {
+  if ((await run(test, { accept: [0, 1] })).exitCode === 0) return
+  throw errors.sourceUnfit(`Cannot use ${dir}: the user ${user} cannot access it`, {
+    object: dir,
+    next: `make all parent folders accessible (chmod o+x), or choose another scratchDir`,
+  })
+}
+
+/** Like `giveToPostgres`, but also changes the group, and the contents of the folder. */
+export async function giveTreeToPostgres(dir: string, osUser?: string): Promise<void> {
+  const name = resolvePostgresUser(osUser)
+  if (!name) return
+  const { uid, gid } = lookUpOsUser(name)
+  await run({ program: 'chown', args: ['-hR', `+${uid}:+${gid}`, '--', dir] })
 }
 
 /** Creates a folder with mode 0700, owned by the PostgreSQL OS user. Missing parents are created too. */

@@ -11,7 +11,7 @@ import { adviceCheck, noteCheck } from '../drivers/kit/checks.ts'
 import { run } from '../process/run.ts'
 import { type Client, queryValue } from './client.ts'
 import { EXTENSIONS, listRecordedExtensions } from './extensions.ts'
-import { resolvePostgresUser, saveScratchSettings, writeConfigFiles } from './isolated-instance.ts'
+import { sandboxPostgres, saveScratchSettings, writeConfigFiles } from './isolated-instance.ts'
 import { parseMajorVersion, readDataDirVersion } from './programs.ts'
 import {
   listRequiredLibraries,
@@ -23,7 +23,7 @@ import {
   toLibraryName,
 } from './server-settings.ts'
 
-type ScratchRestore = Pick<RestoreJob<{ osUser?: string }>, 'config' | 'manifest' | 'artifacts' | 'options' | 'signal'>
+type ScratchRestore = Pick<RestoreJob<unknown>, 'manifest' | 'artifacts' | 'options' | 'signal'>
 
 interface ScratchTarget {
   dataDir: string
@@ -146,11 +146,11 @@ async function removeRejectedSettings(job: ScratchRestore, target: ScratchTarget
 }
 
 /** Lets PostgreSQL read `settings`, and since version 15 also load their libraries, without starting. Returns its output if that fails. */
-async function testSettings({ config, signal }: ScratchRestore, { dataDir, binDir }: ScratchTarget, settings: ServerSettings) {
-  const { config_file: file } = await writeConfigFiles(dataDir, settings, config.osUser)
+async function testSettings({ signal }: ScratchRestore, { dataDir, binDir }: ScratchTarget, settings: ServerSettings) {
+  const { config_file: file } = await writeConfigFiles(dataDir, settings)
   const shown = parseMajorVersion((await readDataDirVersion(dataDir)) ?? '') >= 15 ? 'shared_memory_size' : 'shared_buffers'
   const args = ['-C', shown, '-D', dataDir, '-c', `config_file=${file}`, '-c', 'lc_messages=C']
-  const command = { program: join(binDir, 'postgres'), args, user: resolvePostgresUser(config.osUser), cwd: dataDir, env: { LC_ALL: 'C' } }
+  const command = await sandboxPostgres({ program: join(binDir, 'postgres'), args, env: { LC_ALL: 'C' } }, { dir: dataDir })
   const { exitCode, stderr } = await run(command, { signal, accept: [0, 1] })
   return exitCode === 0 ? undefined : stderr.trim()
 }

@@ -22,6 +22,8 @@ const STARTUP_SETTINGS: Readonly<Record<string, string>> = {
   // A session that waits for a lock blocks the sessions queued behind it.
   lock_timeout: '60s',
   row_security: 'off',
+  // Otherwise the planner evaluates the functions in CHECK constraints.
+  constraint_exclusion: 'off',
   // If off, NULL in an array would be loaded as the string "NULL".
   array_nulls: 'on',
   standard_conforming_strings: 'on',

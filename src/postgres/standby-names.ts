@@ -3,6 +3,7 @@
  *
  * @see https://www.postgresql.org/docs/current/runtime-config-replication.html#GUC-SYNCHRONOUS-STANDBY-NAMES
  */
+import { formatSettings } from './server-settings.ts'
 
 /** A parsed setting: each commit waits for `count` standbys. The `names` are in lower case, and `*` matches any standby. */
 export interface StandbyNames {
@@ -40,8 +41,7 @@ const LIFT_LINES = /^(synchronous_standby_names = ''\n)?holdfast\.lifted_standby
 
 /** Appends two lines to the text of postgresql.auto.conf that override `setting`. The original line stays, in whichever file it is. */
 export function addLiftLines(autoConf: string, setting: string): string {
-  const quoted = setting.replace(/\s/g, ' ').replace(/['\\]/g, '$&$&')
-  return `${removeLiftLines(autoConf).trimEnd()}\nsynchronous_standby_names = ''\n${LIFTED_SETTING} = '${quoted}'\n`
+  return `${removeLiftLines(autoConf).trimEnd()}\n${formatSettings({ synchronous_standby_names: '', [LIFTED_SETTING]: setting.replace(/\s/g, ' ') })}`
 }
 
 /** Removes the lines of `addLiftLines`. A value that was set with ALTER SYSTEM in the meantime is kept. */

@@ -3,7 +3,7 @@ import { createOmissions } from '../core/omissions.ts'
 import type { Omission } from '../core/records.ts'
 import { type Client, queryColumn, withClient } from './client.ts'
 import { USER_SEARCH_PATH } from './session-settings.ts'
-import { PLANS_USER_CODE_SQL } from './user-code.ts'
+import { IS_SAFE_TO_QUERY_SQL } from './user-code.ts'
 
 /** A user table or materialized view. `bytes` is its size without indexes. */
 export interface Relation {
@@ -18,8 +18,8 @@ export interface Relation {
   populated: boolean
   /** True if an extension created the table. A logical dump runs CREATE EXTENSION again instead of storing such rows. */
   isExtensionMember: boolean
-  /** True if a query on the table may run user-defined code. See user-code.ts. */
-  plansUserCode: boolean
+  /** True if a query on the table is known to run no user-defined code. See user-code.ts. */
+  isSafeToQuery: boolean
   bytes: number
 }
 
@@ -61,7 +61,7 @@ export async function listRelations(client: Client, selection: TableSelection = 
        case c.relkind when 'm' then 'materialized view' else 'table' end as kind,
        c.relpersistence = 'u' as unlogged, c.relispopulated as populated,
        exists (select from pg_catalog.pg_depend d where d.classid = 'pg_catalog.pg_class'::regclass and d.objid = c.oid and d.deptype = 'e') as "isExtensionMember",
-       ${TABLE_SIZE_SQL} as bytes, ${PLANS_USER_CODE_SQL} as "plansUserCode"
+       ${TABLE_SIZE_SQL} as bytes, ${IS_SAFE_TO_QUERY_SQL} as "isSafeToQuery"
      from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
      where c.relkind in ('r', 'm') and c.relpersistence <> 't' and n.nspname !~ '^pg_' and n.nspname <> 'information_schema'
        and ${selectionCondition(selection, values)} ${oids ? `and c.oid in (select unnest('{${oids}}'::oid[]))` : ''}

@@ -5,9 +5,11 @@ import type { DatabaseContent, VerificationCheck } from '../core/records.ts'
 import type { UserDefinedCheck } from '../drivers/job.ts'
 import { equalCheck } from '../drivers/kit/checks.ts'
 import { run } from '../process/run.ts'
-import { type Client, type ConnectOptions, queryRow, queryRows, withClient } from './client.ts'
+import { type Client, type ConnectOptions, queryColumn, queryRow, queryRows, withClient } from './client.ts'
 import { databaseArgument } from './conninfo.ts'
-import { longRunningEnvironment, NO_EVENT_TRIGGERS, USER_SEARCH_PATH } from './session-settings.ts'
+import { FIRST_USER_OID } from './dependencies.ts'
+import { longRunningEnvironment, NO_EVENT_TRIGGERS, USER_SEARCH_PATH, withUserSearchPath } from './session-settings.ts'
+import { HAS_ONLY_TRUSTED_CODE_SQL, IS_SAFE_TO_QUERY_SQL, SUPERUSERS_SQL, withFamilySql } from './user-code.ts'
 
 const USER_CHECK_TIMEOUT_MS = 300_000
 
@@ -157,6 +159,8 @@ export interface UserQuery extends ConnectOptions {
   sql: string
   /** Timeout in milliseconds, applied separately to connecting and to running the query. */
   timeoutMs: number
+  /** True on a live server, where the code of the tables and views in the query must not run as a superuser either. */
+  isLive?: boolean
 }
 
 /**
@@ -166,19 +170,42 @@ export interface UserQuery extends ConnectOptions {
  * has overridden a built-in function or operator on the path. In that case, the query runs as a less privileged role on a primary, and
  * without the search path on a standby.
  */
-export async function runUserSql(connection: string, { sql, ...options }: UserQuery): Promise<unknown[][]> {
+export async function runUserSql(connection: string, { sql, isLive, ...options }: UserQuery): Promise<unknown[][]> {
   return withClient(connection, options, async (client) => {
     await client.query(`set statement_timeout = ${options.timeoutMs}`)
     const { superuser, replica, shadowing } = await queryRow<SearchPathRisk>(client, SEARCH_PATH_RISK_SQL)
+    const owners = superuser && isLive ? await listOwnersOfUnsafeQuery(client, sql) : []
+    if (owners.length > 0 && replica)
+      throw errors.sourceUnfit('Cannot run the query on a standby: its tables may run user-defined code as a superuser')
+    if (owners.length > 0) return runAsRole(selectRole([...owners, ...shadowing.map(({ owner }) => owner)]), client, sql)
     const [firstShadowing] = shadowing
     if (!superuser || !firstShadowing) {
       await client.query('begin read only; reset search_path')
       return (await client.query<unknown[]>({ text: sql, rowMode: 'array' })).rows
     }
     if (replica) return runWithoutSearchPath(client, sql, firstShadowing)
-    const hasOneOwner = shadowing.every(({ owner }) => owner === firstShadowing.owner)
-    return runAsRole(hasOneOwner ? firstShadowing.owner : 'pg_read_all_data', client, sql)
+    return runAsRole(selectRole(shadowing.map(({ owner }) => owner)), client, sql)
   })
+}
+
+const READER_ROLE = 'pg_read_all_data'
+const selectRole = ([first = READER_ROLE, ...others]: string[]): string => (others.every((role) => role === first) ? first : READER_ROLE)
+
+const LOCKED_RELATIONS = `array(select relation from pg_locks where pid = pg_backend_pid() and relation >= ${FIRST_USER_OID})`
+const UNSAFE_QUERY_SQL = `${withFamilySql(LOCKED_RELATIONS)}
+  select array_agg(case when relowner in ${SUPERUSERS_SQL} then '${READER_ROLE}' else pg_get_userbyid(relowner)::text end) from family join pg_class c using (oid)
+  having not bool_and(${IS_SAFE_TO_QUERY_SQL} or relowner in ${SUPERUSERS_SQL} and ${HAS_ONLY_TRUSTED_CODE_SQL})`
+
+/**
+ * Returns the owners of the relations in a query, or an empty list if all are safe to query. The reader role stands for a superuser. PREPARE
+ * locks the relations, and does not plan the query.
+ */
+async function listOwnersOfUnsafeQuery(client: Client, sql: string): Promise<string[]> {
+  await client.query('begin read only')
+  await client.query(withUserSearchPath(`prepare holdfast_question as ${sql}\n`))
+  const [owners = []] = await queryColumn<string[]>(client, UNSAFE_QUERY_SQL)
+  await client.query('rollback')
+  return owners
 }
 
 /** A function or operator on the search path that could run in place of a built-in. Its owner is not a superuser. */

@@ -25,10 +25,13 @@ export interface Command {
    * reader. Ignored if `stdbuf` is not installed.
    */
   hasBulkOutput?: boolean
+  /** The command that messages show, if `program` is only its wrapper. */
+  displayed?: Command
 }
 
 /** Formats a command as one line for messages, without its environment and input. */
 export function describeCommand(command: Command): string {
+  if (command.displayed) return describeCommand(command.displayed)
   const args = command.args.slice(0, MAX_DESCRIBED_ARGS).map((word) => (word.startsWith('age1') ? abbreviateRecipient(word) : word))
   const line = [command.program, ...args].map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : JSON.stringify(word))).join(' ')
   return command.args.length > args.length ? `${line} …` : line

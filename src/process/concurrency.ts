@@ -77,7 +77,7 @@ export async function mapConcurrently<T, R>(
  * running work, and throws the first error.
  */
 export async function forEachConcurrently<T>(
-  items: AsyncIterable<T>,
+  items: AsyncIterable<T> | Iterable<T>,
   concurrency: number,
   work: (item: T) => Promise<unknown>,
 ): Promise<void> {

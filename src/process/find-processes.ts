@@ -84,8 +84,11 @@ async function selectInside(root: string, directories: Map<number, string>): Pro
 async function findHiddenServer(root: string, denied: number[], readableUids: number[]): Promise<number | undefined> {
   const folder = await stat(root).catch(ifMissing(undefined))
   if (!folder) return undefined
+  const read = (name: string) => readFile(join(root, name), 'utf8').catch(() => '')
+  // A scratch server records the PID that it has in its sandbox, which belongs to an unrelated process of the host.
+  const isScratch = (await read('postmaster.opts')).includes('cluster_name=holdfast_scratch')
   // If the PID file is unreadable, the folder belongs to another user. The loop below then matches any process of that user.
-  const postmaster = Number.parseInt(await readFile(join(root, 'postmaster.pid'), 'utf8').catch(() => ''), 10)
+  const postmaster = isScratch ? 0 : Number.parseInt(await read('postmaster.pid'), 10)
   // The process may exist although /proc omits it, as with the mount option `hidepid=invisible`.
   if (postmaster > 0 && !(await readOwner(postmaster)) && processExists(postmaster)) return postmaster
   for (const pid of denied) {

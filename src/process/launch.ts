@@ -73,7 +73,7 @@ function watchProgram({ command, pid, exited, allGone }: LaunchedProgram, isServ
   const isCounted = progressWatchdog() !== undefined
   const isBusy = createUsageProbe(isServer ? 'server' : command.program === process.execPath ? 'helper' : 'tool')
   const unwatch = watchdog.watch({
-    label: basename(command.program),
+    label: basename((command.displayed ?? command).program),
     isWorking: () => isCounted && isBusy(pid),
     async stop() {
       if (isGroupAlive(pid)) process.kill(-pid, 'SIGTERM')
@@ -91,7 +91,8 @@ function watchProgram({ command, pid, exited, allGone }: LaunchedProgram, isServ
 function buildArgv(command: Command, user: OsUser | undefined, tied: boolean): [string, ...string[]] {
   const program = requireProgram(command)
   if (process.platform !== 'linux' || !(user || tied)) return [program, ...command.args]
-  const userArgs = user ? ['--reuid', String(user.uid), '--regid', String(user.gid), '--init-groups'] : []
+  const groups = user?.name === SCRATCH_USER ? '--clear-groups' : '--init-groups'
+  const userArgs = user ? ['--reuid', String(user.uid), '--regid', String(user.gid), groups] : []
   const deathSignalArgs = tied ? ['--pdeathsig', 'TERM'] : []
   const stdbuf = command.hasBulkOutput && findProgram({ program: 'stdbuf' })
   const bufferArgs = stdbuf ? [stdbuf, '-o64K'] : []
@@ -179,12 +180,21 @@ export interface OsUser {
 }
 
 /**
+ * The user that runs restored data if the worker is root. It needs no account: without one, it gets an ID that neither Debian nor systemd
+ * assigns. `nobody` would not do, because unrelated services run as that user.
+ *
+ * @see https://systemd.io/UIDS-GIDS/
+ */
+export const SCRATCH_USER = 'holdfast-scratch'
+export const SCRATCH_PASSWD_ENTRY = `${SCRATCH_USER}:x:65521:65521::/:/bin/false`
+
+/**
  * Looks up an operating system user by name.
  *
  * @throws CONFIG_INVALID if the user does not exist.
  */
 export function lookUpOsUser(name: string): OsUser {
-  const line = readPasswdEntry(name) ?? queryGetent(name)
+  const line = readPasswdEntry(name) ?? (name === SCRATCH_USER ? SCRATCH_PASSWD_ENTRY : queryGetent(name))
   const [, , uid, gid, , home] = line?.split(':') ?? []
   if (uid === undefined || gid === undefined) {
     throw errors.configInvalid(`this machine has no operating system user "${name}"`, {

@@ -7,6 +7,7 @@ import type { Readable } from 'node:stream'
 import { finished } from 'node:stream/promises'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError } from '../core/errors.ts'
+import { maskSecrets } from '../observability/redaction.ts'
 import { type Command, describeCommand } from './command.ts'
 import type { Exit } from './launch.ts'
 
@@ -87,7 +88,7 @@ export function describeExit({ code, signal }: Exit): string {
 
 /** Returns the last lines of stderr, with the secrets from the command's environment masked. */
 export function formatStderrTail(stderr: string, command: Command): string {
-  const lines = maskSecrets(stderr, command).trimEnd().split('\n').slice(-TAIL_LINES)
+  const lines = maskEnvironment(stderr, command).trimEnd().split('\n').slice(-TAIL_LINES)
   // A long line, such as a quoted statement, must not push out the error message before it.
   const half = TAIL_CHARS / 4
   const tail = lines.map((line, at) => (at > 0 && line.length > 2 * half ? `${line.slice(0, half)}…${line.slice(-half)}` : line)).join('\n')
@@ -97,7 +98,7 @@ export function formatStderrTail(stderr: string, command: Command): string {
 export function processFailedError(command: Command, exit: Exit, stderr: string, details: Record<string, unknown> = {}): HoldfastError {
   const tail = formatStderrTail(stderr, command)
   return errors.processFailed(`${describeCommand(command)} ${describeExit(exit)}${tail ? `: ${tail}` : ''}`, {
-    object: command.program,
+    object: (command.displayed ?? command).program,
     details: { command: describeCommand(command), exitCode: exit.code, signal: exit.signal, stderr: tail, ...details },
   })
 }
@@ -107,10 +108,7 @@ export function cancelledError(label: string, signal: AbortSignal | undefined): 
 }
 
 // A program may print a secret from its environment, for example in an error about a connection string.
-function maskSecrets(text: string, command: Command): string {
-  let result = text
-  for (const [name, value = ''] of Object.entries(command.env ?? {})) {
-    if (/PASS|SECRET|TOKEN|KEY|CREDENTIAL/i.test(name) && value.length > 3) result = result.replaceAll(value, '***')
-  }
-  return result
+function maskEnvironment(text: string, { env = {} }: Command): string {
+  const secrets = Object.entries(env).flatMap(([name, value = '']) => (/PASS|SECRET|TOKEN|KEY|CREDENTIAL/i.test(name) ? value : []))
+  return maskSecrets(text, secrets)
 }

@@ -54,14 +54,14 @@ export async function becomesTrue(check: () => Promise<boolean>, options: UntilO
   })
 }
 
-/** Returns true if a TCP connection succeeds within two seconds. */
-export async function isPortOpen(host: string, port: number): Promise<boolean> {
+/** Returns true if a TCP connection succeeds within two seconds, and `ifSilent` if it neither succeeds nor fails in that time. */
+export async function isPortOpen(host: string, port: number, ifSilent = false): Promise<boolean> {
   const socket = connect({ host, port })
   try {
     await once(socket, 'connect', { signal: AbortSignal.timeout(2_000) })
     return true
-  } catch {
-    return false
+  } catch (error) {
+    return ifSilent && (error as Error).name === 'AbortError'
   } finally {
     socket.destroy()
   }

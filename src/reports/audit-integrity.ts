@@ -1,98 +1,125 @@
-/** Verifies the audit logs of all repositories, and states how far the result reaches. Needs no Temporal server. */
+/** Verifies the audit log across all repositories, and states how far the result reaches. Needs no Temporal server. */
 import type { Config } from '../config/schema.ts'
 import { messageOf } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
-import type { AuditHead, ChainProblem } from '../repository/catalog/audit-verification.ts'
+import type { AuditRecord } from '../core/records.ts'
+import { mapConcurrently } from '../process/concurrency.ts'
+import type { RepositoryOpener } from '../repository/audit-replication.ts'
+import { isHomeOfChain } from '../repository/catalog/audit-log.ts'
+import { type ChainProblem, describeMissing, type verifyAuditLog } from '../repository/catalog/audit-verification.ts'
+import { auditLogPrefix, numberedKey } from '../repository/catalog/layout.ts'
 import { readRepositoryId } from '../repository/stores/repository-id.ts'
-import type { Store } from '../repository/stores/store.ts'
-import type { CatalogProvider } from '../status/list-points.ts'
 import { listAuditRecords } from './audit-records.ts'
-import { formatUtcTime } from './document.ts'
 
-/** Opens the catalog or the store of a repository by name. */
-export type RepositoryProvider = CatalogProvider & { store(repository: string): Promise<Store> }
-
-/** The result of verifying the records that one machine wrote to one repository. */
+/** The result of verifying the records that one machine appended in one repository, and their copies. */
 export interface ChainVerification {
-  repository: string
   writer: string
+  /** The number of distinct records. */
   records: number
-  problems: ChainProblem[]
-  /** The newest head of this chain in another repository. The removal of records after it cannot be detected. */
-  head?: Pick<AuditHead, 'number' | 'at'> & { repository: string }
-  /** The number of records after `head`, or of all records if there is no head. */
-  recordsAfterHead: number
+  /** The number of records in each repository that was read. */
+  copies: Record<string, number>
+  problems: (ChainProblem & { repository: string })[]
 }
 
 export interface AuditIntegrity {
   /** True if all repositories were read, and no record is changed or missing. */
   ok: boolean
   chains: ChainVerification[]
-  /** Heads with an invalid signature. They are ignored, so they cannot hide or feign a removal. */
-  invalidHeads: (ChainProblem & { repository: string })[]
   /** The error message of each repository that could not be read. */
   unreachable: Record<string, string>
 }
 
-/** Reads every audit record and every head, with one request each. An unreachable repository is reported in the result. */
-export async function verifyAuditLogs(services: RepositoryProvider, config: Config): Promise<AuditIntegrity> {
+type ChainCopy = Awaited<ReturnType<typeof verifyAuditLog>> & { repository: string }
+
+/** Reads every audit record in every repository, with one request each. An unreachable repository is reported in the result. */
+export async function verifyAuditLogs(
+  services: RepositoryOpener,
+  config: Config,
+  onRecord?: (record: AuditRecord) => void,
+): Promise<AuditIntegrity> {
   const { keys, unreachable } = await listAuditRecords(services, config)
-  const reachable = Object.keys(config.repositories).filter((name) => !(name in unreachable))
-  const chains: ChainVerification[] = []
-  const invalidHeads: AuditIntegrity['invalidHeads'] = []
-  const orUnreachable = (repository: string, read: () => Promise<void>) =>
-    read().catch((error: unknown) => {
-      unreachable[repository] = messageOf(error)
-    })
-
-  const readHeads = async (repository: string) => {
-    // The configured ID takes precedence, so that the heads also expose a repository that was replaced by an empty one.
-    const id = config.repositories[repository]?.id ?? (await readRepositoryId(await services.store(repository)))
-    const heads: (AuditHead & { repository: string })[] = []
-    if (id === undefined) return heads
-    for (const other of reachable.filter((name) => name !== repository))
-      await orUnreachable(other, async () => {
-        const found = await (await services.catalog(other)).readAuditHeads(id)
-        for (const head of found.heads) heads.push({ ...head, repository: other })
-        for (const problem of found.problems) invalidHeads.push({ ...problem, repository: other })
-      })
-    return heads.sort((a, b) => b.number - a.number)
-  }
-
-  for (const repository of reachable)
-    await orUnreachable(repository, async () => {
-      const catalog = await services.catalog(repository)
-      const heads = await readHeads(repository)
-      // A chain whose records were all removed is known only from its heads.
-      const writers = new Set([...keys.filter((key) => key.repository === repository), ...heads].map(({ writer }) => writer))
-      for (const writer of [...writers].sort()) {
-        const chainHeads = heads.filter((head) => head.writer === writer)
-        const { records, problems, head: last } = await catalog.verifyAuditLog(writer, chainHeads)
-        const head = chainHeads[0] && { repository: chainHeads[0].repository, number: chainHeads[0].number, at: chainHeads[0].at }
-        const recordsAfterHead = head ? Math.max(0, (last?.number ?? 0) - head.number) : records
-        chains.push({ repository, writer, records, problems, head, recordsAfterHead })
+  const readEach = async <T>(names: string[], read: (repository: string) => Promise<T>): Promise<T[]> => {
+    const results = await mapConcurrently(names, async (repository) => {
+      try {
+        return repository in unreachable ? [] : [await read(repository)]
+      } catch (error) {
+        unreachable[repository] = messageOf(error)
+        return []
       }
     })
-  const ok = invalidHeads.length + Object.keys(unreachable).length === 0 && chains.every(({ problems }) => problems.length === 0)
-  return { ok, chains, invalidHeads, unreachable }
+    return results.flat()
+  }
+  const all = Object.keys(config.repositories)
+  // The configured ID takes precedence, so that the copies also expose a repository that was replaced by an empty one.
+  const ids = await readEach(all, async (name) => ({
+    name,
+    id: config.repositories[name]?.id ?? (await readRepositoryId(await services.store(name))),
+  }))
+
+  const chains: ChainVerification[] = []
+  for (const writer of [...new Set(keys.map(({ writer }) => writer))].sort()) {
+    const verify = async (repository: string) => ({
+      repository,
+      ...(await (await services.catalog(repository)).verifyAuditLog(writer, onRecord)),
+    })
+    const homes = ids.filter(({ id }) => isHomeOfChain(id, writer)).map(({ name }) => name)
+    const others = all.filter((name) => !homes.includes(name))
+    // The home repository is read last, so that it has every record that is appended and copied meanwhile.
+    const copies = [...(await readEach(others, verify)), ...(await readEach(homes, verify))]
+    const home = copies.find(({ repository }) => homes.includes(repository))
+    const [fullest] = copies.toSorted((a, b) => b.records - a.records)
+    chains.push(compareCopies(writer, copies, home ?? (copies.length === all.length ? fullest : undefined)))
+  }
+  const ok = Object.keys(unreachable).length === 0 && chains.every(({ problems }) => problems.length === 0)
+  return { ok, chains, unreachable }
 }
 
-/** Returns one sentence per changed or missing record, invalid head and unreachable repository. */
-export function listIntegrityProblems({ chains, invalidHeads, unreachable }: AuditIntegrity): string[] {
+/** `reference` is the copy that must be complete, unless it may be unreachable. The others may still be catching up. */
+function compareCopies(writer: string, copies: ChainCopy[], reference: ChainCopy | undefined): ChainVerification {
+  const problems: ChainVerification['problems'] = []
+  const report = (repository: string, number: number, problem: string) =>
+    problems.push({ repository, key: numberedKey(auditLogPrefix(writer), number), problem })
+  const seen = new Map<number, ChainCopy>()
+  for (const copy of copies) {
+    const { repository, digests } = copy
+    for (const problem of copy.problems) if (copy === reference || !problem.isGap) problems.push({ ...problem, repository })
+    // A rewritten chain differs in every later record, so only the earliest difference is reported.
+    const [changed] = [...digests].find(([number, digest]) => (seen.get(number)?.digests.get(number) ?? digest) !== digest) ?? []
+    if (changed) report(repository, changed, `it differs from the record with this number in ${seen.get(changed)?.repository}`)
+    for (const number of digests.keys()) seen.set(number, copy)
+  }
+  const newest = [...seen.keys()].reduce((a, b) => Math.max(a, b), 0)
+  if (reference && newest > reference.last) {
+    const missing = describeMissing(reference.last + 1, newest)
+    report(reference.repository, reference.last + 1, `${missing}, but ${seen.get(newest)?.repository} has a copy`)
+  }
+  const counts = copies.map(({ repository, records }) => [repository, records] as const)
+  return { writer, records: Math.max(seen.size, ...counts.map(([, records]) => records)), copies: Object.fromEntries(counts), problems }
+}
+
+/** Returns one sentence per changed or missing record and per unreachable repository. */
+export function listIntegrityProblems({ chains, unreachable }: AuditIntegrity): string[] {
+  const format = ({ repository, key, problem }: ChainVerification['problems'][number]) =>
+    `${repository}: ${problem.includes(key) ? problem : `${key}: ${problem}`}`
   return [
-    ...chains.flatMap(({ repository, problems }) => problems.map((problem) => formatProblem(repository, problem))),
-    ...invalidHeads.map((head) => formatProblem(head.repository, head)),
+    ...chains.flatMap(({ problems }) => problems.map(format)),
     ...Object.entries(unreachable).map(([repository, message]) => `The repository ${repository} was not checked: ${message}`),
   ]
 }
 
-const formatProblem = (repository: string, { key, problem }: ChainProblem): string =>
-  `${repository}: ${problem.includes(key) ? problem : `${key}: ${problem}`}`
-
-/** States whether the removal of a chain's newest records would have been detected. */
-export function describeHeadCoverage({ head, recordsAfterHead }: ChainVerification): string {
-  if (!head) return 'The removal of the newest records cannot be detected, because no second repository has a head of this chain.'
-  const covered = `The head in ${head.repository} of ${formatUtcTime(head.at)} covers the records up to ${head.number}`
-  const later = recordsAfterHead > 0 ? `the ${plural(recordsAfterHead, 'record')} after it, or of later ones,` : 'later records'
-  return `${covered}. The removal of ${later} cannot be detected.`
+/** Describes the state of a chain and of its copies. A chain is called intact only if every repository was read. */
+export function describeChain(
+  { writer, records, copies, problems }: ChainVerification,
+  { unreachable }: AuditIntegrity,
+  isShortened = false,
+): string {
+  const isPartial = Object.keys(unreachable).length > 0
+  const state = problems.length > 0 || isShortened ? 'DAMAGED' : isPartial ? 'INCOMPLETE CHECK, more records may exist' : 'intact'
+  const counts = Object.entries(copies).map(([repository, count]) => `${count} in ${repository}`)
+  const isCopied = Object.values(copies).filter((count) => count === records).length > 1
+  const limit =
+    isCopied || isPartial || isShortened
+      ? ''
+      : ' The removal of the newest records can be detected only with Temporal, until a second repository has them.'
+  return `${writer}: ${plural(records, 'record')}, ${state} (${counts.join(', ')}).${limit}`
 }

@@ -5,9 +5,9 @@ import type { RunTrace } from '../contract/run-trace.ts'
 import type { RunView } from '../contract/updates-and-signals.ts'
 import { errors } from '../core/errors.ts'
 import type { AuditRecord } from '../core/records.ts'
-import type { IndexedAuditKey } from '../repository/catalog/audit-log.ts'
+import type { IndexedAuditKey, Located } from '../repository/catalog/audit-log.ts'
 import type { CatalogProvider } from '../status/list-points.ts'
-import { type Located, listRecoveryRecords, readAuditRecords } from './audit-records.ts'
+import { listRecoveryRecords, readAuditRecords, readChainedRecord } from './audit-records.ts'
 
 /** The fields that the `report` of any reported run can have. The workflow's result adds others, unless the run failed. */
 interface RecordedDetails {
@@ -44,8 +44,8 @@ export async function findRecordedRun(services: CatalogProvider, config: Config,
   if (!byId) gaps.push(...failures.map((failure) => `A newer run may be missing, because the repository ${failure}`))
 
   const read = async (key: Located<IndexedAuditKey>): Promise<RecordedRun | string> => {
-    const { repository, writer, number, runId } = key
-    const { record, problem } = await (await services.catalog(repository)).readAuditEntry(key)
+    const { writer, number, runId } = key
+    const { record, problem, repository } = await readChainedRecord(services, key)
     const position = `record ${number} of ${writer} in ${repository}`
     // The index is not signed, so it could point to the record of another run.
     if (record?.runId !== runId) return `${position}: ${record ? 'it belongs to another run' : problem}`

@@ -2,7 +2,8 @@
 import type { Config } from '../config/schema.ts'
 import { capitalize, formatDuration, plural } from '../core/format.ts'
 import { runName } from '../temporal/runs/format.ts'
-import { describeHeadCoverage, listIntegrityProblems, type RepositoryProvider, verifyAuditLogs } from './audit-integrity.ts'
+import type { RepositoryOpener } from '../repository/audit-replication.ts'
+import { describeChain, listIntegrityProblems, verifyAuditLogs } from './audit-integrity.ts'
 import { findDatabasesWithoutSource, readSourceCoverage } from './backup-coverage.ts'
 import { formatUtcTime, type Report, type ReportDocument, type ReportSection, type RichText } from './document.ts'
 import type { Period } from './period.ts'
@@ -17,7 +18,7 @@ import {
 import { compareTestsWithSchedules, type TestAttendance } from './period-tests.ts'
 
 /** Reads and verifies the whole audit log, and asks each PostgreSQL server for its databases. Needs no Temporal server. */
-export async function buildPeriodReport(services: RepositoryProvider, config: Config, period: Period): Promise<Report> {
+export async function buildPeriodReport(services: RepositoryOpener, config: Config, period: Period): Promise<Report> {
   const data = await collectEvidence(services, config, period)
   const sections = [describeCoverage, describeGaps, describeBackups, describeTests, describeRecoveries, describeFailures, describeHosts]
   const document: ReportDocument = {
@@ -31,7 +32,7 @@ export async function buildPeriodReport(services: RepositoryProvider, config: Co
 
 type Evidence = Awaited<ReturnType<typeof collectEvidence>>
 
-async function collectEvidence(services: RepositoryProvider, config: Config, period: Period) {
+async function collectEvidence(services: RepositoryOpener, config: Config, period: Period) {
   const [{ runs, recordedSince }, sources, otherDatabases, auditLog] = await Promise.all([
     readPeriodRuns(services, config, period),
     readSourceCoverage(services, config),
@@ -197,10 +198,7 @@ function describeHosts({ verifications, sources }: Evidence): ReportSection {
 }
 
 function describeAuditLog({ auditLog }: Evidence): ReportSection {
-  const chains = auditLog.chains.map((chain) => {
-    const state = chain.problems.length === 0 ? 'with valid signatures and no gap' : 'damaged'
-    return `${chain.repository}, written by ${chain.writer}: ${plural(chain.records, 'record')}, ${state}. ${describeHeadCoverage(chain)}`
-  })
+  const chains = auditLog.chains.map((chain) => describeChain(chain, auditLog))
   const paragraph: RichText = ['This report is based on signed records. To repeat their check: ', { code: 'holdfast audit verify' }]
   return { heading: 'The audit log', blocks: [{ paragraph }, { list: [...chains, ...listIntegrityProblems(auditLog)] }] }
 }

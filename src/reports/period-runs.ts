@@ -32,15 +32,16 @@ export async function readPeriodRuns(services: CatalogProvider, config: Config, 
   const { keys } = await listAuditRecords(services, config)
   // A record is stored after its time. The margin allows for a store whose clock is behind.
   const candidates = keys.filter(({ storedAt }) => storedAt >= since - CLOCK_MARGIN_MS)
-  const runs: PeriodRun[] = []
+  // A retry in another repository can store a second record of a run.
+  const runs = new Map<string, PeriodRun>()
   let firstAt = candidates.length < keys.length ? since : until
   for await (const { record } of readAuditRecords(services, candidates)) {
     if (!record) continue
     const run = toPeriodRun(record)
     firstAt = Math.min(firstAt, run.at)
-    if (since <= run.at && run.at < until) runs.push(run)
+    if (since <= run.at && run.at < until) runs.set(`${record.runId}/${record.subject}/${record.outcome}`, run)
   }
-  return { runs: runs.sort((a, b) => a.at - b.at), recordedSince: Math.max(since, firstAt) }
+  return { runs: [...runs.values()].sort((a, b) => a.at - b.at), recordedSince: Math.max(since, firstAt) }
 }
 
 const CLOCK_MARGIN_MS = 86_400_000

@@ -44,19 +44,23 @@ function toRunDocument(report: RunReport): ReportDocument {
     by ?? '',
     seconds === undefined ? '' : formatSeconds(seconds),
   ])
+  const noFixes = report.drill ? 'The tested parts showed no problem. The section “Not tested” lists the other parts.' : 'Nothing.'
   const cleanupStatus: TextSpan = cleanup?.ok ? { status: 'Complete.', tone: 'good' } : { status: 'Incomplete.', tone: 'bad' }
   return {
     title,
     subtitle: `Started ${formatUtcTime(startedAt)}, ran for ${formatSeconds(seconds)}`,
     summary: { tone, headline: `${label}.`, text: summarize(report) },
     sections: [
-      { heading: 'What to fix', blocks: [fixes.length > 0 ? { list: fixes.map(formatFix), isNumbered: true } : { paragraph: 'Nothing.' }] },
+      { heading: 'What to fix', blocks: [fixes.length > 0 ? { list: fixes.map(formatFix), isNumbered: true } : { paragraph: noFixes }] },
       { heading: 'Recovery time and data loss', blocks: describeObjectives(report) },
       { heading: 'Request and approval', blocks: [describeRequest(report), plan && { subheading: 'Plan' }, { list: plan?.text ?? [] }] },
       { heading: 'Checks', blocks: [{ columns: ['Check', 'Result', 'Expected', 'Found'], rows: checks.map(formatCheck) }] },
       { heading: 'Answers', blocks: [{ columns: ['Question', 'Asked of', 'Answer', 'By', 'After'], rows: answerRows }] },
       { heading: 'Timeline', blocks: [describeTimeline(report)] },
-      { heading: 'What was skipped', blocks: [skipped.length > 0 ? { list: skipped.map(toSentence) } : undefined] },
+      {
+        heading: report.drill ? 'Not tested' : 'What was skipped',
+        blocks: [skipped.length > 0 ? { list: skipped.map(toSentence) } : undefined],
+      },
       { heading: 'Clean-up', blocks: [cleanup && { paragraph: [cleanupStatus, ` ${toSentence(cleanup.detail)}`] }] },
       { heading: 'Notes', blocks: [{ list: notes }] },
       { heading: 'Post-mortem outline', blocks: outlinePostMortem(report) },

@@ -121,7 +121,8 @@ function listSwitchChecks({ from, to, fence, firstWrite }: SwitchReport): CheckO
 
 function describeFailover(report: FailoverReport): Partial<RunFindings> {
   const { group, mode, from, to, guaranteesLost } = report
-  const failback = { problem: `${from} is fenced, so ${group} has no standby`, next: `holdfast failback ${group} --reason <text>` }
+  const state = report.fence.verified ? 'is fenced, so' : 'may have accepted further writes, so the data loss is unknown, and'
+  const failback = { problem: `${from} ${state} ${group} has no standby`, next: `holdfast failback ${group} --reason <text>` }
   return {
     summary: `The primary of ${group} moved from ${from} to ${to}.`,
     recoveries: toRecoveries('failover', report),

@@ -65,6 +65,7 @@ const ACTION_TITLES: Record<string, string> = {
   skipStep: 'Skip',
   completeStep: 'Completion',
   attestFenced: 'Confirmation of the fence',
+  continueUnplanned: 'Request to continue as an unplanned failover',
   cancel: 'Cancellation',
   postpone: 'Postponement',
 }

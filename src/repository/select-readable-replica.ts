@@ -13,10 +13,11 @@ import type { CatalogListing } from './catalog/list.ts'
 import { createVerifier } from './catalog/signing.ts'
 import { createUnionReader, type RepositoryFailure, tryRepositories } from './try-repositories.ts'
 import { openStore } from './stores/open.ts'
+import { compareKeys } from './stores/store.ts'
 import { hasWalObjects } from './wal/fetch.ts'
 import type { FetchableWalArchive } from './wal/layout.ts'
 
-/** Timeout after which a read falls back to a replica repository. A failed store may accept a request and never respond. */
+/** Timeout after which a read falls back to a replica repository. For hangs that the circuit breaker cannot see, such as an NFS mount. */
 const REPOSITORY_TIMEOUT_SECONDS = 45
 
 /**
@@ -86,6 +87,11 @@ interface RepositorySearch<T> {
   repository?: string
   /** Selects a recovery point in one repository, or throws. */
   select(listing: RepositoryListing): Promise<T> | T
+  /**
+   * Rates all repositories at once, before the search. The greatest text is searched first, and ties keep the configured order. A
+   * repository for which this function throws counts as failed.
+   */
+  rank?(repository: string): Promise<string>
   /** Decides whether to try the next repository after an error. By default, only a cancellation stops the search. */
   canFallBack?(error: HoldfastError): boolean
   /**
@@ -108,8 +114,10 @@ export async function searchRepositories<T extends { id: string }>(
   const configured = getSourceConfig(services.config, search.source)
   const own = configured.repository
   const repositories = selectRepositories(configured, search.source, search.repository)
+  const ranks = new Map(repositories.map((repository) => [repository, repositories.length > 1 ? search.rank?.(repository) : undefined]))
   let archived: (T & PointOrigin) | undefined
   const searchOne = async (repository: string, [first]: readonly RepositoryFailure[]): Promise<(T & PointOrigin) | undefined> => {
+    await ranks.get(repository)
     const request = services.catalog(repository).then((catalog) => catalog.scan(search.source))
     const listing = await (repositories.length > 1 ? withRepositoryTimeout(request, repository) : request)
     const selected = await search.select({ ...listing, repository, onlyId: archived?.id })
@@ -121,12 +129,20 @@ export async function searchRepositories<T extends { id: string }>(
     archived ??= { ...match, archived: archiveClass }
     return undefined
   }
-  const { found = archived, failures } = await tryRepositories(repositories, searchOne, search.canFallBack)
+  const { found = archived, failures } = await tryRepositories(await sortByRank(ranks, own), searchOne, search.canFallBack)
   if (found) return found
   const [first, ...others] = failures
   if (!first || others.length === 0) throw first?.error
   const messages = [first.error.message, ...others.map(({ repository, error }) => `${repository}: ${error.message}`)]
   throw amendError(first.error, { message: messages.join('; in ') })
+}
+
+/** Sorts repositories by descending rank. Failed repositories come last, except for `own`, whose failure the search must report. */
+async function sortByRank(ranks: ReadonlyMap<string, Promise<string> | undefined>, own: string): Promise<string[]> {
+  const ranked = await Promise.all(
+    [...ranks].map(async ([name, rank]) => ({ name, rank: (await rank?.catch(() => (name === own ? '~' : ''))) ?? '' })),
+  )
+  return ranked.sort((a, b) => compareKeys(b.rank, a.rank)).map(({ name }) => name)
 }
 
 /**
@@ -135,9 +151,14 @@ export async function searchRepositories<T extends { id: string }>(
  *
  * If no repository is readable, still returns the archive in the first repository, and the error surfaces when a segment is read.
  *
+ * @param options - `only` names the one repository to read.
  * @throws NOT_FOUND if the archive is not configured.
  */
-export async function openWalArchive(config: Config, archive: string, { includeReplicas = false } = {}): Promise<FetchableWalArchive> {
+export async function openWalArchive(
+  config: Config,
+  archive: string,
+  { includeReplicas = false, only }: { includeReplicas?: boolean; only?: string } = {},
+): Promise<FetchableWalArchive> {
   const own = getConfigEntry('archive', config.archives, archive).repository
   const replicas = listArchiveRepositories(config, archive).slice(1)
   const open = async (repository: string) => ({
@@ -147,7 +168,7 @@ export async function openWalArchive(config: Config, archive: string, { includeR
     identityFile: config.encryption.identityFile,
     replicaRepository: repository === own ? undefined : repository,
   })
-  if (replicas.length === 0) return open(own)
+  if (only !== undefined || replicas.length === 0) return open(only ?? own)
 
   /** Opens the archive in one repository. Returns undefined if the archive is empty, as happens if its disk is not mounted. */
   const openUnlessEmpty = async (repository: string) => {

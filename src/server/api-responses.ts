@@ -6,6 +6,7 @@ import { z } from 'zod'
 import { POINT_KINDS } from '../core/ids.ts'
 import { holdSchema, isoTime, manifestSchema, VERIFICATION_DEPTHS, verificationRecordSchema } from '../core/records.ts'
 import { HEALTHS } from '../status/health.ts'
+import { SITE_LOSS_STATES } from '../status/site-loss.ts'
 
 const text = z.string()
 const names = z.array(text)
@@ -41,7 +42,17 @@ const sourceStatus = z.object({
   rpoSeconds: z.number().optional(),
   rtoSeconds: z.number().optional(),
   next: text.optional().describe('when the next backup is due'),
+  withoutSite: z
+    .array(
+      z.object({ site: text, state: z.enum(SITE_LOSS_STATES), detail: text, upTo: isoTime.optional(), lossSeconds: z.number().optional() }),
+    )
+    .optional()
+    .describe('for each site: whether the source could be restored without it, and up to when'),
 })
+
+const observation = z
+  .object({ observedAt: isoTime, sites: z.record(text, z.object({ state: text })) })
+  .describe('the latest probe of each site')
 
 const readiness = z.object({
   at: isoTime,
@@ -58,7 +69,9 @@ export const statusResponse = z
     at: isoTime,
     ...verdictFields,
     sources: z.array(sourceStatus),
-    groups: z.array(z.object({ group: text, checked: readiness.optional(), lastSwitch: runListing.optional() })),
+    groups: z.array(
+      z.object({ group: text, checked: readiness.optional(), observed: observation.optional(), lastSwitch: runListing.optional() }),
+    ),
     repositories: z.array(z.object({ repository: text, usedBytes: z.number(), maxBytes: z.number().optional() })),
     unreachable: z.record(text, text).describe('the error of each unreachable repository'),
     waiting: z.array(z.object({ run: runListing, text: names, commands: names })).describe('the runs that wait for a person'),
@@ -137,6 +150,7 @@ const runView = z.object({
   ),
   paused: z.boolean(),
   isIrreversible: z.boolean(),
+  isCancellable: z.boolean().optional().describe('true while a finished switch only waits, and a cancellation ends that wait'),
   blockedBy: text.optional().describe('the run that holds a lock for which this run waits'),
   awaiting: z.object({ subject: text, reason: text, actions: names }).optional(),
   decision: decision.optional().describe('the request, if the run waits for a confirmation or an approval'),
@@ -145,6 +159,7 @@ const runView = z.object({
     z.object({
       at: isoTime,
       actor: text,
+      authentication: text.optional().describe('how the server identified the actor; absent if the name was only declared'),
       action: text,
       reason: text,
       step: text.optional(),

@@ -5,7 +5,7 @@ import type { FastifyInstance, FastifyReply } from 'fastify'
 import type { ZodTypeProvider } from 'fastify-type-provider-zod'
 import { z } from 'zod'
 import { nameSchema } from './pages/lists.ts'
-import { requireRoleToConfirm, roleToStart, roleToUpdate, type UpdateName } from './roles.ts'
+import { requireRoleToConfirm, roleToStart, roleToUpdate, toActor, type UpdateName } from './roles.ts'
 import { getConfigEntry } from '../config/lookup.ts'
 import { confirmationInput } from '../contract/decisions.ts'
 import { WORKFLOWS, type WorkflowType } from '../contract/inputs.ts'
@@ -29,7 +29,7 @@ import type { Overview } from '../status/health.ts'
 import type { RefreshingCache } from '../status/cache.ts'
 import * as responses from './api-responses.ts'
 import { addDownloadRoutes } from './download.ts'
-import type { RepositoryOpener } from '../download/send-point.ts'
+import type { RepositoryOpener } from '../repository/audit-replication.ts'
 import { addOpenApi, describeStream } from './openapi.ts'
 import { ACTOR_FIELDS, startRunAs } from './start-run.ts'
 import { getUpdateBodySchema, updateRunAs } from './update-run.ts'
@@ -203,11 +203,11 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
     tags: RUN_TAGS,
     summary: 'Confirm a waiting restore in place, copy-back or deletion; needs the role that may start it',
     params: runParamsSchema,
-    body: confirmationInput.omit({ actor: true }),
+    body: confirmationInput.omit({ actor: true, authentication: true }),
     response: { 200: responses.updateResponse },
   }
   api.post('/api/v1/runs/:run/confirm', { schema: confirm, config: { role: 'operator' } }, async ({ params: { run }, body, person }) => {
-    await confirmRun(await client(), run, { ...body, actor: person.name }, (type) => requireRoleToConfirm(person, type))
+    await confirmRun(await client(), run, { ...body, ...toActor(person) }, (...request) => requireRoleToConfirm(person, ...request))
     return { accepted: true as const, message: 'the run continues, or asks again if more would be lost than the preview showed' }
   })
 

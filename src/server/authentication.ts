@@ -1,10 +1,12 @@
 /** Authenticates requests by bearer token, cookie or the headers of a trusted proxy, and checks the role that the route requires. */
 import { timingSafeEqual } from 'node:crypto'
+import { Socket } from 'node:net'
 import type { FastifyInstance, FastifyRequest } from 'fastify'
 import type { Config } from '../config/schema.ts'
 import { resolveSecret } from '../config/secrets.ts'
 import type { Role } from '../contract/queues-and-roles.ts'
 import { errors } from '../core/errors.ts'
+import { isFromOwner } from '../process/socket-owner.mjs'
 import { findOidcRole } from './oidc-users.ts'
 import { type Principal, requireRole } from './roles.ts'
 import { readSession } from './sessions.ts'
@@ -28,7 +30,7 @@ declare module 'fastify' {
 /** The name of the cookie with the session ID, or with the token of a user who signed in by token. */
 export const SESSION_COOKIE = 'holdfast'
 /** The read-only user that local requests are assigned to while no token, OIDC provider or proxy is configured. */
-const LOCAL_VIEWER: Principal = { name: 'somebody on this machine', role: 'viewer', by: 'local' }
+const LOCAL_VIEWER: Principal = { name: 'somebody on this machine', role: 'viewer', by: 'declared' }
 
 /** Registers the hook that authenticates and authorizes every request. */
 export function addAuthentication(server: FastifyInstance, { access }: Pick<Config, 'access'>): void {
@@ -89,12 +91,14 @@ const LOCAL_NAME = /^(localhost|127\.\d+\.\d+\.\d+|\[::1\])(:\d+)?$/
 const LOCAL_ADDRESS = /^(::ffff:)?127\.|^::1$/
 
 /**
- * Returns true for a direct local request. Checks the Host header to prevent DNS rebinding, and rejects proxied requests, which could come
- * from anywhere.
+ * Returns true for a direct local request of the server's user or root. Checks the Host header to prevent DNS rebinding, and rejects proxied
+ * requests, which could come from anywhere.
  */
 function isLocalRequest({ headers, socket }: FastifyRequest): boolean {
   const proxied = headers.forwarded ?? headers['x-forwarded-for'] ?? headers.via
-  return proxied === undefined && LOCAL_NAME.test(headers.host ?? '') && LOCAL_ADDRESS.test(socket.remoteAddress ?? '')
+  const isDirect = proxied === undefined && LOCAL_NAME.test(headers.host ?? '') && LOCAL_ADDRESS.test(socket.remoteAddress ?? '')
+  // A request that this process injects has no real socket.
+  return isDirect && (!(socket instanceof Socket) || isFromOwner(socket))
 }
 
 /** Rejects tokens in URLs, because URLs end up in logs, browser histories and messages. */

@@ -7,7 +7,7 @@ import type { Config } from '../config/schema.ts'
 import { formatBytes } from '../core/format.ts'
 import { omittedNames } from '../core/omissions.ts'
 import type { Manifest, PointSummary } from '../core/records.ts'
-import type { RepositoryOpener } from '../download/send-point.ts'
+import type { RepositoryOpener } from '../repository/audit-replication.ts'
 import { describeStream } from './openapi.ts'
 import { actionBar, figureList, linkButton, notice, pageHeading, panel, renderTime } from './pages/components.ts'
 import { renderPage, sendHtml } from './pages/layout.ts'
@@ -62,7 +62,13 @@ async function prepare({ services, config }: DownloadContext, { params, person, 
   if (raw.destroyed) disconnected.abort()
   raw.once('close', () => disconnected.abort())
   const { prepareDownload } = await loadDownloadModule()
-  return prepareDownload(services, config, { ...params, requestedBy: person.name, address: ip, signal: disconnected.signal })
+  return prepareDownload(services, config, {
+    ...params,
+    requestedBy: person.name,
+    authentication: person.by,
+    address: ip,
+    signal: disconnected.signal,
+  })
 }
 
 type DownloadSummary = Pick<Manifest, 'source' | 'id' | 'createdAt' | 'sizeBytes' | 'omissions'>

@@ -141,7 +141,9 @@ async function createRequestHandler({ services, config, onClose }: WebSettings, 
 
 /** Creates a cache for the status overview. Each read reassesses the health, so that the result accounts for the age of the cached data. */
 export function createOverviewCache(collect: () => Promise<Overview>): RefreshingCache<Overview> {
-  const cached = createRefreshingCache(collect, REFRESH_INTERVAL_MS, isCompleteOverview)
+  // The primary of a failover group can fail at any moment, so a slow collection must not lengthen the pause.
+  const canPause = (overview: Overview) => isCompleteOverview(overview) && overview.groups.length === 0
+  const cached = createRefreshingCache(collect, REFRESH_INTERVAL_MS, canPause)
   return { ...cached, read: async () => assessHealth(await cached.read(), Date.now()) }
 }
 

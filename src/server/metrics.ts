@@ -1,7 +1,9 @@
 /** Exports the overview as Prometheus metrics. Users' alert rules depend on the metric names. */
 import { Gauge, Registry } from 'prom-client'
+import { listSitesInState } from '../failover/watch/observe.ts'
 import { type GroupOverview, isAwaitingConfirmation, isGroupReady } from '../status/failover-groups.ts'
 import type { Health, Overview, SourceOverview } from '../status/health.ts'
+import type { SiteLoss } from '../status/site-loss.ts'
 
 /** Maps each health state to its value in the metrics `holdfast_health` and `holdfast_source_health`. Only 5 is healthy. */
 export const HEALTH_VALUES: Record<Health, number> = {
@@ -38,6 +40,15 @@ const SOURCE_METRICS: Metric<SourceOverview>[] = [
 
 const SOURCE_HEALTH_METRICS: Metric<SourceOverview>[] = [['holdfast_source_health', HEALTH_HELP, ({ health }) => HEALTH_VALUES[health]]]
 
+const SITE_METRICS: Metric<SiteLoss>[] = [
+  [
+    'holdfast_restorable_without_site',
+    '1 if the source could be restored without the site, 0 if not, -1 if unknown',
+    ({ state }) => (state === 'unknown' ? -1 : state === 'restorable'),
+  ],
+  ['holdfast_data_loss_without_site_seconds', 'Maximum data loss of a restore without the site', ({ lossSeconds }) => lossSeconds],
+]
+
 const REPOSITORY_METRICS: Metric<Overview['repositories'][number]>[] = [
   ['holdfast_repository_bytes', 'Size of the recovery points in a repository', ({ usedBytes }) => usedBytes],
   [
@@ -48,7 +59,12 @@ const REPOSITORY_METRICS: Metric<Overview['repositories'][number]>[] = [
 ]
 
 const GROUP_METRICS: Metric<GroupOverview>[] = [
-  ['holdfast_failover_group_ready', '1 if the last readiness check of the group passed, else 0', isGroupReady],
+  ['holdfast_failover_group_ready', '1 if the last readiness check passed and the probes agree, else 0', isGroupReady],
+  [
+    'holdfast_failover_group_primaries',
+    'Number of sites that accept writes, or -1 if the sites are not being probed',
+    ({ observed, isUnobserved }) => (observed && !isUnobserved ? listSitesInState(observed.sites, 'primary').length : -1),
+  ],
   ['holdfast_replication_lag_seconds', 'Standby lag at the last readiness check', ({ checked }) => checked?.lagSeconds],
   ['holdfast_replication_lag_bytes', 'Standby lag at the last readiness check, in bytes of WAL', ({ checked }) => checked?.lagBytes],
   ['holdfast_replication_lag_limit_bytes', 'Largest lag that a failover accepts by default', ({ checked }) => checked?.maxLagBytes],
@@ -74,19 +90,26 @@ const CERTIFICATE_METRICS: Metric<Overview['certificates'][number]>[] = [
 /** Renders the overview in the Prometheus text format. */
 export async function renderMetrics(overview: Overview): Promise<{ contentType: string; text: string }> {
   const registry = new Registry()
-  // The label has the name of the property that identifies an item.
-  const addLabeled = <Label extends string, T extends Record<Label, string>>(label: Label, items: readonly T[], metrics: Metric<T>[]) => {
+  // A label has the name of a property that identifies an item.
+  const addLabeled = <Label extends string, T extends Record<Label, string>>(
+    label: Label | Label[],
+    items: readonly T[],
+    metrics: Metric<NoInfer<T>>[],
+  ) => {
+    const labelNames = Array.isArray(label) ? label : [label]
     for (const [name, help, read] of metrics) {
-      const gauge = new Gauge<string>({ name, help, labelNames: [label], registers: [registry] })
+      const gauge = new Gauge<string>({ name, help, labelNames, registers: [registry] })
       for (const item of items) {
         const value = read(item)
-        if (value !== undefined) gauge.labels(item[label]).set(Number(value))
+        if (value !== undefined) gauge.labels(...labelNames.map((key) => item[key])).set(Number(value))
       }
     }
   }
   const readableSources = overview.sources.filter(({ isUnknown }) => !isUnknown)
   addLabeled('source', readableSources, SOURCE_METRICS)
   addLabeled('source', overview.sources, SOURCE_HEALTH_METRICS)
+  const siteLosses = overview.sources.flatMap(({ source, withoutSite = [] }) => withoutSite.map((outcome) => ({ ...outcome, source })))
+  addLabeled(['source', 'site'], siteLosses, SITE_METRICS)
   addLabeled('repository', overview.repositories, REPOSITORY_METRICS)
   addLabeled('group', overview.groups, GROUP_METRICS)
   addLabeled('drill', overview.drills, DRILL_METRICS)

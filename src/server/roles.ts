@@ -3,21 +3,46 @@ import type { WorkflowType } from '../contract/inputs.ts'
 import { ROLES, type Role } from '../contract/queues-and-roles.ts'
 import type { UPDATES } from '../contract/updates-and-signals.ts'
 import { errors } from '../core/errors.ts'
+import type { Authentication } from '../core/person-names.ts'
 
 /** The authenticated user or agent. The name is recorded in the workflow history and in the audit log. */
 export interface Principal {
   name: string
   role: Role
-  /** The authentication method. `local` means that the caller is only known to be on this machine. */
-  by: 'token' | 'link' | 'oidc' | 'proxy' | 'local'
+  /** The authentication method. `declared` means that the caller is only known to be on this machine. */
+  by: Authentication
   /** Marks an AI agent. An agent can only request destructive operations, and a person must confirm them. */
   agent?: true
 }
 
-/** The workflows that require the admin role. They delete recovery points, allow their deletion, or change who can decrypt them. */
-const ADMIN_WORKFLOWS: readonly WorkflowType[] = ['deleteRecoveryPoint', 'holdRecoveryPoint', 'retention', 'rotateKeys']
+/** Returns the fields that identify the user in a workflow update. */
+export const toActor = ({ name, by }: Principal) => ({ actor: name, authentication: by })
+
+/**
+ * The workflows that require the admin role. They delete recovery points, allow their deletion, change who can decrypt them, sign outside
+ * data as a backup, or replace live data without a safety backup.
+ */
+const ADMIN_WORKFLOWS: readonly WorkflowType[] = [
+  'deleteRecoveryPoint',
+  'holdRecoveryPoint',
+  'retention',
+  'rotateKeys',
+  'importBackups',
+  'recoverSite',
+]
 /** Returns the lowest role that may start a workflow of this type. */
 export const roleToStart = (type: WorkflowType): Role => (ADMIN_WORKFLOWS.includes(type) ? 'admin' : 'operator')
+
+/** Throws PERMISSION_DENIED if the input has an option that requires the admin role, and the user lacks that role. */
+export function requireRoleForInput(person: Principal, type: WorkflowType, input: Record<string, unknown> = {}): void {
+  const { target, into, safetyBackup, parameters } = input
+  const isInPlace = type === 'restore' && target === 'in-place'
+  // The destination may be any bucket or name that the source's login can write to, and no safety backup covers it.
+  if (isInPlace && into !== undefined) requireRole(person, 'admin', `restore in place into ${into}`)
+  if (isInPlace && safetyBackup === false) requireRole(person, 'admin', 'replace live data without a safety backup')
+  // The worker sends them to the application's admin API with its own credentials.
+  if (Object.keys(parameters ?? {}).length > 0) requireRole(person, 'admin', 'override the configured parameters of a rebuild')
+}
 
 /** The name of a workflow update that an operator can send, such as `approve` or `pause`. */
 export type UpdateName = keyof typeof UPDATES
@@ -43,8 +68,9 @@ export function requireRole(person: Principal, needed: Role, action: string): vo
   })
 }
 
-/** Throws PERMISSION_DENIED unless the user may start a workflow of this type, and is not an agent. */
-export function requireRoleToConfirm(person: Principal, type: WorkflowType): void {
+/** Throws PERMISSION_DENIED unless the user may start a workflow with this type and input, and is not an agent. */
+export function requireRoleToConfirm(person: Principal, type: WorkflowType, input?: Record<string, unknown>): void {
   if (person.agent) throw errors.permissionDenied('An agent cannot confirm a request', { object: person.name, next: 'ask a person' })
   requireRole(person, roleToStart(type), 'confirm this request')
+  requireRoleForInput(person, type, input)
 }

@@ -4,7 +4,7 @@ import { getConfigEntry } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
 import { WORKFLOWS, type WorkflowType } from '../contract/inputs.ts'
 import { startRun, validateWorkflowInput } from '../temporal/runs/control.ts'
-import { type Principal, requireRole } from './roles.ts'
+import { type Principal, requireRoleForInput } from './roles.ts'
 
 /** Input fields that the server fills in from the authenticated user, which prevents impersonation. */
 export const ACTOR_FIELDS = ['requestedBy', 'actor']
@@ -15,7 +15,7 @@ export const ACTOR_FIELDS = ['requestedBy', 'actor']
  * @param idempotencyKey - A repeated request by the same user with the same key returns the first run.
  * @throws INPUT_INVALID if the input does not match the schema.
  * @throws NOT_FOUND if the input names a source, drill, repository or other entry that is not configured.
- * @throws PERMISSION_DENIED if a user below the role admin asks a restore to overwrite another destination than the source.
+ * @throws PERMISSION_DENIED if the input needs a higher role than the user has.
  */
 export async function startRunAs(
   { config, client }: { config: Config; client(): Promise<Client> },
@@ -28,12 +28,11 @@ export async function startRunAs(
   const actors = ACTOR_FIELDS.filter((field) => field in WORKFLOWS[type].schema.shape).map((field) => [field, startedBy])
   const input = { ...fields, ...Object.fromEntries(actors) }
   validateWorkflowInput(type, input)
+  requireRoleForInput(person, type, input)
   requireConfiguredNames(config, type, input)
-  // The destination may be any folder or bucket that the worker can write to, including a repository or the folder of the tokens file.
-  if (type === 'restore' && input['into'] !== undefined && (input['mode'] ?? 'empty') !== 'empty')
-    requireRole(person, 'admin', `overwrite ${input['into']}`)
   return startRun(await client(), type, input, {
     startedBy,
+    authentication: person.by,
     idempotencyKey: idempotencyKey && JSON.stringify([person.name, idempotencyKey]),
   })
 }

@@ -3,6 +3,7 @@ import { readFile } from 'node:fs/promises'
 import { z } from 'zod'
 import { ROLES } from '../contract/queues-and-roles.ts'
 import { errors } from '../core/errors.ts'
+import { isSamePerson } from '../core/person-names.ts'
 import { generateCredential, hashCredential, writeCredentialFile } from './credentials.ts'
 import type { Principal } from './roles.ts'
 
@@ -41,15 +42,16 @@ export async function readTokens(file: string): Promise<TokenRecord[]> {
 /**
  * Creates a token and stores its hash. The returned token cannot be retrieved again.
  *
- * @throws BUSY if a token with this name exists.
+ * @throws BUSY if a token has this name, in any spelling.
  */
 export async function createToken(
   file: string,
   { name, role, expiresAt, agent }: Omit<TokenRecord, 'sha256' | 'createdAt'>,
 ): Promise<string> {
   const tokens = await readTokens(file)
-  if (tokens.some((record) => record.name === name))
-    throw errors.busy(`${name} already has a token`, { object: name, next: `revoke it first: holdfast token revoke ${name}` })
+  const owner = tokens.find((record) => isSamePerson(record.name, name))?.name
+  if (owner !== undefined)
+    throw errors.busy(`${owner} already has a token`, { object: name, next: `revoke it first: holdfast token revoke ${owner}` })
   const token = generateCredential('hft')
   await writeTokens(file, [...tokens, { name, role, sha256: hashCredential(token), createdAt: new Date().toISOString(), expiresAt, agent }])
   return token

@@ -5,7 +5,7 @@ import type { Config } from '../config/schema.ts'
 import type { UpdateResponse } from '../contract/updates-and-signals.ts'
 import { errors } from '../core/errors.ts'
 import { updateRun } from '../temporal/runs/control.ts'
-import { type Principal, requireRole, roleToUpdate, type UpdateName } from './roles.ts'
+import { type Principal, requireRole, roleToUpdate, toActor, type UpdateName } from './roles.ts'
 import { authenticateToken, readTokens } from './tokens.ts'
 
 const reasonBodySchema = z.strictObject({ reason: z.string().min(1).describe('the reason, for the audit log') })
@@ -15,6 +15,13 @@ const updateBodySchemas: Partial<Record<UpdateName, z.ZodObject>> = {
   retryStep: stepBodySchema,
   skipStep: stepBodySchema,
   completeStep: stepBodySchema,
+  continueUnplanned: reasonBodySchema.extend({
+    // A form sends the value as text.
+    acceptLoss: z
+      .union([z.boolean(), z.literal('true')])
+      .optional()
+      .describe('continue even if the standby may lack writes'),
+  }),
   attestFenced: reasonBodySchema.extend({ secondToken: z.string().describe('the token of the second person, who must enter it') }),
 }
 
@@ -36,9 +43,9 @@ export async function updateRunAs(
 ): Promise<UpdateResponse> {
   const { data, error } = getUpdateBodySchema(update).safeParse(body ?? {})
   if (error) throw errors.inputInvalid(z.prettifyError(error), { object: update, next: 'go back and correct the listed fields' })
-  const { secondToken, ...fields } = data
+  const { secondToken, acceptLoss, ...fields } = data
   const secondPerson = typeof secondToken === 'string' ? await identifySecondPerson(config, secondToken) : undefined
-  return updateRun(await client(), run, update, { ...fields, actor: person.name, secondPerson })
+  return updateRun(await client(), run, update, { ...fields, acceptLoss: acceptLoss ? true : undefined, ...toActor(person), secondPerson })
 }
 
 async function identifySecondPerson({ access }: Config, token: string): Promise<string> {

@@ -20,8 +20,9 @@ export const runApiPath = (run: string): string => `/api/v1${runPagePath(run)}`
 /** The default port of the web server. */
 export const DEFAULT_WEB_PORT = 8600
 
-/** The filter that hides Holdfast's internal runs in the Temporal UI: the locks, and the check for incidents that runs every minute. */
-const OPERATOR_RUNS_FILTER = '`WorkflowType`!="resourceLock" AND `WorkflowType`!="notify"'
+/** The filter that hides Holdfast's internal runs in the Temporal UI: the locks, the check for incidents and the probes. */
+const OPERATOR_RUNS_FILTER =
+  '`WorkflowType`!="resourceLock" AND `WorkflowType`!="notify" AND `WorkflowType`!="watchGroups" AND `WorkflowType`!="expectedRecords"'
 
 /** Returns the URL of a run in the Temporal UI at `ui`. Without `run`, returns the URL of the list of runs, without internal runs. */
 export function temporalUiUrl(ui: string, namespace: string, run?: string): string {

@@ -32,7 +32,7 @@ export interface ServiceDefinition {
 }
 
 /**
- * The sandbox restricts the service's access to the system, but not to data: a reload can add a repository or a source anywhere, and a
+ * The hardening restricts the service's access to the system, but not to data: a reload can add a repository or a source anywhere, and a
  * restore must not be the first to find a path read-only. These common settings are left out on purpose:
  *
  * - `PrivateTmp` would hide the sockets of restored instances from the user.
@@ -40,7 +40,7 @@ export interface ServiceDefinition {
  * - `RestrictSUIDSGID` would fail the restore of files with those bits.
  * - `MemoryDenyWriteExecute` breaks the JIT compilers of Node and PostgreSQL.
  */
-const SANDBOX = [
+const HARDENING = [
   'NoNewPrivileges=yes',
   'ProtectSystem=full',
   'PrivateDevices=yes',
@@ -51,7 +51,6 @@ const SANDBOX = [
   'ProtectKernelModules=yes',
   'ProtectKernelTunables=yes',
   'LockPersonality=yes',
-  'RestrictNamespaces=yes',
   'RestrictRealtime=yes',
   'RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6 AF_NETLINK',
   'SystemCallArchitectures=native',
@@ -59,11 +58,14 @@ const SANDBOX = [
   'SystemCallErrorNumber=EPERM',
 ]
 
+/** Workers need these namespaces and system calls for bubblewrap. Without capabilities, they can mount only inside their own sandboxes. */
+const SANDBOX_RIGHTS = ['RestrictNamespaces=user mnt pid net ipc', 'SystemCallFilter=@mount']
+
 /** The directories that `ProtectSystem=full` makes read-only. */
 const PROTECTED_DIRS = ['/etc', '/usr', '/boot']
 
-/** Returns why the service cannot run in the sandbox, or undefined if it can. */
-export function findSandboxObstacle({ command, config, user, hasHostRole }: ServiceDefinition): string | undefined {
+/** Returns why the service cannot be hardened, or undefined if it can. */
+export function findHardeningObstacle({ command, config, user, hasHostRole }: ServiceDefinition): string | undefined {
   if (command === 'serve') return undefined
   if (user === 'root') return hasHostRole ? 'it manages the servers of this host as root' : undefined
   return /[" /]sudo[" ]/.test(JSON.stringify(config)) ? 'the configuration has commands that use sudo' : undefined
@@ -77,8 +79,9 @@ export function findSandboxObstacle({ command, config, user, hasHostRole }: Serv
 export function renderUnit(service: ServiceDefinition): string {
   const { command, args, executable, configFile, stateDir, user, environment } = service
   const commandLine = [executable, '--config', configFile, command, ...args].map((word) => quote(word).replaceAll('$', () => '$$'))
-  const sandbox = [
-    ...SANDBOX,
+  const hardening = [
+    ...HARDENING,
+    ...(command === 'serve' ? ['RestrictNamespaces=yes'] : SANDBOX_RIGHTS),
     ...(user === 'root' ? [] : ['CapabilityBoundingSet=']),
     ...listWritableSystemDirs(service).map((dir) => `ReadWritePaths=${quote(`-${dir}`)}`),
   ]
@@ -109,7 +112,7 @@ export function renderUnit(service: ServiceDefinition): string {
     '# Restored instances and promoted databases must outlive a restart. Other child processes exit with the main process.',
     'KillMode=process',
     'OOMPolicy=continue',
-    ...(findSandboxObstacle(service) ? [] : sandbox),
+    ...(findHardeningObstacle(service) ? [] : hardening),
     '',
     '[Install]',
     'WantedBy=multi-user.target',
@@ -125,6 +128,7 @@ const quote = (word: string): string => (/^[\w/.,:=-]+$/.test(word) ? word : JSO
 /** Returns the protected directories that contain the service's own files, a repository or the data of a source. */
 function listWritableSystemDirs({ configFile, config, stateDir }: ServiceDefinition): string[] {
   const dirs = [dirname(configFile), dirname(config.access.tokensFile), dirname(config.access.sessionsDir), stateDir && dirname(stateDir)]
+  dirs.push(...config.access.restoreDirs)
   for (const repository of Object.values(config.repositories)) if (repository.type === 'folder') dirs.push(repository.path)
   for (const source of Object.values(config.sources)) {
     const { scratchDir, root, path, dataDir } = source as Partial<Record<'scratchDir' | 'root' | 'path' | 'dataDir', string>>

@@ -1,80 +1,100 @@
 /** Collects the status overview from the repositories and from Temporal, for the CLI, the web UI, the API, metrics and notifications. */
-import type { Client } from '@temporalio/client'
 import { mapConcurrently } from '../process/concurrency.ts'
 import { listSourceRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
+import { listGroupSources } from '../config/sites.ts'
 import { hasErrorCode, messageOf } from '../core/errors.ts'
-import type { RecoveryWindows } from '../core/pitr-plan.ts'
 import { newestFirst } from '../core/select-point.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 import { readCertificateExpiries } from './certificates.ts'
 import { createDrillInspector } from './drills.ts'
+import { SWITCH_WORKFLOWS } from './failover-groups.ts'
 import { assessHealth, type Overview } from './health.ts'
 import { buildSourceFacts, type SourceFacts } from './overview.ts'
-import { type CatalogProvider, listRecoveryPoints, readRestoreSeconds } from './list-points.ts'
-import type { ObservedWindows } from './recovery-objectives.ts'
+import { type CatalogProvider, listRecoveryPoints, omitSecondBackups, readRestoreSeconds } from './list-points.ts'
+import { combineInspections, createWalInspector, probeSourceHosts, type CollectorOptions } from './recovery-windows.ts'
+import { addSiteLoss, assessSiteLoss } from './site-loss.ts'
 import { createTemporalInspector, emptyTemporalState } from './read-temporal.ts'
+import { createMissingRecordFinder } from './missing-records.ts'
 import { createKeyedCache } from './cache.ts'
 
-/** The dependencies of {@link createOverviewCollector}. */
-export interface CollectorOptions {
-  config: Config
-  services: CatalogProvider & WalDrivers
-  /** Connects to Temporal, or throws TEMPORAL_UNREACHABLE. If this option is omitted, the overview uses only repository data. */
-  client?(): Promise<Client>
-}
+export type { CollectorOptions }
 
 /** How often the status confirms the ID of an S3 repository. Writes check the ID themselves. */
 const ID_CHECK_INTERVAL_MS = 300_000
+const SLOW_LISTING_MS = 3_000
 
 /**
  * Returns a function that collects a current overview on each call, and caches immutable data between calls. An unreachable repository or
  * Temporal server is reported in the overview instead of thrown.
+ *
+ * @param hostCacheMs - See {@link createWalInspector}.
  */
-export function createOverviewCollector({ config, services, client }: CollectorOptions): () => Promise<Overview> {
+export function createOverviewCollector({ config, services, client }: CollectorOptions, hostCacheMs?: number): () => Promise<Overview> {
   const restores = createKeyedCache<number | undefined>()
   const inspectTemporal = client ? createTemporalInspector(client, config) : async () => emptyTemporalState(config)
-  const inspectWal = createWalInspector(services, config)
+  const inspectWal = createWalInspector({ config, services, client }, hostCacheMs)
   const inspectDrills = createDrillInspector(services, config)
+  const findMissing = createMissingRecordFinder(services, config)
 
-  /**
-   * Returns the repositories whose ID does not match the configuration. If the check fails for another reason, the repository is added to
-   * the map `unreachable`.
-   */
-  const findMismatched = async (unreachable: Map<string, string>) => {
+  /** Returns the error of each repository whose ID cannot be read or does not match the configuration. */
+  const checkIds = async () => {
     // A machine that only reads the repositories needs no IDs in its configuration.
-    const checked = Object.entries(config.repositories).filter(([name, { id }]) => !unreachable.has(name) && (client || id !== undefined))
-    const found = await mapConcurrently(checked, async ([repository]) => {
+    const checked = Object.entries(config.repositories).filter(([, { id }]) => client || id !== undefined)
+    const failures = await mapConcurrently(checked, async ([repository]) => {
       try {
         await (await services.catalog(repository)).checkRepositoryId(ID_CHECK_INTERVAL_MS)
+        return []
       } catch (error) {
-        if (hasErrorCode(error, 'REPOSITORY_MISMATCH')) return [{ repository, message: error.message }]
-        unreachable.set(repository, messageOf(error))
+        return [{ repository, message: messageOf(error), isMismatch: hasErrorCode(error, 'REPOSITORY_MISMATCH') }]
       }
-      return []
     })
-    return found.flat()
+    return failures.flat()
   }
 
   return async () => {
     const now = Date.now()
     const unreachable = new Map<string, string>()
+    // Starts now, so that the waits for a silent repository and for a silent Temporal server overlap.
+    const idFailures = checkIds()
     // Temporal is read first, so that the listing includes the changes of every run that the overview shows as ended.
-    const [{ next, firstDrillStarts, ...temporalState }, walBySource, certificates] = await Promise.all([
+    const [{ next, firstDrillStarts, ...temporalState }, certificates] = await Promise.all([
       inspectTemporal(now),
-      inspectWal(now),
       readCertificateExpiries(config),
     ])
     const tolerantServices = pollTolerantly(services, unreachable, (repository) => findChanges(config, repository, temporalState.runs))
-    const listing = await listRecoveryPoints(tolerantServices, config)
-    const mismatched = await findMismatched(unreachable)
+    // A silent repository suggests a lost region. The wait for that region's database hosts must not come on top.
+    const probeTimer = setTimeout(() => probeSourceHosts({ config, services, client }), SLOW_LISTING_MS)
+    const [listing, failedIds] = await Promise.all([listRecoveryPoints(tolerantServices, config), idFailures]).finally(() =>
+      clearTimeout(probeTimer),
+    )
+    const checkRecords = async (repository: string) => {
+      try {
+        return client && !unreachable.has(repository) ? await findMissing(client, repository) : []
+      } catch (error) {
+        if (hasErrorCode(error, 'TEMPORAL_UNREACHABLE')) temporalState.temporal = error.message
+        else unreachable.set(repository, messageOf(error))
+        return []
+      }
+    }
+    const hasTemporal = client && temporalState.temporal === undefined
+    const missingRecords = hasTemporal && (await mapConcurrently(Object.keys(config.repositories), checkRecords)).flat()
+    const mismatched: Overview['mismatched'] = []
+    for (const { repository, message, isMismatch } of failedIds) {
+      if (unreachable.has(repository)) continue
+      if (isMismatch) mismatched.push({ repository, message })
+      else unreachable.set(repository, message)
+    }
+    const unusable = [...unreachable.keys(), ...mismatched.map(({ repository }) => repository)]
     const bySource = Map.groupBy(listing.points, ({ source }) => source)
     // The list of the latest runs is limited, so an older failure may be missing from it.
     const runs = [...temporalState.runs, ...temporalState.failures]
     const sources = await mapConcurrently(Object.entries(config.sources), async ([source, settings]): Promise<SourceFacts> => {
       const { driver, freshness, objectives, repository } = settings
-      const points = (bySource.get(source) ?? []).toSorted(newestFirst)
-      const { wal, problem } = walBySource.get(source) ?? {}
+      const points = omitSecondBackups(bySource.get(source) ?? [], repository).toSorted(newestFirst)
+      const group = findCurrentTimeline(config, source, temporalState)
+      const inspections = await inspectWal(source, { now, unusable, group, isOffline: temporalState.temporal !== undefined })
+      const { wal, problem } = combineInspections(inspections)
       const verified = points.find((point) => point.verified)
       const cacheKey = `${verified?.id}/${verified?.verification?.at}`
       const restoreSeconds = verified && (await restores(source, cacheKey, () => readRestoreSeconds(tolerantServices, config, verified)))
@@ -82,6 +102,9 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       const isOnlyInReplica = !unreachable.has(repository) && points[0]?.repositories?.includes(repository) === false
       return {
         ...buildSourceFacts(source, { driver, freshness, objectives, points, runs, next: next.get(source), wal, restoreSeconds, now }),
+        // Without the WAL, the age of the recovery point would be mistaken for a missed objective.
+        ...(problem !== undefined && !wal && { lossSeconds: undefined }),
+        withoutSite: assessSiteLoss(config, source, { listing, inspections, unusable, now }),
         repositories,
         replicas: listing.replicas[source]?.filter(({ repository }) => !unreachable.has(repository)),
         notInPrimary: isOnlyInReplica ? repository : undefined,
@@ -94,7 +117,9 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       repositories: listing.repositories.filter(({ repository }) => !unreachable.has(repository)),
       unreachable: Object.fromEntries(unreachable),
       mismatched,
+      missingRecords: missingRecords || undefined,
       ...temporalState,
+      groups: temporalState.groups.map((group) => addSiteLoss(config, group, sources)),
       drills: await inspectDrills(now, { runs, firstStarts: firstDrillStarts }),
       certificates,
       problems: listing.problems,
@@ -103,41 +128,14 @@ export function createOverviewCollector({ config, services, client }: CollectorO
   }
 }
 
-/** Provides the status collector with each source's driver, which reports the time ranges available for point-in-time recovery. */
-export interface WalDrivers {
-  /** Returns the operations of a source's driver that only read from the repository. */
-  repositoryDriver(
-    source: string,
-  ): Promise<{ pointInTime?: { window?(): Promise<RecoveryWindows> }; restoreOptions?: readonly string[]; partsHint?: string }>
-}
-
-/** The recovery windows of a source, or the error that prevented reading them. Empty if the source archives no WAL. */
-interface WalInspection {
-  wal?: ObservedWindows
-  problem?: string
-}
-
-/** The time for which the result of a WAL archive inspection is cached. Listing an archive takes seconds, and gaps rarely change. */
-const WAL_CACHE_MS = 600_000
-
-/** Returns a function that inspects the archived WAL of each source. Its argument is the current time in epoch milliseconds. */
-export function createWalInspector({ repositoryDriver }: WalDrivers, config: Config): (now: number) => Promise<Map<string, WalInspection>> {
-  const cached = createKeyedCache<WalInspection>()
-
-  const inspect = async (source: string, inspectedAt: number): Promise<WalInspection> => {
-    try {
-      const windows = await (await repositoryDriver(source)).pointInTime?.window?.()
-      return { wal: windows && { ...windows, inspectedAt } }
-    } catch (error) {
-      return { problem: messageOf(error) }
-    }
-  }
-
-  return async (now) => {
-    const period = String(Math.floor(now / WAL_CACHE_MS))
-    const inspectCached = async (source: string) => [source, await cached(source, period, () => inspect(source, now))] as const
-    return new Map(await mapConcurrently(Object.keys(config.sources), inspectCached))
-  }
+/** Returns the newest timeline that the probes of a source's failover group have seen, and the start of the group's last switch. */
+function findCurrentTimeline(config: Config, source: string, { groups, runs }: Pick<Overview, 'groups' | 'runs'>) {
+  const found = groups.find(({ group }) => listGroupSources(config, group).includes(source))
+  const timeline = Math.max(0, ...Object.values(found?.observed?.sites ?? {}).map((site) => site.timeline ?? 0))
+  // A run that failed may have started long after the last promotion.
+  const switches = runs.filter(({ type, subject }) => SWITCH_WORKFLOWS.includes(type) && subject === found?.group)
+  const last = switches.find(({ outcome, unprotected }) => unprotected || outcome === 'success' || outcome === 'degraded')
+  return { timeline, switchedAt: last?.startedAt }
 }
 
 /** Workflow types that run often and never change a recovery point. */

@@ -25,7 +25,7 @@ export interface DrillRun {
  * - `planChanged`: it passed, but the tested configuration has changed since.
  * - `overdue`: it has not passed within the interval of its schedule.
  * - `notRun`: it has never passed or failed, and is not overdue yet.
- * - `unknown`: a repository with audit records cannot be read.
+ * - `unknown`: a repository cannot be read, and the others have no record of the drill.
  */
 export type DrillState = 'passed' | 'failed' | 'planChanged' | 'overdue' | 'notRun' | 'unknown'
 
@@ -108,19 +108,19 @@ export function createDrillInspector(services: CatalogProvider, config: Config) 
     const found = await cached('drills', version, () => readDrillRuns(services, config)).catch(() => undefined)
     return drills.map(([name, settings]) => {
       const status = assessDrill(config, [name, settings], { runs: found?.get(name) ?? [], firstStartedAt: firstStarts.get(name), now })
-      return found ? status : { ...status, state: 'unknown', overdueAt: undefined }
+      return found?.has(name) ? status : { ...status, state: 'unknown', overdueAt: undefined }
     })
   }
 }
 
-/** Reads the runs of each configured drill, newest first, back to its last passed run. Throws if a relevant repository is unreachable. */
+/**
+ * Reads the runs of each configured drill, newest first, back to its last passed run. If a repository is unreachable, omits the drills
+ * without runs.
+ */
 async function readDrillRuns(services: CatalogProvider, config: Config): Promise<Map<string, DrillRun[]>> {
   const { keys, unreachable } = await listRecoveryRecords(services, config, 'drill')
-  // Replica repositories receive no audit records.
-  const audited = [Object.keys(config.repositories)[0], ...Object.values(config.sources).map(({ repository }) => repository)]
-  const failure = Object.entries(unreachable).find(([repository]) => audited.includes(repository))
-  if (failure) throw new Error(failure[1])
-
+  // An error is not cached.
+  if (Object.keys(config.repositories).every((name) => name in unreachable)) throw new Error(Object.values(unreachable)[0])
   const runs = new Map(Object.keys(config.drills).map((name) => [name, [] as DrillRun[]]))
   const unpassed = new Set(runs.keys())
   for await (const { record } of readAuditRecords(services, keys)) {
@@ -131,5 +131,5 @@ async function readDrillRuns(services: CatalogProvider, config: Config): Promise
   }
   // The listing is ordered by modification time, which copying a repository changes.
   for (const found of runs.values()) found.sort((a, b) => Date.parse(b.at) - Date.parse(a.at))
-  return runs
+  return Object.keys(unreachable).length > 0 ? new Map([...runs].filter(([, found]) => found.length > 0)) : runs
 }

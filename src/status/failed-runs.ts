@@ -31,6 +31,20 @@ const PARTIAL_BACKUP_KINDS: readonly PointSummary['kind'][] = ['incremental', 'd
 
 type FailedRunsInput = { runs: RunListing[]; sources: SourceStatus[]; drills: DrillStatus[]; keys?: KeyCheckStatus; at: string }
 
+/**
+ * Returns the sources that have no backup since a failover left their primary without a standby. A physical backup succeeds only after its
+ * WAL is archived, so it also shows that archiving works.
+ */
+export function listUnprotectedSources({ runs, sources, at }: FailedRunsInput): SourceStatus[] {
+  return sources.filter(({ source, ageHours = Number.POSITIVE_INFINITY }) => {
+    const since = runs.find(({ unprotected }) => unprotected?.source === source)?.unprotected?.since
+    if (since === undefined || Date.parse(at) - ageHours * 3_600_000 > Date.parse(since)) return false
+    // The run counts too, because the repository of its recovery point may be unreachable now.
+    const backups = runs.filter(({ type, subject, startedAt }) => type === 'backup' && subject === source && startedAt >= since)
+    return !backups.some(({ outcome }) => outcome === 'success' || outcome === 'degraded')
+  })
+}
+
 /** Workflow types whose failures are reported in the state of their source or failover group. */
 const SEPARATELY_REPORTED_TYPES = ['backup', 'evaluateReadiness', ...SWITCH_WORKFLOWS]
 /** The time for which a failed manual run is reported: one day. */

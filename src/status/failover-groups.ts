@@ -1,8 +1,12 @@
 /** Derives the readiness of failover groups and describes runs that wait for an operator. Performs no I/O. */
 import type { FailoverPlan } from '../contract/failover.ts'
+import type { GroupObservation } from '../contract/group-watch.ts'
+import { listRunCommands } from '../contract/run-commands.ts'
 import type { RunView } from '../contract/updates-and-signals.ts'
 import { quoteShellArg } from '../core/shell.ts'
+import { listSitesInState } from '../failover/watch/observe.ts'
 import { formatConfirmCommand, summarizeDecision } from '../temporal/runs/format-decision.ts'
+import { isRecentObservation } from '../temporal/group-watch.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 
 /** A finished failover or failback. The sites `from` and `to` and the approvals are set only if the run succeeded. */
@@ -31,6 +35,10 @@ export interface GroupOverview {
     maxLagSeconds?: number
     failing: { name: string; detail: string }[]
   }
+  /** The latest probes of the sites. The alarms of a stale observation still count. */
+  observed?: GroupObservation
+  /** True if `observed` is missing or stale, although Temporal answered. */
+  isUnobserved?: true
   lastSwitch?: LastSwitch
   /** The latest readiness check, set only if its workflow run failed. In that case, `checked` holds an older result. */
   failedCheck?: RunListing
@@ -72,21 +80,44 @@ export function buildGroupOverview(
   }
 }
 
-/** Returns whether the group is ready for a failover, or undefined if it was not checked since its last failover or failback. */
-export function isGroupReady(group: GroupOverview): boolean | undefined {
-  const { checked, failedCheck, lastSwitch } = group
-  if (failedCheck) return (failedCheck.endedAt ?? '') < (lastSwitch?.endedAt ?? '') ? undefined : false
-  return getCurrentSites(group).isChecked ? checked?.ready : undefined
+/** Adds the latest observation, if any, to the overview of a group. An alarm replaces the suggested command. */
+export function addObservation(group: GroupOverview, observed: GroupObservation | undefined, now: number): GroupOverview {
+  const result = { ...group, observed, ...(!isRecentObservation(observed, now) && { isUnobserved: true as const }) }
+  const command = isGroupReady(result) ? group.command : `holdfast standby check ${group.group}`
+  return { ...result, command: observed?.alarms[0]?.command ?? command }
+}
+
+/** Returns true if the probes have raised an alarm, or do not show one primary and one streaming standby. */
+export function hasObservedProblem({ observed, isUnobserved }: GroupOverview): boolean {
+  if (!observed) return false
+  const hasOne = (wanted: string) => Object.values(observed.sites).filter(({ state, error }) => state === wanted && !error).length === 1
+  return observed.alarms.length > 0 || (!isUnobserved && !(hasOne('primary') && hasOne('standby')))
 }
 
 /**
- * Returns the current primary and standby sites of a failover group, according to the most recent readiness check, failover or failback.
- * `isChecked` is true if the result comes from a readiness check.
+ * Returns whether the group is ready for a failover. Returns undefined if it was not checked since its last failover or failback, or if its
+ * sites are not being probed.
  */
-export function getCurrentSites({ checked, lastSwitch }: GroupOverview): { primary?: string; standby?: string; isChecked: boolean } {
-  const { from, to, endedAt = '' } = lastSwitch ?? {}
-  if (checked && checked.at >= endedAt) return { primary: checked.primary, standby: checked.standby, isChecked: true }
-  return { primary: to, standby: from, isChecked: false }
+export function isGroupReady(group: GroupOverview): boolean | undefined {
+  if (hasObservedProblem(group)) return false
+  const { checked, failedCheck, lastSwitch } = group
+  if (failedCheck) return (failedCheck.endedAt ?? '') < (lastSwitch?.endedAt ?? '') ? undefined : false
+  const ready = getCurrentSites(group).isChecked ? checked?.ready : undefined
+  return ready && group.isUnobserved ? undefined : ready
+}
+
+/**
+ * Returns the current primary and standby sites of a failover group, for display: the names, `none`, or undefined if they are unknown.
+ * `isChecked` is true if the last readiness check found the same primary, and no failover or failback has ended since.
+ */
+export function getCurrentSites(group: GroupOverview): { primary?: string; standby?: string; isChecked: boolean } {
+  const { checked, lastSwitch, observed, isUnobserved } = group
+  const isChecked = checked !== undefined && checked.at >= (lastSwitch?.endedAt ?? '')
+  if (!observed || isUnobserved) return { isChecked }
+  const [primary, standby] = (['primary', 'standby'] as const).map(
+    (state) => listSitesInState(observed.sites, state).join(' and ') || 'none',
+  )
+  return { primary, standby, isChecked: isChecked && checked.primary === primary }
 }
 
 function summarizeCheck({ ready, from, to, lag, maxLagBytes, maxLagSeconds, checks }: FailoverPlan & { ready: boolean }) {
@@ -111,10 +142,11 @@ export function describeWaitingRun(run: RunListing, view?: RunView): WaitingRun 
   const statusCommand = `holdfast run show ${id}`
   const request = view?.decision ? summarizeDecision(view.decision) : []
   if (view?.decision?.kind === 'confirmation') return { run, text: request, commands: [formatConfirmCommand(run.workflowId)] }
-  if (view?.awaiting) return { run, text: [`${view.awaiting.subject}: ${view.awaiting.reason}`, ...request], commands: [statusCommand] }
+  const commands = view ? listRunCommands(run.workflowId, view) : []
+  if (view?.awaiting)
+    return { run, text: [`${view.awaiting.subject}: ${view.awaiting.reason}`, ...request], commands: [...commands, statusCommand] }
   if (!view?.plan) return { run, text: [], commands: [statusCommand] }
-  const { text, hash, approvals, requiredApprovals } = view.plan
+  const { text, approvals, requiredApprovals } = view.plan
   const approved = approvals.length > 0 ? [`Approved by ${approvals.join(', ')}; ${requiredApprovals} needed`] : []
-  const commands = [`holdfast run approve ${id} --plan ${hash} --reason <text>`, `holdfast run reject ${id} --reason <text>`]
   return { run, text: [...request, ...(view.decision?.preview.details ?? text), ...approved], commands }
 }

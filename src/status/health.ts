@@ -4,15 +4,17 @@
  *
  * To add a reason, add its code to {@link REASONS} and yield it from one of the functions that `findReasons` calls.
  */
+import { formatUndeleteCommand, listMissingKeys } from '../contract/expected-records.ts'
 import type { IncidentKind } from '../contract/notify.ts'
 import { formatDuration, formatTimeSpan, parseDurationSeconds, plural } from '../core/format.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { acceptShrinkCommand, describeShrink } from '../core/shrink.ts'
+import { describeSites } from '../failover/watch/observe.ts'
 import { runName } from '../temporal/runs/format.ts'
 import { SCHEDULE_PREFIX } from '../temporal/schedules.ts'
-import { isGroupReady } from './failover-groups.ts'
+import { hasObservedProblem, isGroupReady } from './failover-groups.ts'
 import type { Observations, Remedy, SourceFacts } from './overview.ts'
-import { failedRuns, getRunSeriesKey, isManualRun } from './failed-runs.ts'
+import { failedRuns, getRunSeriesKey, isManualRun, listUnprotectedSources } from './failed-runs.ts'
 import { describeMissedObjective, missesRpo } from './recovery-objectives.ts'
 
 /**
@@ -33,6 +35,11 @@ interface ReasonRule {
 
 /** Maps each problem code to the health state that the problem causes, and to the kind and topic of its notification. */
 export const REASONS = {
+  twoPrimaries: { health: 'failing', kind: 'primary', topic: 'primaries' },
+  noPrimary: { health: 'failing', kind: 'primary', topic: 'primary' },
+  primaryUnreachable: { health: 'failing', kind: 'primary', topic: 'primary' },
+  fenceUnverified: { health: 'failing', kind: 'primary', topic: 'fence' },
+  recordsMissing: { health: 'failing', kind: 'loss', topic: 'loss' },
   sourceShrank: { health: 'failing', kind: 'failing', topic: 'source' },
   backupFailed: { health: 'failing', kind: 'failing', topic: 'source' },
   verificationFailed: { health: 'failing', kind: 'failing', topic: 'source' },
@@ -49,6 +56,8 @@ export const REASONS = {
   replicaMissing: { health: 'degraded', kind: 'run', topic: 'replica' },
   replicaStale: { health: 'degraded', kind: 'stale', topic: 'replica' },
   replicaFailed: { health: 'degraded', kind: 'failing', topic: 'replica' },
+  lostWithSite: { health: 'degraded', kind: 'run', topic: 'site' },
+  objectiveMissedWithoutSite: { health: 'degraded', kind: 'run', topic: 'site' },
   repositoryUnreachable: { health: 'unknown', kind: 'repository', topic: 'repository' },
   repositoryMismatch: { health: 'failing', kind: 'repository', topic: 'repository' },
   repositoryFull: { health: 'failing', kind: 'repository', topic: 'repository' },
@@ -65,6 +74,7 @@ export const REASONS = {
   stateLost: { health: 'degraded', kind: 'schedule', topic: 'state' },
   configRejected: { health: 'degraded', kind: 'schedule', topic: 'reload' },
   runFailed: { health: 'degraded', kind: 'run', topic: 'run' },
+  primaryUnprotected: { health: 'failing', kind: 'switch', topic: 'protection' },
   groupNotReady: { health: 'degraded', kind: 'notReady', topic: 'ready' },
   groupNotChecked: { health: 'unknown', kind: 'unverified', topic: 'checked' },
   drillFailed: { health: 'degraded', kind: 'drill', topic: 'drill' },
@@ -136,8 +146,13 @@ const compareHealth = (a: { health: Health }, b: { health: Health }): number => 
 export const formatReasonTitle = ({ isAboutSource, subject, text }: HealthReason): string =>
   isAboutSource ? `${subject}: ${text.charAt(0).toLowerCase()}${text.slice(1)}` : text
 
+/** Returns true if the problem is an alarm about the primary of a failover group. These problems come before all others. */
+export const isGroupAlarm = ({ code }: HealthReason): boolean => REASONS[code].kind === 'primary'
+
 /** Summarizes the health of the installation in one sentence, for the CLI and the web UI. */
-export function formatHealthHeadline({ health, sources }: Pick<Overview, 'health' | 'sources'>): string {
+export function formatHealthHeadline({ health, sources, reasons }: Pick<Overview, 'health' | 'sources' | 'reasons'>): string {
+  const alarm = reasons.find(isGroupAlarm)
+  if (alarm) return `${alarm.text}.`
   const all = sources.length
   if (all === 0) return 'No source is configured yet.'
   if (health === 'recoverable') return `${all === 1 ? 'The source' : all === 2 ? 'Both sources' : `All ${all} sources`} can be recovered.`
@@ -171,17 +186,45 @@ const formatTruncatedList = (items: readonly string[], separator: string) =>
 function* findReasons(observed: Observations, now: number): Generator<ScopedReason> {
   const all = observed.sources.map(({ source }) => source)
   const observedAt = Date.parse(observed.at)
-  // If its repository is unreachable or the wrong one, a source only seems to have no recovery points.
-  const isInWrongRepository = ({ points, repositories }: SourceFacts) =>
-    points === 0 && observed.mismatched?.some(({ repository }) => repository === repositories?.[0])
+  for (const { group, observed: { alarms = [] } = {} } of observed.groups)
+    for (const alarm of alarms) yield { ...alarm, subject: group, affects: [] }
+  const { mismatched = [], missingRecords = [] } = observed
+  for (const [name, missing] of Map.groupBy(missingRecords, ({ repository }) => repository)) {
+    const keys = listMissingKeys(missing)
+    yield {
+      code: 'recordsMissing',
+      subject: name,
+      text: `The repository ${name} has lost ${plural(keys.length, 'record')} without a signed deletion`,
+      detail: formatTruncatedList(keys, ', '),
+      command: formatUndeleteCommand(name),
+      affects: missing.map(({ scope }) => scope),
+    }
+  }
+  // If its repository is unreachable, the wrong one or emptied, a source only seems to have no recovery points.
+  const isInWrongRepository = ({ source, points, repositories }: SourceFacts) =>
+    points === 0 &&
+    (mismatched.some(({ repository }) => repository === repositories?.[0]) || missingRecords.some(({ scope }) => scope === source))
   for (const facts of observed.sources.filter((source) => !source.isUnknown && !isInWrongRepository(source)))
-    for (const find of [backupReasons, contentReasons, walReasons, replicaReasons])
+    for (const find of [backupReasons, contentReasons, walReasons, replicaReasons, siteReasons])
       for (const reason of find(facts, observedAt)) yield { ...reason, subject: facts.source, isAboutSource: true, affects: [facts.source] }
   yield* repositoryReasons(observed)
   yield* temporalReasons(observed, all)
   yield* noticeReasons(observed)
   yield* scheduleReasons(observed)
   if (observed.temporal === undefined && !observed.isRepositoryOnly) yield* groupReasons(observed)
+  for (const { source } of listUnprotectedSources(observed)) {
+    const text = 'The new primary has no backup since the failover'
+    const remedy = { type: 'backup', input: { source } } as const
+    yield {
+      code: 'primaryUnprotected',
+      subject: source,
+      isAboutSource: true,
+      text,
+      command: `holdfast backup ${source}`,
+      remedy,
+      affects: [source],
+    }
+  }
   yield* drillReasons(observed)
   if (all.length + observed.groups.length === 0)
     yield { code: 'noSources', text: 'The configuration has no sources', command: 'holdfast init', affects: [] }
@@ -247,8 +290,8 @@ function* replicaReasons({ source, points, replicas = [], notInPrimary }: Source
     const text = `The newest recovery point exists only in a replica, and is missing from ${notInPrimary}`
     yield { code: 'primaryMissing', text, command: `holdfast backup ${source} --verify full` }
   }
-  for (const { repository, newest, failed = [], staleSince } of replicas) {
-    const command = `holdfast point replicate ${source} --to ${repository}`
+  for (const { repository, newest, failed = [], staleSince, hasOwnBackups } of replicas) {
+    const command = hasOwnBackups ? `holdfast backup ${source} --verify full` : `holdfast point replicate ${source} --to ${repository}`
     if (points > 0 && newest === undefined)
       yield { code: 'replicaMissing', text: `No recovery point was replicated to ${repository}`, command }
     if (staleSince !== undefined) {
@@ -257,6 +300,20 @@ function* replicaReasons({ source, points, replicas = [], notInPrimary }: Source
     }
     for (const id of failed) yield { code: 'replicaFailed', text: `The verification of ${id} in ${repository} failed`, command }
   }
+}
+
+function* siteReasons(facts: SourceFacts): Generator<SourceReason> {
+  const { source, points, withoutSite = [], replicas: [replica] = [], rpoSeconds } = facts
+  const command = replica ? `holdfast point replicate ${source} --to ${replica.repository}` : 'holdfast doctor --only sources'
+  const listSites = (outcomes: typeof withoutSite) => outcomes.map(({ site }) => site).join(' or ')
+  const lost = withoutSite.filter(({ state }) => state === 'lost')
+  if (points > 0 && lost.length > 0) {
+    const detail = [...new Set(lost.map(({ detail }) => detail))].join('; ')
+    yield { code: 'lostWithSite', text: `No backup is known to survive the loss of ${listSites(lost)}`, detail, command }
+  }
+  const late = withoutSite.filter(({ lossSeconds }) => missesRpo({ lossSeconds, rpoSeconds }))
+  if (late.length > 0 && facts.window && !missesRpo(facts))
+    yield { code: 'objectiveMissedWithoutSite', text: `Without ${listSites(late)}, the data loss would exceed the objective`, command }
 }
 
 function* repositoryReasons({ sources, unreachable, mismatched = [], repositories, problems }: Observations): Generator<ScopedReason> {
@@ -345,12 +402,16 @@ function* scheduleReasons({ schedules }: Observations): Generator<ScopedReason> 
 
 function* groupReasons({ groups }: Observations): Generator<ScopedReason> {
   for (const status of groups) {
-    const { group, checked, failedCheck } = status
+    const { group, checked, failedCheck, observed, isUnobserved } = status
     const scope = { subject: group, command: `holdfast standby check ${group}`, affects: [] }
     const ready = isGroupReady(status)
-    if (ready === undefined) yield { ...scope, code: 'groupNotChecked', text: `It is unknown whether ${group} is ready for a failover` }
-    if (ready !== false) continue
-    const detail = failedCheck ? 'the checks failed' : (checked?.failing ?? []).map((check) => `${check.name}: ${check.detail}`).join('; ')
+    const unobserved = isUnobserved && { detail: 'no control worker has probed its sites in the last 30 seconds' }
+    if (ready === undefined)
+      yield { ...scope, ...unobserved, code: 'groupNotChecked', text: `It is unknown whether ${group} is ready for a failover` }
+    // An alarm already says that the group is not ready.
+    if (ready !== false || observed?.alarms.length) continue
+    const failing = failedCheck ? 'the checks failed' : (checked?.failing ?? []).map((check) => `${check.name}: ${check.detail}`).join('; ')
+    const detail = observed && hasObservedProblem(status) ? describeSites(observed.sites) : failing
     const text = `${group} is not ready for a failover`
     yield { ...scope, code: 'groupNotReady', text, detail, run: failedCheck?.workflowId }
   }

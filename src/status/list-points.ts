@@ -6,6 +6,7 @@ import { listReplicaTargets, listSourceRepositories, selectRepositories } from '
 import type { Config } from '../config/schema.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { diffManifests, type PointDifference } from '../core/manifest-diff.ts'
+import { isFallbackPoint } from '../core/replication-policy.ts'
 import { newestFirst } from '../core/select-point.ts'
 import { isRestoreDepth, type Omission, type PointSummary } from '../core/records.ts'
 import { computeRepositoryUsage, type RepositoryUsage } from '../core/quota.ts'
@@ -29,6 +30,8 @@ export type LocatedPoint = PointSummary & {
 /** The result of {@link listRecoveryPoints}. */
 export interface PointListing {
   points: LocatedPoint[]
+  /** The recovery points in each repository, by its name. */
+  byRepository: ReadonlyMap<string, readonly PointSummary[]>
   /** The problems found during the listing: invalid records, and unreachable repositories of replicated sources. */
   problems: CatalogProblem[]
   /** The state of each replica repository, by source. */
@@ -61,6 +64,7 @@ export async function listRecoveryPoints({ catalog }: CatalogProvider, config: C
   const reachable = source === undefined ? listings.filter((listing) => !('error' in listing)) : []
   return {
     points: mergeReplicas(found, config),
+    byRepository: found,
     problems: listings.flatMap(({ problems }) => problems),
     replicas: Object.fromEntries(
       Object.entries(config.sources).flatMap(([name, settings]) => {
@@ -94,6 +98,15 @@ function mergeReplicas(found: ReadonlyMap<string, readonly PointSummary[]>, { so
     }
   const all = [...points.values()]
   return all.some(({ repositories }) => repositories) ? all.sort(compareBySourceAndAge) : all
+}
+
+/**
+ * Omits the pgBackRest backups that replica repositories took in addition to those in the source's repository `own`. They would count
+ * twice, and their verifications would hide a failure in `own`. The state of each replica covers them instead.
+ */
+export function omitSecondBackups(points: readonly LocatedPoint[], own: string): readonly LocatedPoint[] {
+  const isInOwn = ({ repositories = [own] }: LocatedPoint) => repositories.includes(own)
+  return points.some(isInOwn) ? points.filter((point) => isInOwn(point) || !point.label || isFallbackPoint(point)) : points
 }
 
 const compareBySourceAndAge = (a: PointSummary, b: PointSummary): number =>

@@ -6,6 +6,7 @@ import type { CertificateExpiry } from './certificates.ts'
 import type { DrillStatus } from './drills.ts'
 import type { GroupOverview, WaitingRun } from './failover-groups.ts'
 import type { KeyCheckStatus } from './key-check.ts'
+import type { MissingRecords } from '../contract/expected-records.ts'
 import type { ReplicaStatus } from './replica-health.ts'
 import type { QueueStatus } from './task-queues.ts'
 import type { ScheduleStatus } from './schedule-health.ts'
@@ -13,6 +14,7 @@ import { computeObjectiveStatus, computeSourceStatus, countWalGaps, type Objecti
 import type { Notices } from '../temporal/notices.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 import { findUnresolvedBackupFailure } from './failed-runs.ts'
+import type { SiteLoss } from './site-loss.ts'
 
 /** The backup activity of one day. If several states apply, the precedence is `failed`, `verified`, `backup`, `none`. */
 export type DayState = 'none' | 'backup' | 'verified' | 'failed'
@@ -31,6 +33,8 @@ export interface SourceFacts extends SourceStatus {
   repositories?: string[]
   /** The state of each replica repository that answered. */
   replicas?: ReplicaStatus[]
+  /** The outcome of the loss of each site. Absent if the installation has no sites. */
+  withoutSite?: SiteLoss[]
   /** True if all repositories of the source are unreachable. The other fields are then meaningless. */
   isUnknown?: true
   /**
@@ -68,6 +72,8 @@ export interface Observations {
   unreachable: Record<string, string>
   /** Repositories whose ID is missing or differs from the configuration. */
   mismatched?: { repository: string; message: string }[]
+  /** The records that are gone without a signed deletion. Absent if Temporal was not read. */
+  missingRecords?: MissingRecords[]
   groups: GroupOverview[]
   drills: DrillStatus[]
   /** The workflow runs that are waiting for an operator's decision. */

@@ -6,10 +6,18 @@ import { viewQuery } from '../contract/updates-and-signals.ts'
 import type { WorkflowResult } from '../contract/results.ts'
 import { type RunPhase, SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
 import { HoldfastError, messageOf } from '../core/errors.ts'
-import { buildGroupOverview, describeWaitingRun, isCompletedReadinessCheck, isEndedSwitch, type LastSwitch } from './failover-groups.ts'
+import {
+  addObservation,
+  buildGroupOverview,
+  describeWaitingRun,
+  isCompletedReadinessCheck,
+  isEndedSwitch,
+  type LastSwitch,
+} from './failover-groups.ts'
 import { findLastKeyCheck } from './key-check.ts'
 import type { Observations } from './overview.ts'
 import { createKeyedCache } from './cache.ts'
+import { readGroupObservations } from '../temporal/group-watch.ts'
 import { readNotices } from '../temporal/notices.ts'
 import { planSchedules } from '../temporal/schedules.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
@@ -94,10 +102,12 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
       findLastKeyCheck(client),
       readNotices(client),
     ])
-    const [groups, waiting] = await Promise.all([
+    const [checkedGroups, waiting] = await Promise.all([
       Promise.all(Object.keys(config.failoverGroups).map((group) => inspectGroup(client, group, runs))),
       Promise.all(runs.filter(({ outcome }) => outcome === 'waiting').map((run) => inspectWaitingRun(client, run))),
     ])
+    const observations = checkedGroups.length > 0 ? await readGroupObservations(client) : {}
+    const groups = checkedGroups.map((group) => addObservation(group, observations[group.group], Date.now()))
     const firstDrillStarts = findFirstDrillStarts(config, summaries)
     return { runs, failures, next: nextBackups(summaries), firstDrillStarts, schedules, queues, keys, notices, groups, waiting }
   }
@@ -105,7 +115,9 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
   return async (now) => {
     try {
       const client = await connect()
-      return await client.withDeadline(Date.now() + DEADLINE_MS, () => inspect(client, now))
+      // Imported here, because `status --repo-only` starts faster without Temporal's client.
+      const { callTemporal } = await import('../temporal/connection.ts')
+      return await callTemporal(config.temporal.address, () => client.withDeadline(Date.now() + DEADLINE_MS, () => inspect(client, now)))
     } catch (error) {
       if (error instanceof HoldfastError && error.code !== 'TEMPORAL_UNREACHABLE') throw error
       return { ...emptyTemporalState(config), temporal: messageOf(error) }
@@ -134,7 +146,7 @@ export async function listRuns({ workflow }: Client, query: string, limit: numbe
   return runs
 }
 
-function toRunListing({ workflowId, type, status, startTime, closeTime, typedSearchAttributes }: WorkflowExecutionInfo): RunListing {
+function toRunListing({ workflowId, type, status, startTime, closeTime, typedSearchAttributes, memo }: WorkflowExecutionInfo): RunListing {
   const subject = typedSearchAttributes.get(SEARCH_ATTRIBUTES.source) ?? typedSearchAttributes.get(SEARCH_ATTRIBUTES.group)
   const phase = typedSearchAttributes.get(SEARCH_ATTRIBUTES.phase) as RunPhase | undefined
   return {
@@ -143,6 +155,7 @@ function toRunListing({ workflowId, type, status, startTime, closeTime, typedSea
     phase,
     subject,
     ...(typedSearchAttributes.get(SEARCH_ATTRIBUTES.kind) === 'restore in-place' && { isInPlace: true }),
+    ...(memo?.['unprotected'] !== undefined && { unprotected: memo['unprotected'] as RunListing['unprotected'] }),
     startedAt: startTime.toISOString(),
     endedAt: closeTime?.toISOString(),
     outcome: deriveOutcome(status.name, typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome), phase),

@@ -2,8 +2,9 @@
  * Computes the status of a source: its newest recovery points, their freshness, and whether it meets its recovery objectives. Performs no
  * I/O.
  */
+import type { ObservedWindows } from '../contract/recovery-windows.ts'
 import { formatDuration, parseDurationSeconds } from '../core/format.ts'
-import type { RecoveryWindows } from '../core/pitr-plan.ts'
+import { getWindowEnd, type RecoveryWindows } from '../core/pitr-plan.ts'
 import { newestFirst } from '../core/select-point.ts'
 import { findUnclearedFailures } from '../core/verification-failures.ts'
 import type { PointSummary, Shrink } from '../core/records.ts'
@@ -46,13 +47,6 @@ export function computeSourceStatus(source: string, all: readonly PointSummary[]
   }
 }
 
-/**
- * The time ranges that a source's archived WAL can recover to. `inspectedAt` is the time when the archive was read, in epoch milliseconds.
- */
-export interface ObservedWindows extends RecoveryWindows {
-  inspectedAt: number
-}
-
 /** The potential data loss and restore time of a source, with its objectives. */
 export interface ObjectiveStatus {
   /** The potential data loss if the source failed now, in seconds of writes. Absent if no recovery point is verified. */
@@ -86,17 +80,15 @@ export function computeObjectiveStatus({ objectives, verified, restoreSeconds, w
  * Estimates how many seconds of writes would be lost if the source failed now.
  *
  * @param verified - The newest verified recovery point.
- * @param wal - The recoverable time ranges of the WAL archive, as of its last inspection. The archive is not read again.
+ * @param wal - The recoverable time ranges of the WAL archive, as of its last inspection. Archiving may have stopped since then.
  */
 function estimateLossSeconds(verified: PointSummary, wal: ObservedWindows | undefined, now: number): number {
   const sincePoint = (now - Date.parse(verified.createdAt)) / 1000
-  const ends = (wal?.windows ?? [])
-    .filter(({ isBackupOnly }) => !isBackupOnly)
-    .toSorted((a, b) => Date.parse(b.to.time) - Date.parse(a.to.time))
+  const ends = (wal?.windows ?? []).filter(({ isBackupOnly }) => !isBackupOnly).toSorted((a, b) => getWindowEnd(b) - getWindowEnd(a))
   const [last] = ends
   if (!wal || !last) return sincePoint
   const isUnbroken = countWalGaps(wal) === 0 || Date.parse(verified.completedAt) >= Date.parse(last.from.time)
-  return isUnbroken ? Math.min(sincePoint, Math.max(0, (wal.inspectedAt - Date.parse(last.to.time)) / 1000)) : sincePoint
+  return isUnbroken ? Math.min(sincePoint, Math.max(0, (now - getWindowEnd(last)) / 1000)) : sincePoint
 }
 
 /** Counts the gaps in the archived WAL, excluding gaps that were created by pruning. */

@@ -20,6 +20,8 @@ export interface ReplicaStatus {
   failed?: string[]
   /** The time (ISO 8601) since which the replica repository has been behind. Present only if replication is overdue. */
   staleSince?: string
+  /** True if the repository takes its own pgBackRest backups instead of receiving copies. */
+  hasOwnBackups?: true
 }
 
 /**
@@ -29,7 +31,7 @@ export interface ReplicaStatus {
 const DEFAULT_REPLICATION_DELAY = '1d'
 
 export function computeReplicaStatus(
-  { to, kinds, schedule }: ReplicaSettings,
+  { to, kinds, schedule, pgbackrestConfig }: ReplicaSettings,
   source: string,
   { repository, freshness = DEFAULT_REPLICATION_DELAY }: SourceConfig,
   found: ReadonlyMap<string, readonly PointSummary[]>,
@@ -43,6 +45,7 @@ export function computeReplicaStatus(
   return {
     repository: to,
     points: points.length,
+    ...(pgbackrestConfig && { hasOwnBackups: true }),
     ...(newest && { newest: newest.id, ageHours: (Date.now() - Date.parse(newest.createdAt)) / 3_600_000 }),
     failed: failed.length > 0 ? failed : undefined,
     ...(since !== undefined && Date.now() - Date.parse(since) > allowedSeconds * 1000 && { staleSince: since }),

@@ -1,7 +1,8 @@
 /** The task queues that a configuration needs, and the workers that poll them. */
 import type { Client } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
-import { CONTROL_QUEUE, DATA_QUEUE, hostQueue } from '../contract/queues-and-roles.ts'
+import { CONTROL_QUEUE, DATA_QUEUE, hostQueue, isDataWorker } from '../contract/queues-and-roles.ts'
+import { formatList } from '../core/format.ts'
 
 /** A task queue that the configuration requires. */
 export interface RequiredQueue {
@@ -14,7 +15,15 @@ export interface QueueStatus extends RequiredQueue {
   /** The sources that cannot be backed up without a worker on the queue. */
   sources: string[]
   workers: number
+  /** The host names of the machines on which a worker of the queue has no sandbox. */
+  withoutSandbox?: string[]
 }
+
+/** Ends the process name of a worker that cannot create a sandbox. A poller's identity reaches every client, and expires with its worker. */
+export const NO_SANDBOX_SUFFIX = '/no-sandbox'
+/** Describes the exposure of a machine without a sandbox. */
+export const NO_SANDBOX_RISK =
+  "Code in restored data can reach the worker's keys, files and network, and under holdfast up every local user can restore and delete"
 
 /** The numeric value of the enum member TASK_QUEUE_TYPE_ACTIVITY in Temporal's API. */
 const ACTIVITY_QUEUE_TYPE = 2
@@ -38,20 +47,60 @@ export function listRequiredQueues({ sources, failoverGroups }: Config): Require
   ]
 }
 
-/** Counts the workers that polled the queue in the last two minutes. `now` is in epoch milliseconds. */
-export async function countWorkers({ workflowService }: Client, namespace: string, queue: string, now = Date.now()): Promise<number> {
+/** Returns the required task queues and that of `pruneHost`, which `holdfast up` does not serve and no recovery needs. */
+export function listWorkerQueues(config: Config): RequiredQueue[] {
+  const [required, host] = [listRequiredQueues(config), config.pruneHost]
+  return !host || required.some(({ queue }) => queue === hostQueue(host))
+    ? required
+    : [...required, { queue: hostQueue(host), roles: `host:${host}` }]
+}
+
+/** Lists the processes that polled the queue in the last five minutes. A data worker polls as `<process> <name>` for each of its names. */
+async function listWorkers({ workflowService }: Client, namespace: string, queue: string, now = Date.now()) {
   const { pollers } = await workflowService.describeTaskQueue({ namespace, taskQueue: { name: queue }, taskQueueType: ACTIVITY_QUEUE_TYPE })
-  return (pollers ?? []).filter(({ lastAccessTime }) => now - Number(lastAccessTime?.seconds ?? 0) * 1000 < POLL_AGE_MS).length
+  return [...Map.groupBy(pollers ?? [], ({ identity }) => identity?.split(' ')[0] ?? '')].map(([processName, own]) => ({
+    processName,
+    names: own.map(({ identity }) => identity?.split(' ')[1]).filter(isDataWorker),
+    isAlive: own.some(({ lastAccessTime }) => now - Number(lastAccessTime?.seconds ?? 0) * 1000 < POLL_AGE_MS),
+  }))
+}
+
+/** Returns the names of the data workers, including those that stopped in the last five minutes. */
+export async function listDataWorkers(client: Client): Promise<string[]> {
+  return [...new Set((await listWorkers(client, client.options.namespace, DATA_QUEUE)).flatMap(({ names }) => names))].sort()
+}
+
+/** Returns true if a data worker that does not have the name `host` polled in the last two minutes. */
+export async function hasOtherDataWorker(client: Client, host: string): Promise<boolean> {
+  return (await listWorkers(client, client.options.namespace, DATA_QUEUE)).some(({ names, isAlive }) => isAlive && !names.includes(host))
+}
+
+/** Counts the workers that polled the queue in the last two minutes. `now` is in epoch milliseconds. */
+export async function countWorkers(client: Client, namespace: string, queue: string, now = Date.now()): Promise<number> {
+  return (await listWorkers(client, namespace, queue, now)).filter(({ isAlive }) => isAlive).length
 }
 
 /** Returns every queue of the configuration with its number of workers. */
 export function inspectQueues(client: Client, config: Config, now: number): Promise<QueueStatus[]> {
   return Promise.all(
-    listRequiredQueues(config).map(async ({ queue, roles }) => {
+    listWorkerQueues(config).map(async ({ queue, roles }) => {
       const sources = Object.entries(config.sources)
         .filter(([, { host }]) => queue === CONTROL_QUEUE || queue === (host === undefined ? DATA_QUEUE : hostQueue(host)))
         .map(([name]) => name)
-      return { queue, roles, sources, workers: await countWorkers(client, config.temporal.namespace, queue, now) }
+      const workers = (await listWorkers(client, config.temporal.namespace, queue, now)).filter(({ isAlive }) => isAlive)
+      const exposed = workers.filter(({ processName }) => processName.endsWith(NO_SANDBOX_SUFFIX))
+      const withoutSandbox = exposed.map(({ processName }) => processName.replace(/^\d+@|\/.*/g, ''))
+      return { queue, roles, sources, workers: workers.length, ...(exposed.length > 0 && { withoutSandbox }) }
     }),
   )
+}
+
+/** Returns a warning about the workers that have no sandbox, or undefined if all have one. It does not affect the health. */
+export function describeMissingSandboxes(queues: readonly QueueStatus[]): { detail: string; next: string } | undefined {
+  const machines = [...new Set(queues.flatMap(({ withoutSandbox = [] }) => withoutSandbox))].sort()
+  if (machines.length === 0) return undefined
+  return {
+    detail: `Holdfast has no sandbox on ${formatList(machines)}. ${NO_SANDBOX_RISK}`,
+    next: "install bubblewrap there, allow user namespaces (docs/running.md#the-sandbox), and restart Holdfast. The worker's log has the cause",
+  }
 }

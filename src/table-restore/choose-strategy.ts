@@ -4,7 +4,7 @@ import { formatRestoreLoginHint } from '../core/shell.ts'
 import { type Client, queryColumn, queryRow } from '../postgres/client.ts'
 import { withTablesOnly } from '../postgres/session-settings.ts'
 import { appendIdentifierSuffix } from '../postgres/sql.ts'
-import { PLANS_USER_CODE_SQL } from '../postgres/user-code.ts'
+import { IS_SAFE_TO_QUERY_SQL } from '../postgres/user-code.ts'
 import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows } from './sessions.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 
@@ -35,7 +35,11 @@ export async function planTableRestore(live: Client, table: TableInfo, { into, s
   const existing = await findTable(live, table.name)
   if (!existing) return { way: 'recreate', table, target: table.name }
   const key = table.keys.find((columns) => existing.keys.some((other) => other.join() === columns.join()))
-  const reason = key ? findMergeProblem(table, existing) : 'the table has no unique key to match rows by'
+  let reason = key ? findMergeProblem(table, existing) : 'the table has no unique key to match rows by'
+  // COPY cannot read a generated column.
+  const isKeyGenerated = existing.columns.some(({ name, isGenerated }) => isGenerated && key?.includes(name))
+  if (isKeyGenerated && (await queryColumn(live, PARTS_WITH_USER_CODE_SQL, existing.tree)).length > 0)
+    reason = 'its key is a generated column, and a query on the live table may run user-defined code'
   if (key && reason === undefined) return { way: 'merge', table, target: table.name, existing, key }
   const [name] = await queryColumn(live, 'select quote_ident($1)', appendIdentifierSuffix(table.bareName, `_recovered_${suffix}`))
   return { way: 'new table', table, target: `${table.schema}.${name}`, reason }
@@ -64,9 +68,9 @@ async function qualifyTableName(live: Client, { schema }: TableInfo, into: strin
   throw errors.inputInvalid(`${into} is not the name of a table`, { object: into, next: 'write it as table or schema.table' })
 }
 
-/** Lists the tables in `$1` that hold rows, if a query on any table in `$1` would run user-defined code. */
+/** Lists the tables in `$1` that hold rows, if a query on any table in `$1` may run user-defined code. */
 const PARTS_WITH_USER_CODE_SQL = `select oid::regclass::text from pg_class where oid = any($1::regclass[]) and relkind <> 'p'
-  and exists (select from pg_class c where c.oid = any($1::regclass[]) and ${PLANS_USER_CODE_SQL})`
+  and exists (select from pg_class c where c.oid = any($1::regclass[]) and not ${IS_SAFE_TO_QUERY_SQL})`
 
 /**
  * Compares the rows of a restored table with the live table. The comparison runs on the restored instance, so that the live table is read
@@ -84,7 +88,7 @@ export async function compareRows({ restored, live }: TableRestoreSessions, { ta
   // Never committed, because an instance with a committed change does not expire.
   await restored.query(`begin; create temporary table ${liveRows} (key text collate "C", digest int8)`)
   const select = `select ${buildRowTextSql(key)}, ${digest}`
-  const parts = key.every(isStored) ? await queryColumn(live, PARTS_WITH_USER_CODE_SQL, existing.tree) : []
+  const parts = await queryColumn(live, PARTS_WITH_USER_CODE_SQL, existing.tree)
   if (parts.length === 0) await withTablesOnly(live, () => transferRows(live, `(${select} from ${table.name} t)`, restored, liveRows))
   else {
     // Unlike a query, COPY of a table is not planned. It transfers whole rows, so it is used only if necessary.

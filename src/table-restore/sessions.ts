@@ -4,7 +4,7 @@ import { pipeline } from 'node:stream/promises'
 import { from as copyFrom, to as copyTo } from 'pg-copy-streams'
 import { type Client, formatConnection, parseConnection, queryColumn, withClient } from '../postgres/client.ts'
 import { NO_EVENT_TRIGGERS } from '../postgres/session-settings.ts'
-import { usesUserCodeSql } from '../postgres/user-code.ts'
+import { HIDE_USER_CODE_SQL } from '../postgres/user-code.ts'
 
 export interface TableRestoreSessions {
   restored: Client
@@ -31,10 +31,9 @@ export interface TableRestoreDatabases {
  * Settings for the sessions on the restored and the live database. Most of them make both sessions format values identically. In addition:
  * - `client_connection_check_interval` makes the server release a query's locks soon after the worker dies.
  * - `jit = off` avoids compiling code for each of thousands of partitions.
- * - `constraint_exclusion = off` keeps the planner from evaluating the functions in CHECK constraints.
  */
 const SESSION_SETTINGS_SQL = `set timezone = 'UTC'; set intervalstyle = postgres; set extra_float_digits = 3; set bytea_output = hex; set xmloption = content;
-  set lc_monetary = 'C'; set client_encoding = 'UTF8'; set jit = off; set constraint_exclusion = off;
+  set lc_monetary = 'C'; set client_encoding = 'UTF8'; set jit = off;
   select set_config(name, '2000', false) from pg_settings where name = 'client_connection_check_interval'`
 
 /** Lock timeout in the live database. The timeout is short, because applications queue behind a session that waits for a lock. */
@@ -79,12 +78,7 @@ export async function transferRows(from: Client, source: string, to: Client, tab
 
 /** Runs queries on the restored tables, while the indexes and statistics with user-defined code are hidden. Nothing is committed. */
 export async function withoutUserCode<T>(restored: Client, read: () => Promise<T>): Promise<T> {
-  await restored.query(
-    `begin; savepoint reading; update pg_index set indisvalid = false where ${usesUserCodeSql('pg_class', 'indexrelid')}`,
-  )
-  const statistics = `select format('%s.%I', stxnamespace::regnamespace, stxname) from pg_statistic_ext s
-    where ${usesUserCodeSql('pg_statistic_ext', 's.oid')}`
-  for (const name of await queryColumn(restored, statistics)) await restored.query(`drop statistics ${name}`)
+  await restored.query(`begin; savepoint reading; ${HIDE_USER_CODE_SQL}`)
   const result = await read()
   await restored.query('rollback to reading; release reading')
   return result

@@ -11,10 +11,17 @@ import {
 import { NamespaceNotFoundError } from '@temporalio/common'
 import { type ClientConnectConfig, loadClientConnectConfig } from '@temporalio/envconfig'
 import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
+import { callPeer, probePort } from '../process/circuit-breaker.ts'
+import { findListenerUid } from '../process/socket-owner.mjs'
 
 /** gRPC status codes. */
 const CANCELLED = 1
 const NOT_FOUND = 5
+
+/** By default, gRPC shares sockets within a process, so a new connection would wait for the backoff of an attempt from during a partition. */
+const OWN_SOCKET = { 'grpc.use_local_subchannel_pool': 1 }
+
+const CONNECT_TIMEOUT_MS = 10_000
 
 export interface TemporalEndpoint {
   address: string
@@ -37,8 +44,20 @@ export async function connectClient({ address, namespace }: TemporalEndpoint): P
 }
 
 /** Opens a connection that is safe to close at any time. A call that waits for a retry then fails with the gRPC status CANCELLED. */
-export const openConnection = (options: ConnectionOptions): Promise<Connection> =>
-  Connection.connect({ ...options, connectTimeout: '10s', interceptors: [retryUntilClosed] })
+export async function openConnection(options: ConnectionOptions): Promise<Connection> {
+  const connection = Connection.lazy({
+    ...options,
+    connectTimeout: CONNECT_TIMEOUT_MS,
+    channelArgs: OWN_SOCKET,
+    interceptors: [retryUntilClosed],
+  })
+  // After a failure, `Connection.connect` would leave a channel that reconnects forever.
+  await connection.ensureConnected().catch(async (error: unknown) => {
+    await connection.close()
+    throw error
+  })
+  return connection
+}
 
 type Interceptor = ReturnType<typeof makeGrpcRetryInterceptor>
 type GrpcCall = ReturnType<Parameters<Interceptor>[1]>
@@ -70,25 +89,73 @@ function createCancelledCall(details: string): GrpcCall {
   }
 }
 
-/** Creates a shared connection that opens on first use. After a failed attempt, the next call of `connected` reconnects. */
+/** Splits the address of a Temporal server. The default port is 7233. */
+export function parseAddress(address: string): { host: string; port: number } {
+  const [, host = '', port = 7233] = /^\[?(.*?)\]?(?::(\d+))?$/.exec(address) ?? []
+  return { host, port: Number(port) }
+}
+
+/** The start of an HTTP/2 connection. A server answers it with its settings, or closes the connection if it expects TLS. */
+const HTTP2_PREFACE = Buffer.from('PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n')
+
+/**
+ * Runs requests to a Temporal server under its circuit breaker.
+ *
+ * @throws TEMPORAL_UNREACHABLE if the server is silent.
+ */
+export function callTemporal<T>(address: string, request: (signal: AbortSignal) => Promise<T>): Promise<T> {
+  const peer = {
+    key: `temporal://${address}`,
+    probe: (signal: AbortSignal) => probePort(parseAddress(address), HTTP2_PREFACE, signal),
+    createError: () => temporalUnreachableError(address, 'the connection timed out'),
+  }
+  return callPeer(peer, request)
+}
+
+/**
+ * Creates a shared connection that opens on first use. After a failed attempt, the next call of `connected` reconnects. Each call checks
+ * that the server answers, so that the caller's requests do not wait for a silent server.
+ */
 export function createConnection(endpoint: TemporalEndpoint): { connected(): Promise<Client>; close(): Promise<void> } {
   let client: Promise<Client> | undefined
-  return {
-    connected: () => {
-      client ??= connectClient(endpoint).catch((error: unknown) => {
-        client = undefined
-        throw error
+  const connect = async (signal: AbortSignal) => {
+    client ??= connectClient(endpoint).catch((error: unknown) => {
+      client = undefined
+      throw error
+    })
+    const opened = await client
+    await opened
+      .withAbortSignal(signal, () => opened.withDeadline(Date.now() + CONNECT_TIMEOUT_MS, () => opened.workflowService.getSystemInfo({})))
+      .catch((cause: unknown) => {
+        throw temporalUnreachableError(endpoint.address, cause)
       })
-      return client
-    },
+    return opened
+  }
+  return {
+    connected: () => callTemporal(endpoint.address, connect),
     close: async () => {
       await (await client?.catch(() => undefined))?.connection.close()
     },
   }
 }
 
+/** Returns the port of an address at which `holdfast up` can run Temporal, or undefined for any other address. */
+export const parseLocalPort = (address: string): number | undefined =>
+  Number(/^(?:127\.0\.0\.1|localhost):(\d+)$/.exec(address)?.[1]) || undefined
+
 /** Creates the TEMPORAL_UNREACHABLE error for a failed connection. */
 export function temporalUnreachableError(address: string, cause: unknown): HoldfastError {
+  const [port, uid] = [parseLocalPort(address), process.getuid?.()]
+  const owner = port && uid ? (findListenerUid(port) ?? uid) : uid
+  if (owner !== uid) {
+    const hint = `It runs as another user (ID ${owner}), and holdfast up accepts only its own user and root`
+    const next = 'run this command as that user, or with sudo'
+    return errors.temporalUnreachable(`Temporal at ${address} does not answer: ${messageOf(cause)}. ${hint}`, {
+      object: address,
+      next,
+      cause,
+    })
+  }
   return errors.temporalUnreachable(`Temporal at ${address} does not answer: ${messageOf(cause)}`, {
     object: address,
     next: `start it: holdfast up; with a Temporal server of your own, check temporal.address in holdfast.yaml and that ${address} can be reached`,

@@ -1,19 +1,25 @@
-/** Runs the Temporal server of `holdfast up`: a child process on the loopback interface, with its state in a SQLite file. */
-import { readFile, rm, writeFile } from 'node:fs/promises'
+/**
+ * Runs the Temporal server of `holdfast up`: a child process with its state in a SQLite file. The server has no authentication, so it runs in
+ * a sandbox, whose ports only this user and root can reach.
+ */
+import { mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Client } from '@temporalio/client'
 import { errors, type HoldfastError } from '../core/errors.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { markerEnv, stopMarked } from '../process/find-processes.ts'
 import { run, startDaemon } from '../process/run.ts'
+import { findSandboxProblem, type SandboxProblem, sandboxed } from '../process/sandbox.ts'
+import { findListenerUid } from '../process/socket-owner.mjs'
 import { isPortOpen, until } from '../process/wait.ts'
 import { ensureTemporal } from '../programs/required-programs.ts'
 import { pathExists } from '../repository/stores/missing-files.ts'
-import { connectClient, type TemporalEndpoint } from './connection.ts'
+import { connectClient, parseLocalPort, type TemporalEndpoint } from './connection.ts'
 import { registerSearchAttributes } from './search-attributes.ts'
 
 const LOOPBACK = '127.0.0.1'
 const STARTUP_TIMEOUT_MS = 120_000
+const SHUTDOWN_TIMEOUT_MS = 10_000
 const DAY_SECONDS = 86_400
 /** How long finished runs are kept. The status must still show the failure of a weekly verification. */
 const RETENTION_DAYS = 14
@@ -41,6 +47,8 @@ export interface EmbeddedServer {
   client: Client
   stateFile: string
   uiUrl?: string
+  /** Set if the server runs without a sandbox, so that every local user can connect. */
+  sandboxProblem?: SandboxProblem
   /** Resolves with an error to report when the server has exited. */
   exited: Promise<HoldfastError>
   /** Closes the client and stops the server. */
@@ -59,11 +67,14 @@ export async function startEmbeddedServer(options: EmbeddedServerOptions): Promi
   const { address, namespace, stateDir, uiPort, signal } = options
   const port = parseLoopbackPort(address)
   const program = await ensureTemporal({ signal })
-  const [stateFile, logFile] = [join(stateDir, 'temporal.db'), join(stateDir, 'temporal.log')]
+  // The server gets a folder of its own, because the state directory may also have the configuration and the keys.
+  const dir = join(stateDir, 'temporal')
+  const [stateFile, logFile] = [join(dir, 'temporal.db'), join(stateDir, 'temporal.log')]
   // The server of a killed `holdfast up` may still be shutting down.
   await stopMarked(stateFile)
   await requireFreePort(port, 'if it is a Temporal server, use holdfast worker; otherwise change temporal.address in holdfast.yaml')
   if (uiPort) await requireFreePort(uiPort, 'choose another port with --ui-port')
+  await mkdir(dir, { recursive: true, mode: 0o700 })
   await prepareStateFile(stateFile)
   const args = [
     ...['server', 'start-dev', '--ip', LOOPBACK, '--port', String(port), '--namespace', namespace, '--log-level', 'error'],
@@ -72,23 +83,29 @@ export async function startEmbeddedServer(options: EmbeddedServerOptions): Promi
     ...Object.entries(DYNAMIC_CONFIG).flatMap(([name, value]) => ['--dynamic-config-value', `${name}=${value}`]),
   ]
   await rm(logFile, { force: true })
-  const daemon = await startDaemon({ program, args, env: { GOGC, ...markerEnv(stateFile) } }, { logFile })
+  const sandboxProblem = await findSandboxProblem()
+  // Only the server is marked. A signal to the sandbox's own processes would kill the server before it has shut down.
+  const variables = Object.entries({ GOGC, ...markerEnv(stateFile) }).map((entry) => entry.join('='))
+  const listens = [{ port }, ...(uiPort ? [{ port: uiPort }] : [])]
+  const sandbox = { dir, listens, readable: [program], keepsRoot: true }
+  const daemon = await startDaemon(await sandboxed({ program: 'env', args: [...variables, program, ...args] }, sandbox), { logFile })
+  const stop = () => stopMarked(stateFile, SHUTDOWN_TIMEOUT_MS).finally(daemon.stop)
   const exited = daemon.exited.then(() => serverExitedError(stateFile, logFile))
   try {
     const client = await connectWhenReady(options, exited)
     await rm(incompleteMarker(stateFile), { force: true })
     const uiUrl = uiPort ? `http://${LOOPBACK}:${uiPort}` : undefined
-    return { client, stateFile, uiUrl, exited, stop: () => client.connection.close().finally(() => daemon.stop()) }
+    return { client, stateFile, uiUrl, sandboxProblem, exited, stop: () => client.connection.close().finally(stop) }
   } catch (error) {
-    await daemon.stop()
+    await stop()
     throw error
   }
 }
 
 /** Other loopback addresses do not work, because the server's internal services always call each other at 127.0.0.1. */
 function parseLoopbackPort(address: string): number {
-  const [, port] = /^(?:127\.0\.0\.1|localhost):(\d+)$/.exec(address) ?? []
-  if (port) return Number(port)
+  const port = parseLocalPort(address)
+  if (port) return port
   throw errors.configInvalid(`Cannot start Temporal at ${address}: holdfast up starts it on ${LOOPBACK} only`, {
     object: address,
     next: 'set temporal.address to 127.0.0.1:7233; to use the server at that address, run holdfast worker and holdfast serve',
@@ -141,7 +158,9 @@ async function connectWhenReady({ address, namespace, signal }: EmbeddedServerOp
   })
   const connect = async () => {
     if (failure) throw failure
-    const client = (await isPortOpen(LOOPBACK, port)) && (await connectClient({ address, namespace }).catch(() => undefined))
+    // Another user may have taken the port first, and could then send tasks to the worker.
+    if (findListenerUid(port) !== process.getuid?.()) return undefined
+    const client = await connectClient({ address, namespace }).catch(() => undefined)
     if (!client) return undefined
     try {
       await prepareNamespace(client)

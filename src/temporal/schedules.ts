@@ -56,6 +56,8 @@ const POLICY = {
 const READINESS_CALENDAR = 'every 30m'
 /** How often to check whether a source has enough new log entries for its next backup. */
 const DUE_CHECK_CALENDAR = 'every 1m'
+/** The default `walSwitch` schedule of a source with several pgBackRest repositories, where that workflow also copies missed WAL. */
+const CATCH_UP_CALENDAR = 'every 5m'
 /** How often incidents are evaluated and notifications are sent. */
 const NOTIFY_CALENDAR = 'every 1m'
 /** How long one quiet `notify` run repeats its check. Must be shorter than the hour after which a schedule counts as blocked. */
@@ -97,12 +99,18 @@ function* draftSourceSchedules(source: string, config: SourceConfig): Generator<
   const subject = source
   for (const [name, { calendar, timezone }] of Object.entries(config.schedules))
     yield { subject, name, calendar, timezone, ...selectWorkflow(name, source) }
+  if (!('walSwitch' in config.schedules) && listReplicaTargets(config).some(({ pgbackrestConfig }) => pgbackrestConfig))
+    yield { subject, name: 'walSwitch', calendar: CATCH_UP_CALENDAR, ...selectWorkflow('walSwitch', source) }
   if ('every' in config && config.every)
     yield { subject, name: 'entries', workflowType: 'backupWhenDue', input: { source, kind: 'snapshot' }, calendar: DUE_CHECK_CALENDAR }
   for (const depth of ['read', 'restore'] as const) {
     const calendar = config.verify[depth]
-    if (calendar !== undefined)
-      yield { subject, name: `verify-${depth}`, workflowType: 'verifyRestore', input: { source, depth }, calendar }
+    if (calendar === undefined) continue
+    const verification = { subject, workflowType: 'verifyRestore', calendar } as const
+    yield { ...verification, name: `verify-${depth}`, input: { source, depth } }
+    // The backups of a pgBackRest replica are not copies, so the verification above says nothing about them.
+    for (const { to: repository, pgbackrestConfig } of listReplicaTargets(config))
+      if (pgbackrestConfig) yield { ...verification, name: `verify-${depth}-${repository}`, input: { source, depth, repository } }
   }
   for (const { to, schedule } of listReplicaTargets(config))
     if (schedule) yield { subject, name: `replicate-${to}`, workflowType: 'replicate', input: { source, to }, ...schedule }

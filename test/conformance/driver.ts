@@ -20,6 +20,7 @@ import { createMemoryStore, type MemoryStore } from '../support/memory-store.ts'
 import { type Identity, makeIdentity } from '../support/age.ts'
 import { addChunkIndex, openDeltas } from '../support/deltas.ts'
 import { manifestOf } from '../support/manifest.ts'
+import { expectSandboxed } from './sandbox.ts'
 
 /** A reversible change to a restored instance that verification must detect. `red` matches the names of the checks that must fail. */
 export interface Tampering {
@@ -188,6 +189,8 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
           expect(checks.find(({ name }) => name === holds.name)).toMatchObject({ ok: true })
         }
       })
+
+      it('runs its servers in the sandbox', () => expectSandboxed(harness.driver.kind, target))
 
       it('reports user-defined checks that fail or cannot run as failed results, without throwing', async () => {
         const { red } = harness.checks

@@ -95,6 +95,8 @@ describe.skipIf(process.getuid?.() !== 0 || !['podman', 'mmdebstrap', 'docker-co
     await up()
     await expect.poll(() => compose('logs', 'server'), WAIT).toContain('shop: the first backup is verified')
     expect(await compose('logs', 'server')).not.toContain('sign-in/link')
+    // Temporal and restored data use the same sandbox.
+    expect(await compose('logs', 'server')).toContain('only for this user and root')
     const { url: link } = await holdfast('sign-in')
     expect(link).toContain('https://localhost:8600/sign-in/link')
     expect(await onHost('curl', '--fail', '--silent', '--insecure', link)).toContain('Sign in')

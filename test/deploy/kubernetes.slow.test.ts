@@ -44,12 +44,13 @@ describe.skipIf(!['kube-apiserver', 'etcd', 'kubectl'].every(lookUpProgram))('th
   })
 
   it('run a worker for every role that the configuration needs', async () => {
-    const roles = await get('deployments', '.items[*].spec.template.spec.containers[?(@.name=="worker")].args[2]')
+    const roles = await get('deployments,statefulsets', '.items[*].spec.template.spec.containers[?(@.name=="worker")].args[2]')
     expect(roles.split(/[ ,]/).sort()).toEqual(
       listRequiredQueues(config)
         .map((queue) => queue.roles)
         .sort(),
     )
+    expect(await get('statefulset/holdfast-data', '.spec.replicas')).toBe('2')
   })
 
   it('let the worker stop and start the application, but not read secrets or scale anything else', async () => {

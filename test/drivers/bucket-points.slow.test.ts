@@ -344,7 +344,7 @@ describe('a diff', () => {
       code: 'SOURCE_UNFIT',
       object: SHOP_BUCKET,
       message: expect.stringContaining(`the bucket ${SHOP_BUCKET} at `),
-      next: expect.stringContaining('permissions listed in src/drivers/bucket/README.md'),
+      next: expect.stringMatching(/^correct accessKeyId and secretAccessKey/),
     })
     expect(await failed({ caFile: undefined })).toMatchObject({
       code: 'SOURCE_UNREACHABLE',

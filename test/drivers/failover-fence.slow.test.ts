@@ -135,7 +135,7 @@ test('a backend that outlives its postmaster fails a planned fence and is killed
   await until(async () => (await listSitePids(east)).length === 1, { timeoutMs: 60_000, label: 'all but the procedure to end' })
   await expect(fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 2_000 })).rejects.toMatchObject({
     code: 'FENCE_UNVERIFIED',
-    next: expect.stringContaining('fail over without --planned'),
+    next: expect.stringContaining('holdfast run continue-unplanned'),
   })
   expect((await listSitePids(east)).length).toBeGreaterThan(0)
   const report = await fenceSite(east, { epoch, mode: 'unplanned', timeoutMs: 5_000 })

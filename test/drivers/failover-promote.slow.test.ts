@@ -13,17 +13,17 @@ import { readCanary, writeCanaryAsClient } from '../../src/failover/checks/canar
 import type { WalFileToArchive } from '../../src/failover/archive-status.ts'
 import { awaitReplayEnd, drainArchive, prepareSwitchover } from '../../src/failover/promote/drain.ts'
 import { fenceSite, type FenceReport } from '../../src/failover/fence/block-restart.ts'
-import { isPromoted, promoteStandby } from '../../src/failover/promote/promote.ts'
+import { awaitReplayPast, isPromoted, promoteStandby } from '../../src/failover/promote/promote.ts'
 import { measureLag } from '../../src/failover/lag-and-slots.ts'
 import { revokePromotion, unfenceSite } from '../../src/failover/promote/abort.ts'
 import { readPidFile } from '../../src/failover/fence/stop-server.ts'
 import { findSignsOfLife } from '../../src/failover/fence/connection-probes.ts'
-import { inspectSite, type Site } from '../../src/failover/site.ts'
+import { inspectSite, type Site, siteUser, withSite } from '../../src/failover/site.ts'
 import { readSynchronousState } from '../../src/failover/synchronous/state.ts'
 import { awaitStreaming as awaitReplicated } from '../../src/failover/rebuild/standby.ts'
 import { parseLsn } from '../../src/core/wal-lsns.ts'
 import { segmentNameAt } from '../../src/failover/wal-files.ts'
-import { startDaemon } from '../../src/process/run.ts'
+import { run, startDaemon } from '../../src/process/run.ts'
 import { processesIn, signalAll } from '../../src/process/find-processes.ts'
 import { until } from '../../src/process/wait.ts'
 import { inActivity } from '../support/activity.ts'
@@ -63,7 +63,7 @@ async function closePair(): Promise<void> {
   await rm(work, { recursive: true, force: true })
 }
 
-const push = ({ path, name }: WalFileToArchive) => ({ program: 'cp', args: [path, join(archive, name)] })
+const push = ({ path, name }: WalFileToArchive) => run({ program: 'cp', args: [path, join(archive, name)], user: siteUser(east) })
 const ids = async (side: { query(sql: string): Promise<Record<string, unknown>[]> }) =>
   (await side.query('select id from writes order by id')).map((row) => row['id'])
 
@@ -126,6 +126,7 @@ describe('a failover group, from streaming to a planned switch', () => {
     afterEach(async () => {
       await pair.standby.query('select pg_wal_replay_resume()')
       await pair.standby.query('alter system reset wal_receiver_timeout')
+      await pair.standby.query('alter system reset max_standby_streaming_delay')
       await pair.standby.query('select pg_reload_conf()')
       await pair.primary.query('drop schema if exists holdfast cascade; truncate writes')
       await awaitReplicated(east, west, { timeoutMs: 60_000, epoch: 1 })
@@ -220,6 +221,31 @@ describe('a failover group, from streaming to a planned switch', () => {
         code: 'STANDBY_UNHEALTHY',
         message: expect.stringContaining('does not arrive'),
       })
+    })
+
+    test.each([
+      ['a lock', 'truncate writes'],
+      ['a snapshot', 'delete from writes; vacuum (truncate off) writes'],
+    ])('the wait for the last WAL ends a session of the standby that blocks the replay with %s', async (_, write) => {
+      await pair.standby.query('alter system set max_standby_streaming_delay = -1')
+      await pair.standby.query('select pg_reload_conf()')
+      const waits = [
+        (lsn: string) => awaitReplayPast(west, { lsn, timeline: 1 }, 30_000),
+        async (lsn: string) =>
+          expect(await awaitReplayEnd(west, { quietMs: 0, mustPass: lsn, timeoutMs: 30_000 })).toMatchObject({ reached: true }),
+      ]
+      for (const wait of waits) {
+        await pair.primary.query('insert into writes values (1)')
+        await awaitReplicated(east, west, { timeoutMs: 60_000, epoch: 1 })
+        await withSite(west, async (reader) => {
+          await reader.query('begin isolation level repeatable read; select from public.writes')
+          for (const statement of write.split(';')) await pair.primary.query(statement)
+          const lsn = String((await pair.primary.query('select pg_current_wal_insert_lsn()::text as lsn'))[0]?.['lsn'])
+          await writeCanaryAsClient(east, { epoch: 1, note: 'after the conflict' }, 60_000)
+          await wait(lsn)
+          await expect(reader.query('select')).rejects.toThrow()
+        })
+      }
     })
 
     test('refuses to drain the WAL of a running cluster', async () => {

@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { createPair, type Pair, type PairOptions, type PairSite } from '../../scripts/toolbox/pair.ts'
-import { createPostgresDir, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
+import { OS_USER, createPostgresDir, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { listUnarchivedWal, type WalFileToArchive } from '../../src/failover/archive-status.ts'
 import { checkSiteArchiver } from '../../src/failover/checks/archiver-and-slots.ts'
 import { archiveInheritedWal, drainArchive } from '../../src/failover/promote/drain.ts'
@@ -12,12 +12,14 @@ import { raiseEpoch } from '../../src/failover/epoch.ts'
 import { fenceSite } from '../../src/failover/fence/block-restart.ts'
 import { findDivergence } from '../../src/failover/rebuild/divergence.ts'
 import { removeOldDataCopy } from '../../src/failover/rebuild/old-data-dir.ts'
-import { listPromotionIntents, promoteStandby } from '../../src/failover/promote/promote.ts'
+import { promoteStandby } from '../../src/failover/promote/promote.ts'
+import { listPromotionIntents } from '../../src/failover/promotion-records.ts'
 import { awaitStreaming, rejoinAsStandby } from '../../src/failover/rebuild/standby.ts'
 import { checkIdleSlots, ensureSlot, measureLag, readSlotFiles } from '../../src/failover/lag-and-slots.ts'
 import { rewind } from '../../src/failover/rebuild/rewind.ts'
 import { readPidFile } from '../../src/failover/fence/stop-server.ts'
 import type { Site } from '../../src/failover/site.ts'
+import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { catchUp, sideOf } from '../support/failback.ts'
 import { dropTemplate0, QUIET, siteOf } from '../support/sites.ts'
@@ -60,7 +62,7 @@ async function closePair(): Promise<void> {
  */
 const archiveCommand = (path: string, name: string) =>
   `test ! -e ${work}/down || exit 1; test ! -e ${work}/slow || sleep 5; if test -e ${archive}/${name}; then cmp -s ${path} ${archive}/${name}; else cp ${path} ${archive}/${name}; fi`
-const push = ({ path, name }: WalFileToArchive) => ({ program: 'sh', args: ['-c', archiveCommand(path, name)] })
+const push = ({ path, name }: WalFileToArchive) => run({ program: 'sh', args: ['-c', archiveCommand(path, name)], user: OS_USER })
 
 /** Runs a planned switch and returns the promotion report. */
 async function switchOver(from: Site, to: Site, epoch: number) {

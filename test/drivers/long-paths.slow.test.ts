@@ -8,14 +8,14 @@ import { createMarkedDir, shortPath } from '../../src/drivers/kit/scratch-dir.ts
 import { withClient } from '../../src/postgres/client.ts'
 import {
   destroyInstance,
+  initScratchCluster,
   makeScratchFolder,
-  resolvePostgresUser,
   scratchSocketDir,
   startInstance,
   stopInstance,
 } from '../../src/postgres/isolated-instance.ts'
 import { ensureScratch, startScratch, withScratch } from '../../src/drivers/redis/restore.ts'
-import { run } from '../../src/process/run.ts'
+import { SCRATCH_USER } from '../../src/process/launch.ts'
 import { REDIS_PROGRAMS } from '../support/redis.ts'
 
 let root: string
@@ -32,13 +32,8 @@ const redis = () => ({ dir, config: { programs: REDIS_PROGRAMS(), modules: [] } 
 
 it('PostgreSQL is reachable under a long path after /tmp is cleaned, and destroy removes the symlink', async () => {
   const instance = { dataDir: join(dir, 'data'), binDir: POSTGRES_BIN }
-  await makeScratchFolder(dir)
-  await run({
-    program: join(instance.binDir, 'initdb'),
-    args: ['-N', '-U', 'postgres', instance.dataDir],
-    user: resolvePostgresUser(undefined),
-    cwd: dir,
-  })
+  await makeScratchFolder(dir, SCRATCH_USER)
+  await initScratchCluster(dir, instance.binDir, ['-N', '-U', 'postgres'])
   await startInstance(instance)
   await stopInstance(instance)
   await rm(shortPath(dir))

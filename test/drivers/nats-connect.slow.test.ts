@@ -11,9 +11,9 @@ import { freePort } from '../../scripts/toolbox/ports.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
 import { natsSource } from '../../src/drivers/nats/config.ts'
 import { removeServerDir, resetServerDir } from '../../src/drivers/kit/scratch-server.ts'
-import { ensureScratch } from '../../src/drivers/nats/scratch.ts'
+import { ensureScratch, readScratchUrl } from '../../src/drivers/nats/scratch.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { processesIn } from '../../src/process/find-processes.ts'
+import { processesIn, signalAll } from '../../src/process/find-processes.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { type Nats, openNats, natsDriver } from '../support/nats.ts'
@@ -113,13 +113,13 @@ describe('a scratch server', () => {
     await resetServerDir(scratch)
     const program = findProgram('nats-server')
     await ensureScratch({ dir: scratch }, program)
-    const [first] = await processesIn(scratch)
+    const url = await readScratchUrl(scratch)
     await ensureScratch({ dir: scratch }, program)
-    expect((await processesIn(scratch)).map(({ pid }) => pid)).toEqual([first?.pid])
-    process.kill(first?.pid ?? 0, 'SIGKILL')
+    expect(await readScratchUrl(scratch)).toBe(url)
+    signalAll(await processesIn(scratch), 'SIGKILL')
     await expect.poll(() => processesIn(scratch)).toEqual([])
     await ensureScratch({ dir: scratch }, program)
-    expect(await processesIn(scratch)).toHaveLength(1)
+    expect(await processesIn(scratch)).not.toEqual([])
     await removeServerDir(scratch)
     await removeServerDir(scratch)
     expect(await processesIn(scratch)).toEqual([])
@@ -129,7 +129,7 @@ describe('a scratch server', () => {
     const scratch = join(dir, 'scratch')
     await resetServerDir(scratch)
     await expect(ensureScratch({ dir: scratch }, 'false')).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
-    await expect(ensureScratch({ dir: scratch }, join(dir, 'none'))).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+    await expect(ensureScratch({ dir: scratch }, join(dir, 'none'))).rejects.toMatchObject({ code: 'TOOL_MISSING' })
     await expect(removeServerDir(import.meta.dirname)).rejects.toThrow()
   })
 })

@@ -139,7 +139,8 @@ describe('restoring to an event in a new instance', () => {
       code: 'INPUT_INVALID',
       message: expect.stringContaining('Cannot recover an event store by time'),
     })
-    await expect(pgbackrestEngine.pointInTime.plan({} as never, { sequence: 5 }, [])).rejects.toMatchObject({
+    const physical = { config: { stanza: 'unused', pgbackrestConfig: '/unused' } } as never
+    await expect(pgbackrestEngine.pointInTime.plan(physical, { sequence: 5 }, [])).rejects.toMatchObject({
       code: 'INPUT_INVALID',
       next: expect.stringContaining('"events" section'),
     })

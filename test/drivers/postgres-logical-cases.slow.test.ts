@@ -330,17 +330,17 @@ describe('a restored instance', () => {
     expect(await readdir(root)).toEqual([])
   })
 
-  it('has its shared memory removed by destroy after the server was killed', async () => {
+  it('leaves no shared memory after the server was killed', async () => {
     const driver = driverOf()
     const dir = join(root, manifest.id)
     await driver.restore(contextFor(), manifest, source(), { dir })
-    const [pid, , , , , , memory] = (await readFile(join(dir, 'data', 'postmaster.pid'), 'utf8')).split('\n')
-    const segment = memory?.trim().split(/\s+/)[1]
-    const segments = async () => (await readFile('/proc/sysvipc/shm', 'utf8')).split('\n').map((line) => line.trim().split(/\s+/)[1])
-    expect(await segments()).toContain(segment)
-    process.kill(Number(pid), 'SIGKILL')
+    const [, , , , , , memory] = (await readFile(join(dir, 'data', 'postmaster.pid'), 'utf8')).split('\n')
+    const key = String(Number(memory?.trim().split(/\s+/)[0]) | 0)
+    process.kill((await findRunningInstance(join(dir, 'data')))?.pid ?? Number.NaN, 'SIGKILL')
     await driver.destroy({ dir })
-    expect(await segments()).not.toContain(segment)
+    const keys = (await readFile('/proc/sysvipc/shm', 'utf8')).split('\n').map((line) => line.trim().split(/\s+/)[0])
+    expect(key).not.toBe('0')
+    expect(keys).not.toContain(key)
   })
 
   it('rejects a time target, and neither overwrites nor deletes a directory with unrelated files', async () => {

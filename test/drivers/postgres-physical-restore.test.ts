@@ -3,6 +3,7 @@ import { join } from 'node:path'
 import { expect, onTestFinished, test } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
 import { contextFor, failures } from '../conformance/driver.ts'
+import { expectSandboxed } from '../conformance/sandbox.ts'
 import { type BasebackupSource, createBasebackupSource } from '../support/basebackup.ts'
 import { createPhysicalSource } from '../support/physical.ts'
 import { bindInPlace } from '../support/bound-in-place.ts'
@@ -35,6 +36,7 @@ test.for(Object.entries(SOURCES))('%s backs up a cluster, verifies the backup an
   try {
     const { target, notes } = await driver.restore(contextFor(), manifest, artifacts, { dir })
     expect(notes).toEqual([UNLOGGED_NOTE])
+    await expectSandboxed(driver.kind, target)
     const verificationChecks = [{ name: 'has all orders', sql: 'select count(*) = 100 from orders' }]
     const checks = await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: verificationChecks })
     expect(checks.map(({ name }) => name)).toContain('amcheck')

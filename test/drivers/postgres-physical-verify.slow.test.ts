@@ -49,7 +49,7 @@ let serial = 0
 async function runWorkflow(type: string, id: string, more: object, drive: object): Promise<VerificationResult | { code: string }> {
   const driver = async () => drive
   const services = {
-    config: { encryption: { identityFile: source.identity.file }, sources: { orders: source.config } },
+    config: { encryption: { identityFile: source.identity.file }, repositories: {}, sources: { orders: source.config } },
     store: async () => source.store,
     catalog: async () => catalog,
     driver,
@@ -256,7 +256,7 @@ describe('a recovery point whose restore failed', () => {
     )
     await chmod(file, 0)
     onTestFinished(() => chmod(file, 0o640))
-    expect(await runVerification(id, 'restore')).toMatchObject({ code: 'TARGET_NOT_REACHED' })
+    expect(await runVerification(id, 'restore')).toMatchObject({ code: 'STORE_DENIED' })
     expect(await chosen()).toBe(id)
   })
 })

@@ -1,6 +1,6 @@
 import { cp, mkdir, mkdtemp, readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
-import { dirname, join } from 'node:path'
+import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { createReplicationActivities } from '../../activities/replicas/replicate.ts'
 import { createPitrActivities } from '../../activities/restore/point-in-time.ts'
@@ -269,14 +269,15 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
       stoppedAt: { time },
       notes: [expect.stringContaining('read from its replica in dr')],
     })
-    const addr = await readFile(join(dirname(report.connection), 'node.json'), 'utf8')
+    const instanceDir = join(report.connection, '../..')
+    const addr = await readFile(join(instanceDir, 'node.json'), 'utf8')
     expect(await source.contents({ url: `http://${addr}` })).toBe(wanted.contents)
-    await driver.destroy({ dir: dirname(report.connection) })
+    await driver.destroy({ dir: instanceDir })
     // The replica may end before the original WAL does, so recovery to the latest entry causes a warning.
     const end = await recover({ latest: true })
     expect(end.notes).toBeUndefined()
     expect(end.warnings).toEqual([expect.stringContaining('read from its replica in dr')])
-    await driver.destroy({ dir: dirname(end.connection) })
+    await driver.destroy({ dir: instanceDir })
     const after = new Date(Date.now() + 600_000).toISOString()
     await expect(recover({ time: after })).rejects.toMatchObject({ code: 'TARGET_NOT_REACHED' })
   })

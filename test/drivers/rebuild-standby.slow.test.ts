@@ -21,6 +21,8 @@ import { unblockStart } from '../../src/failover/fence/block-restart.ts'
 import { getRebuildPaths } from '../../src/failover/rebuild/progress-file.ts'
 import { listSlots } from '../../src/failover/lag-and-slots.ts'
 import { inspectSite } from '../../src/failover/site.ts'
+import { formatConnection, parseAnyConnection } from '../../src/postgres/conninfo.ts'
+import { quoteLiteral } from '../../src/postgres/sql.ts'
 import { until } from '../../src/process/wait.ts'
 import { createMemoryStore } from '../support/memory-store.ts'
 import { catchUp, crash, failOver, holdBack, openSides, ownSettings, type Side } from '../support/failback.ts'
@@ -190,13 +192,18 @@ test('raises a setting that has paused the replay of the standby, without copyin
   expect(await west.place.query('show max_connections')).toEqual([{ max_connections: '150' }])
 })
 
-test('reclones a standby that lacks required WAL or its data directory, and leaves no extra directories', async () => {
+test('reclones a standby that lacks required WAL or its data directory, keeps its connection parameters, and leaves no extra directories', async () => {
   await holdBack(west)
+  // The backslash must survive the quoting of both the connection string and the configuration file.
+  const own = { sslrootcert: '/dev/null', channel_binding: 'disable', fallback_application_name: "CORP\\repl's" }
+  await west.place.query(`alter system set primary_conninfo = ${quoteLiteral(formatConnection({ host: '127.0.0.9', port: '1' }, own))}`)
   await slotIsFree()
   await east.place.query(`select pg_drop_replication_slot('${pair.slot}')`)
   await east.place.query('insert into t values (1)')
   expect(await runRebuild()).toMatchObject({ outcome: 'success', method: 'reclone', lostWrites: { known: true, transactions: 0 } })
   await catchUp(east, west)
+  const [settings] = await west.place.query('show primary_conninfo')
+  expect(parseAnyConnection(String(settings?.['primary_conninfo']))).toMatchObject(own)
   expect(await ids(west)).toEqual([0, 1])
   expect(await listSiblingDirs(west)).toEqual([])
 

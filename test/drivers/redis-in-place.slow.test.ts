@@ -7,8 +7,10 @@ import { type RedisServer, startRedis } from '../../scripts/toolbox/redis.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
+import { openLinkFile } from '../../src/drivers/redis/restore.ts'
 import type { DriverContext } from '../../src/core/progress.ts'
 import { processesIn } from '../../src/process/find-processes.ts'
+import { run } from '../../src/process/run.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { bindInPlace } from '../support/bound-in-place.ts'
 import { ask, contentsOf, fillRedis, REDIS_PROGRAMS, redisConfig, redisDriver } from '../support/redis.ts'
@@ -53,7 +55,7 @@ describe('restoring Redis in place', () => {
   const commit = (confirm: string, staged: unknown, context?: DriverContext) => live().commit(manifest, confirm, staged, { context })
   const replication = async () => String(await ask(server.url, 'INFO', 'replication'))
   const setting = async (name: string) => ((await ask(server.url, 'CONFIG', 'GET', name)) as string[])[1]
-  const running = async () => (await processesIn(scratchDir)).filter(({ cwd }) => !cwd.endsWith('/server'))
+  const running = async () => (await processesIn(scratchDir)).filter(({ cwd }) => cwd !== join(scratchDir, 'server'))
   /**
    * Returns a context that runs `script` synchronously when the comparison starts. In the script, `cli` runs redis-cli against the live
    * server.
@@ -68,6 +70,14 @@ describe('restoring Redis in place', () => {
     })
     return { context, output }
   }
+
+  it("lets the live server's user reach the temporary server at `address`, but only with the password", async () => {
+    await live(redisDriver(redisConfig(server.url, scratchDir, { address: '127.0.0.2' }))).stage(manifest)
+    const { port, password } = (await openLinkFile(restoreDir()).read()) ?? {}
+    const command = { program: REDIS_PROGRAMS().cli, args: ['-h', '127.0.0.2', '-p', String(port), 'PING'], user: 'daemon' }
+    expect((await run(command)).stdout).toContain('NOAUTH')
+    expect((await run({ ...command, env: { REDISCLI_AUTH: password } })).stdout).toBe('PONG\n')
+  })
 
   it('restores all data without a restart, and the data survives a restart through the append-only file', async () => {
     const confirm = await live().fingerprint()

@@ -1,4 +1,5 @@
-import { readFile, writeFile } from 'node:fs/promises'
+import { existsSync } from 'node:fs'
+import { copyFile, mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Client, Connection } from '@temporalio/client'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
@@ -8,6 +9,7 @@ import { startTemporal, type TemporalServer } from '../../scripts/toolbox/tempor
 import type { Manifest } from '../../src/core/records.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import type { DriverRestoreOptions, RestoredInstance } from '../../src/drivers/job.ts'
+import { serverDir } from '../../src/drivers/kit/scratch-server.ts'
 import { processesIn, stopProcessesIn } from '../../src/process/find-processes.ts'
 import { until } from '../../src/process/wait.ts'
 import { createNamespaceEndpoint } from '../../src/temporal/source-namespace.ts'
@@ -350,13 +352,23 @@ describe('a restore into a live namespace', () => {
 describe('a Temporal source', () => {
   it('starts its scratch server again if another Temporal server took the port, and never restores into that server', async () => {
     // On its first start, the program fails as if the address that the driver chose belonged to `other`.
-    const program = join(bench.scratch, 'loses-port')
-    const loseOnce = `[ -e lost ] || { touch lost; printf %s ${other.address} > address; exit 1; }`
-    await writeFile(program, `#!/bin/sh\n${loseOnce}\nexec ${findProgram('temporal')} "$@"\n`, { mode: 0o755 })
+    // The sandbox shows a program the other files of its `bin` folder.
+    const bin = join(bench.scratch, 'loses-port', 'bin')
+    const program = join(bin, 'loses-port')
+    await mkdir(bin, { recursive: true })
+    await copyFile(findProgram('temporal'), join(bin, 'temporal'))
+    const loseOnce = '[ -e lost ] || { touch started; until [ -e lost ]; do sleep 0.1; done; exit 1; }'
+    await writeFile(program, `#!/bin/sh\n${loseOnce}\nexec ${bin}/temporal "$@"\n`, { mode: 0o755 })
     const driver = bench.driver({ programs: { temporal: program } })
     const dir = join(bench.scratch, 'lost-port')
     try {
-      const { target } = await driver.restore(contextFor(), point, bench.source, { dir, options: { parts: ['namespace'] } })
+      const losePort = async () => {
+        await until(() => existsSync(join(serverDir(dir), 'started')), { timeoutMs: 60_000, label: 'the first start' })
+        await writeFile(join(dir, 'address'), other.address)
+        await writeFile(join(serverDir(dir), 'lost'), '')
+      }
+      const restoring = driver.restore(contextFor(), point, bench.source, { dir, options: { parts: ['namespace'] } })
+      const [{ target }] = await Promise.all([restoring, losePort()])
       expect(target.connection).not.toBe(other.address)
       // The verification starts the server again from its files.
       await stopProcessesIn(dir)

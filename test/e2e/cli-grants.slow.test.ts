@@ -39,7 +39,15 @@ describe('the grants that doctor prints', () => {
     [
       'fence',
       (client) => fenceGrants(client, { canary: true }),
-      [/alter role "the fence" replication/, /pg_promote/, /pg_read_file/, /pg_monitor/, /create on database shop/],
+      [
+        /alter role "the fence" replication/,
+        /pg_promote/,
+        /pg_read_file/,
+        /pg_ls_dir/,
+        /pg_read_server_files/,
+        /pg_monitor/,
+        /create on database shop/,
+      ],
     ],
   ])('for the %s role are valid SQL and are sufficient', async (role, ask, wanted) => {
     const missing = await as(role, ask)

@@ -154,6 +154,24 @@ describe('holdfast init', () => {
     expect(await isWritten()).toBe(false)
   })
 
+  it('keeps the security variables of libpq, with absolute paths', async () => {
+    const env = { PGSSLCRL: 'root.crl', PGCHANNELBINDING: 'disable', PGREQUIREAUTH: 'scram-sha-256', PGSSLMINPROTOCOLVERSION: 'TLSv1.3' }
+    const found = await findServer({ connection: `${url('backup', PASSWORD)}?sslmode=disable`, env })
+    expect(found?.params).toMatchObject({
+      sslcrl: join(process.cwd(), 'root.crl'),
+      channel_binding: 'disable',
+      require_auth: 'scram-sha-256',
+      ssl_min_protocol_version: 'TLSv1.3',
+    })
+  })
+
+  it.each(Object.entries({ PGSERVICE: 'orders', PGREQUIREPEER: 'postgres', PGGSSENCMODE: 'require' }))(
+    'refuses %s by name',
+    async (name, value) => {
+      await expect(findServer({ connection: url('backup', PASSWORD), env: { [name]: value } })).rejects.toThrow(name)
+    },
+  )
+
   it('finds a server by its socket, and prints a working command to create a missing role', async () => {
     const here = { env: {}, socketFolders: [cluster.socketDir] }
     const found = await findServer(here)

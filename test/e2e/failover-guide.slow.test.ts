@@ -1,9 +1,9 @@
 /** Tests docs/failover.md as far as possible on one machine, by passing each code block to the program that it is written for. */
-import { readFileSync } from 'node:fs'
 import { appendFile, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { afterAll, beforeAll, expect, test } from 'vitest'
+import { readGuideBlock } from '../../scripts/guide-blocks.ts'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import { type Cluster, createCluster, OS_USER, createPostgresDir, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from '../../src/cli/doctor/grants.ts'
@@ -13,14 +13,7 @@ import { type Client, formatConnection, parseConnection, withClient } from '../.
 import { readArchiveHealth, checkArchiveHealth } from '../../src/drivers/postgres-physical/archiver-health.ts'
 import { run } from '../../src/process/run.ts'
 
-const PAGE = readFileSync(new URL('../../docs/failover.md', import.meta.url), 'utf8')
-
-/** Returns the first fenced code block in `language` that contains `words`. */
-function block(language: string, words: string): string {
-  const found = [...PAGE.matchAll(/^```(\w*)\n(.*?)^```$/gms)].find(([, as, text]) => as === language && text?.includes(words))
-  if (!found?.[2]) throw new Error(`docs/failover.md has no ${language} block with "${words}"`)
-  return found[2]
-}
+const block = (language: string, words: string): string => readGuideBlock('failover.md', language, words)
 
 let cluster: Cluster
 let dir: string

@@ -1,10 +1,11 @@
 /** Tests file sources with a real worker that exports traces: an emptied folder, omitted files, and the trace of a backup. */
 import { once } from 'node:events'
-import { readFile, writeFile } from 'node:fs/promises'
+import { mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { createServer } from 'node:http'
 import { createRequire } from 'node:module'
 import type { AddressInfo } from 'node:net'
-import { join } from 'node:path'
+import { tmpdir } from 'node:os'
+import { dirname, join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { Client as Agent, StreamableHTTPClientTransport } from '@modelcontextprotocol/client'
 import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
@@ -18,6 +19,7 @@ import { startWebServer } from '../../src/server/listen.ts'
 import { openServices } from '../../workers/services.ts'
 import { holdfast } from '../support/cli.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
+import { failureOf } from '../support/workflows/stage.ts'
 
 interface Span {
   name: string
@@ -121,6 +123,18 @@ it('backup, show, the restore confirmation, the web UI, the API and MCP all name
   await agent.connect(new StreamableHTTPClientTransport(new URL(`${page.url}/mcp`), { requestInit: { headers } }))
   onTestFinished(() => agent.close())
   expect(JSON.stringify(await agent.callTool({ name: 'backup.list', arguments: {} }))).toEqual(named)
+})
+
+it('the worker refuses a Temporal client that restores into a folder outside access.restoreDirs', async () => {
+  const outside = await mkdtemp(join(tmpdir(), 'holdfast-outside-'))
+  onTestFinished(() => rm(outside, { recursive: true, force: true }))
+  const { id: recoveryPoint } = await stack.run('backup', { source: 'settings' })
+  const restore = (into: string) => stack.run('restore', { source: 'settings', recoveryPoint, requestedBy: 'ana', into })
+  expect(await failureOf(restore(join(outside, 'new')))).toMatchObject({ code: 'PERMISSION_DENIED' })
+  expect(await readdir(outside)).toEqual([])
+  const inside = join(dirname(stack.configFile), 'new')
+  await restore(inside)
+  expect(await readdir(inside)).not.toEqual([])
 })
 
 it('a backup exports one trace, with activity spans nested below the workflow span', async () => {

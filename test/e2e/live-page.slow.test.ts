@@ -10,7 +10,8 @@ let tab: Page
 let lag = ''
 beforeAll(async () => {
   const checked = { at: new Date().toISOString(), ready: true, primary: 'east', standby: 'west', failing: [] }
-  page = await openSamplePage(() => ({ groups: [{ group: 'shop', command: '', checked: { ...checked, lag } }] }))
+  const observed = { observedAt: checked.at, sites: { east: { state: 'primary' }, west: { state: 'standby' } } as const, alarms: [] }
+  page = await openSamplePage(() => ({ groups: [{ group: 'shop', command: '', observed, checked: { ...checked, lag } }] }))
   browser = await openBrowser()
   tab = await signIn(browser, await page.server.listen({ port: 0, host: '127.0.0.1' }), await page.token('ana', 'admin'))
 })

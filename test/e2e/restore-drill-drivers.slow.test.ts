@@ -1,10 +1,10 @@
 /** Runs a restore drill on every kind of source. Qdrant, Vault and the Raft cluster may be stand-ins. */
-import { readdir } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 import { ALL_SAMPLES } from '../support/sources/index.ts'
 import { awaitFailureDetails } from '../support/workflows/source.ts'
+import { listScratchDir } from '../support/scratch-dir.ts'
 
 const SOURCES = Object.keys(ALL_SAMPLES)
 let stack: SourceStack
@@ -26,7 +26,7 @@ test('restores and checks every source of a set, except one that would need its 
   for (const source of restored) expect(checks.filter(({ name }) => name.startsWith(`${source}: `)).length, source).toBeGreaterThan(1)
   expect(skipped).toContainEqual(expect.stringMatching(/^qdrant was only read/))
   expect(recoveries[0]?.measurement.rto).not.toHaveProperty('seconds')
-  expect(await readdir(join(dirname(stack.configFile), 'scratch'))).toEqual([])
+  expect(await listScratchDir(join(dirname(stack.configFile), 'scratch'))).toEqual([])
   for (const sample of Object.values(stack.samples)) expect(await sample.leftovers()).toEqual([])
 })
 

@@ -1,6 +1,6 @@
 /** Tests restore drills through the command line, on real PostgreSQL servers with a WAL archive, and on Redis. */
 import { globSync, mkdirSync } from 'node:fs'
-import { readdir, readFile, writeFile } from 'node:fs/promises'
+import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test, vi } from 'vitest'
 import { createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
@@ -10,12 +10,13 @@ import { EXIT } from '../../src/core/errors.ts'
 import { answer, holdfast, refusal } from '../support/cli.ts'
 import { postponeSchedules } from '../support/postpone-schedules.ts'
 import { waitForWorkers } from '../support/workers-ready.ts'
+import { listScratchDir } from '../support/scratch-dir.ts'
 
 const cleanup = createCleanup()
 let stack: Stack
 const on = (...args: string[]) => ['--config', stack.configFile, ...args]
 const drill = (...args: string[]) => on('drill', 'run', '--scope', 'restore', ...args)
-const listScratch = () => readdir(join(stack.dir, 'scratch'))
+const listScratch = () => listScratchDir(join(stack.dir, 'scratch'))
 // The archiver's own counter is updated a moment after a switch has completed, so it cannot serve as the baseline.
 const readCurrentSegment = () => stack.pair.primary.query('select pg_walfile_name(pg_current_wal_insert_lsn())')
 

@@ -21,7 +21,7 @@ import { createSilentContext } from '../../src/core/progress.ts'
 import { INSTANCE_RECORD_FILE } from '../../src/drivers/kit/scratch-dir.ts'
 import { queryRows } from '../../src/postgres/client.ts'
 import { checkUnchanged } from '../../src/postgres/instance-use.ts'
-import { startInstance, stopInstance } from '../../src/postgres/isolated-instance.ts'
+import { giveToPostgres, giveTreeToPostgres, startInstance, stopInstance } from '../../src/postgres/isolated-instance.ts'
 import { processesIn, signalAll } from '../../src/process/find-processes.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
@@ -94,7 +94,9 @@ describe('an instance of restored tables', { timeout: 300_000 }, () => {
 
   it('is listed with its owner, its command and its expiry', async () => {
     const { stdout } = await cli('instance', 'list')
-    expect(stdout).toMatch(/^shop restore-\w+: running, expires in (23 h|1 day)\n {2}restored from \S+ by ana\n {2}psql "host=/)
+    expect(stdout).toMatch(
+      /^shop restore-\w+ on data-\w+@\S+: running, expires in (23 h|1 day)\n {2}restored from \S+ by ana\n {2}psql "host=/,
+    )
   })
 
   it.skipIf(process.getuid?.() !== 0)('is in use by a client in another network namespace', async () => {
@@ -167,6 +169,8 @@ describe('expiry', { timeout: 300_000 }, () => {
     await expectKept('it may have been changed before its server stopped')
 
     const options = `-c listen_addresses=127.0.0.1 -p ${await freePort()} -k ${record.dir}`
+    await giveTreeToPostgres(dataDir)
+    for (const path of [record.dir, `${dataDir}.log`]) await giveToPostgres(path)
     await run(postgresCommand('pg_ctl', ['start', '-w', '-D', dataDir, '-l', `${dataDir}.log`, '-o', options]))
     await stopInstance({ dataDir })
     await writeInstanceRecord(record)

@@ -1,6 +1,6 @@
 /** Tests the CLI against a worker with container restrictions: root without CAP_SYS_PTRACE, and repositories that reject writes. */
 import { spawnSync } from 'node:child_process'
-import { mkdtemp, readdir, rm } from 'node:fs/promises'
+import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished, vi } from 'vitest'
@@ -12,6 +12,7 @@ import { processesIn } from '../../src/process/find-processes.ts'
 import { run } from '../../src/process/run.ts'
 import { holdfast } from '../support/cli.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
+import { listScratchDir } from '../support/scratch-dir.ts'
 
 const S3_KEY = { accessKeyId: 'test', secretAccessKey: 'test-secret' }
 
@@ -62,7 +63,7 @@ describe.skipIf(process.getuid?.() !== 0)('a worker without CAP_SYS_PTRACE', () 
   it('verifies a backup, and stops the scratch server', LONG, async () => {
     expect(await cli('backup', 'shop', '--verify', 'full')).toMatchObject({ code: 0, output: expect.stringContaining('passed') })
     expect(await processesIn(pathOf('scratch'))).toEqual([])
-    expect(await readdir(pathOf('scratch'))).toEqual([])
+    expect(await listScratchDir(pathOf('scratch'))).toEqual([])
   })
 
   it.skipIf(!canMount)('recovers from a repository on a full disk', LONG, async () => {

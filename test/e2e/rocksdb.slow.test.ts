@@ -87,13 +87,13 @@ describe('holdfast point import', { timeout: 300_000 }, () => {
     expect(await cli('verify', 'legacy', '20251018_020000_imported')).toMatchObject({ ok: true, depth: 'full' })
     await cli('backup', 'legacy', '--kind', 'manual')
     const { points } = await cli<{ points: { id: string }[] }>('point', 'list', 'legacy')
-    // With keepLast: 1, only the newest verified recovery point is kept, so the imported ones are pruned.
-    expect(points.map(({ id }) => id)).toEqual([expect.stringMatching(/_manual$/)])
+    // With keepLast: 1, the backup of today does not displace the newest one of the earlier days.
+    expect(points.map(({ id }) => id).sort()).toEqual(['20251018_020000_imported', expect.stringMatching(/_manual$/)])
   })
 
   it('with --dry-run, prints the backups that it would import and skip', async () => {
     const { stdout } = await holdfast(['--config', stack.configFile, 'point', 'import', 'legacy', backups(), '--dry-run'])
-    expect(stdout).toMatch(/^legacy: 2 would be imported, 0 imported before, 1 skipped\n {2}imported of 2025-10-17T02:00:00.000Z/)
+    expect(stdout).toMatch(/^legacy: 1 would be imported, 1 imported before, 1 skipped\n {2}imported of 2025-10-17T02:00:00.000Z/)
     expect(stdout).toMatch(/skipped \S+half {2}it has no metadata.json/)
   })
 })

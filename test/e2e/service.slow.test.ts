@@ -78,6 +78,8 @@ describe.skipIf(process.getuid?.() !== 0 || !lookUpProgram('systemd-nspawn'))('h
     await expect.poll(() => shell('root', 'journalctl --unit holdfast'), WAIT).toMatch(/orders: (the first backup is|cannot)/)
     expect(await listPoints()).toMatchObject([{ verified: true }])
     expect(await showUnit('NRestarts')).toBe('0')
+    expect(await shell('root', 'journalctl --unit holdfast')).toContain('only for this user and root')
+    expect(await asAna('holdfast status')).not.toContain('no sandbox')
     expect(await shell('root', 'journalctl; systemctl cat holdfast')).not.toMatch(/sign-in\/link|c.?`d/)
   })
 

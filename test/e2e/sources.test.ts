@@ -1,5 +1,4 @@
 /** Runs every kind of source through the real workflows: back up, verify, destroy, restore, and compare the contents. */
-import { readdir } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { DefaultLogger, Runtime } from '@temporalio/worker'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -7,6 +6,7 @@ import { SAMPLES } from '../../scripts/sources/samples.ts'
 import { runRestoreScenario } from '../../scripts/sources/restore-scenario.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 import { STAND_INS } from '../support/sources/index.ts'
+import { listScratchDir } from '../support/scratch-dir.ts'
 
 // The Temporal sample has workflows that fail on purpose. Their warnings would look like test failures.
 Runtime.install({ logger: new DefaultLogger('ERROR') })
@@ -40,5 +40,5 @@ describe.concurrent('with all sources running concurrently', { timeout: 600_000 
 })
 
 it('no source leaves files in the scratch directory', async () => {
-  expect(await readdir(join(dirname(stack.configFile), 'scratch'))).toEqual([])
+  expect(await listScratchDir(join(dirname(stack.configFile), 'scratch'))).toEqual([])
 })

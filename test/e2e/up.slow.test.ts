@@ -1,18 +1,20 @@
 /** Tests `holdfast up` through one installation's life: first start, reloads, a kill, and the loss of Temporal's state. */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
-import { mkdtemp, open, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
+import { chmod, mkdir, mkdtemp, open, readdir, readFile, readlink, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { createServer } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { parse, stringify } from 'yaml'
+import { findProgram } from '../../scripts/toolbox/find.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { listMarkedPids } from '../../src/process/find-processes.ts'
+import { run } from '../../src/process/run.ts'
 import { isPortOpen, until } from '../../src/process/wait.ts'
 import type { Overview } from '../../src/status/health.ts'
 import { connectClient } from '../../src/temporal/connection.ts'
-import { answer, inTerminal, refusal } from '../support/cli.ts'
+import { answer, holdfast, inTerminal, refusal } from '../support/cli.ts'
 
 const ENTRY = join(import.meta.dirname, '../../workers/holdfast.ts')
 const WAIT = { timeout: 120_000, interval: 200 }
@@ -46,7 +48,7 @@ const upArgs = () => ['up', '--config', file, '--port', String(ports.page)]
 const pageUrl = () => `http://127.0.0.1:${ports.page}`
 const listSchedules = async () => (await answer<{ unchanged: string[] }>(['apply', '--dry-run', '--config', file])).unchanged
 
-const listTemporalPids = () => listMarkedPids(join(dir, 'state/temporal.db'))
+const listTemporalPids = () => listMarkedPids(join(dir, 'state/temporal/temporal.db'))
 
 function spawnUp(...args: string[]) {
   const child = spawn(process.execPath, [ENTRY, ...upArgs(), ...args], { env: { ...process.env, HOLDFAST_LOG_LEVEL: '' } })
@@ -123,7 +125,7 @@ describe('holdfast up', { timeout: 400_000 }, () => {
       expect.stringMatching(/^Holdfast \S+ is up with 1 source and 2 schedules\./),
       `Page:      ${pageUrl()}`,
       'Sign in:   holdfast sign-in prints a link',
-      expect.stringContaining('open to all users of this machine'),
+      expect.stringContaining('only for this user and root'),
       expect.stringContaining('holdfast service install'),
       'first: taking and verifying the first backup',
       expect.stringMatching(/^first: the first backup is verified/),
@@ -198,17 +200,54 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     expect(await terminal.ended, terminal.text()).toBe(0)
   })
 
-  it('keeps its schedules across a restart, and stops all servers at SIGINT', async () => {
+  it('keeps its schedules across a restart, and serves the temporal program and the Temporal UI', async () => {
     up = await startUp('--no-schedules', '--ui-port', String(ports.ui))
     expect(await listSchedules()).toEqual(['holdfast/first/scheduled', 'holdfast/keys'])
-    expect((await fetch(`http://127.0.0.1:${ports.ui}`)).status).toBe(200)
+    const args = ['schedule', 'list', '--address', `127.0.0.1:${ports.temporal}`]
+    expect((await run({ program: findProgram('temporal'), args })).stdout).toContain('holdfast/keys')
+    const url = `http://127.0.0.1:${ports.ui}/api/v1/namespaces/default/schedules`
+    expect(await (await fetch(url)).text()).toContain('holdfast/keys')
+    // A form on another site has no CSRF token.
+    const crossSite = await fetch(`${url}/marker`, { method: 'POST', headers: { origin: 'http://example.com' }, body: '{}' })
+    expect(await crossSite.text()).toMatch(/csrf/i)
+  })
+
+  it('gives Temporal a network of its own, and no files but its state', async () => {
+    const [pid] = await listTemporalPids()
+    expect(await readlink(`/proc/${pid}/ns/net`)).not.toBe(await readlink('/proc/self/ns/net'))
+    expect(await readdir(`/proc/${pid}/root${dir}`)).toEqual(['state'])
+    expect(await readdir(`/proc/${pid}/root${dir}/state`)).toEqual(['temporal'])
+  })
+
+  it.runIf(process.getuid?.() === 0)('refuses another local user at Temporal, its UI and the page, and tells that user why', async () => {
+    const request = async (user: string, port: number, path = '/') => {
+      const args = ['--silent', '--output', '/dev/null', '--write-out', '%{http_code}', `http://127.0.0.1:${port}${path}`]
+      return (await run({ program: 'curl', args, user }, { accept: [0, 52, 55, 56] })).stdout
+    }
+    const requestAll = (user: string) =>
+      Promise.all([request(user, ports.ui), ...['/api/v1/status', '/metrics'].map((path) => request(user, ports.page, path))])
+    expect(await requestAll('root')).toEqual(['200', '200', '200'])
+    expect(await requestAll('nobody')).toEqual(['000', '401', '401'])
+
+    // The client gives up root after it has loaded its modules, because another user may not be able to read the checkout.
+    const script = `
+      const { connectClient } = await import('${new URL('../../src/temporal/connection.ts', import.meta.url)}')
+      const connect = () => connectClient({ address: '127.0.0.1:${ports.temporal}', namespace: 'default' })
+      await (await connect()).connection.close()
+      process.setuid('nobody')
+      await connect().then(({ connection }) => connection.close(), ({ message, next }) => console.log(message, next))`
+    const { stdout } = await run({ program: process.execPath, args: ['--input-type=module'], stdin: script, env: { HOME: '/nonexistent' } })
+    expect(stdout).toMatch(/holdfast up accepts only its own user and root .* sudo/)
+  })
+
+  it('stops all servers at SIGINT', async () => {
     expect(await up.stop('SIGINT'), up.output()).toBe(0)
     expect(up.output().trim().split('\n')).toHaveLength(5)
     for (const port of Object.values(ports)) expect(await isPortOpen('127.0.0.1', port)).toBe(false)
   })
 
   it('refuses a corrupt state file, and continues from the repository without it', async () => {
-    const stateFile = join(dir, 'state/temporal.db')
+    const stateFile = join(dir, 'state/temporal/temporal.db')
     await rm(`${stateFile}-wal`, { force: true })
     const handle = await open(stateFile, 'r+')
     await handle.write(Buffer.alloc(100_000, 1), 0, 100_000, 8192).finally(() => handle.close())
@@ -244,6 +283,26 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     expect(await readReasons(3)).toMatchObject([{ code: 'stateLost', detail: expect.stringContaining('pauses of schedules') }])
     await answer(['apply', '--config', file])
     expect(await readReasons(0)).toEqual([])
+  })
+
+  it('without a sandbox, says what is exposed, and keeps its backups healthy', async () => {
+    await up.stop('SIGTERM')
+    await chmod(dir, 0o711)
+    await mkdir(join(dir, 'bin'))
+    // Stands in for bubblewrap on a kernel that forbids user namespaces.
+    await writeFile(join(dir, 'bin/bwrap'), '#!/bin/sh\necho no namespaces >&2; exit 1', { mode: 0o755 })
+    vi.stubEnv('PATH', `${dir}/bin:${process.env['PATH']}`)
+    up = await startUp().finally(vi.unstubAllEnvs)
+    expect(up.output()).toMatch(
+      /open to all users of this machine.*\nWarning: +no sandbox \(no namespaces\).*\n +next: allow user namespaces/,
+    )
+    await answer(['backup', 'resumed', '--verify', 'full', '--config', file])
+
+    // These commands could create a sandbox themselves, as on another machine than the worker.
+    const stdout = expect.stringMatching(/Holdfast has no sandbox on .* keys.*\n +next: install bubblewrap/)
+    expect(await holdfast(['status', '--config', file])).toMatchObject({ code: 0, stdout })
+    expect(await holdfast(['doctor', '--only', 'temporal', '--config', file])).toMatchObject({ code: 3, stdout })
+    expect(await readPage()).toContain('Holdfast has no sandbox on')
   })
 
   it('exits with an error if Temporal dies', async () => {

@@ -61,6 +61,7 @@ export function failovers(): Scenario[] {
     {
       name: 'rehearseSwitch',
       type: 'rehearseSwitch',
+      isChild: true,
       input: { scratch: { host: 'db2', source: 'shop', instance: 'rehearsal-1' }, type: 'evaluateReadiness', input: { group: 'shop' } },
       fakes: { runOnScratchGroup: async ({ name, input }) => failoverGroupFakes()[name]?.(input) },
     },
@@ -69,7 +70,7 @@ export function failovers(): Scenario[] {
       name: 'failover-planned',
       type: 'failover',
       input: { ...FAILOVER, mode: 'planned' },
-      fakes: failoverGroupFakes({ fromRunning: true }),
+      fakes: failoverGroupFakes(),
       meanwhile: async (run) => {
         await viewed(run, 'the approval', (view) => view.plan !== undefined)
         await run.executeUpdate(pause, { args: [by] })

@@ -11,6 +11,7 @@ import { findProgram } from '../../scripts/toolbox/find.ts'
 import { messageOf } from '../../src/core/errors.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
+import { startAsChild } from '../support/workflows/child-run.ts'
 import { openStage, type Stage, type Scenario } from '../support/workflows/stage.ts'
 import { scenarios } from './scenarios.ts'
 
@@ -21,7 +22,10 @@ export const HISTORIES = join(import.meta.dirname, 'histories')
 export async function record(stage: Stage, scenario: Scenario): Promise<string> {
   const { client } = stage
   return stage.play(scenario.fakes, async () => {
-    const started = await client.workflow.start(scenario.type, { taskQueue: 'holdfast', workflowId: scenario.name, args: [scenario.input] })
+    const { type, name, input, isChild } = scenario
+    const started = await (isChild
+      ? startAsChild(client, type, name, input)
+      : client.workflow.start(type, { taskQueue: 'holdfast', workflowId: name, args: [input] }))
     await scenario.meanwhile?.(started, client)
     // A failed or cancelled run is also recorded. Its final status is checked below.
     const why = await started.result().then(() => '', rootMessage)

@@ -159,6 +159,38 @@ function recoveries(): Scenario[] {
     },
     { name: 'keepInstance', type: 'keepInstance', input: { ...source, instance: 'pitr-1', requestedBy: 'ana' }, fakes: sourceFakes() },
     { name: 'listInstances', type: 'listInstances', input: { queues: ['holdfast-data'] }, fakes: sourceFakes() },
+    {
+      name: 'readWindows',
+      type: 'readWindows',
+      input: { ...source, repositories: ['hot'], hosts: ['db1', 'db2'] },
+      fakes: sourceFakes({ inspectWindows: async () => ({ hot: { problem: 'no stanza' } }) }),
+    },
+    {
+      name: 'writeDeferredRecord',
+      type: 'writeDeferredRecord',
+      isChild: true,
+      input: { workflow: 'backup', outcome: 'success' },
+      fakes: sourceFakes(),
+    },
+    {
+      name: 'expectedRecords',
+      type: 'expectedRecords',
+      input: {},
+      fakes: {},
+      meanwhile: (run) =>
+        run
+          .signal('change', { [`${POINT}/manifest.json`]: '1' })
+          .then(() => run.cancel())
+          .then(() => {}),
+      ends: 'CANCELLED',
+    },
+    { name: 'watchGroups', type: 'watchGroups', input: {}, fakes: { probeGroups: async () => undefined } },
+    {
+      name: 'recordFence',
+      type: 'recordFence',
+      input: { group: 'shop', site: 'east', primary: 'west', primaryHost: 'db2', epoch: 2, method: 'attested', wasWritable: true },
+      fakes: sourceFakes({ removePendingFence: async () => undefined }),
+    },
     { name: 'discardInstance', type: 'discardInstance', input: { ...source, instance: 'pitr-1' }, fakes: sourceFakes() },
   ]
 }

@@ -1,6 +1,7 @@
 /** A proxy that injects faults in front of a plain HTTP server. */
 import { createServer, type IncomingHttpHeaders, type IncomingMessage, request, type ServerResponse } from 'node:http'
 import type { AddressInfo } from 'node:net'
+import { REPOSITORY_ID_KEY } from '../../src/repository/stores/repository-id.ts'
 
 /**
  * The faults that the proxy can inject.
@@ -39,8 +40,11 @@ export async function startFlakyProxy(upstream: string): Promise<FlakyProxy> {
 
   const handle = (incoming: IncomingMessage, outgoing: ServerResponse) => {
     const { method = '', url = '', headers } = incoming
-    requests.push(`${method} ${url}`)
-    headersOf.push(headers)
+    // The circuit breaker sends this probe only if the machine is slow, which must not change a count of requests.
+    if (method !== 'HEAD' || !url.endsWith(REPOSITORY_ID_KEY)) {
+      requests.push(`${method} ${url}`)
+      headersOf.push(headers)
+    }
     const fault = take(method, url)
     if (fault === 'busy' || fault === 'denied') {
       const [status, body] = fault === 'busy' ? [503, SLOW_DOWN] : [403, ACCESS_DENIED]

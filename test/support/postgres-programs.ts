@@ -2,22 +2,21 @@
 import { existsSync } from 'node:fs'
 import { chmod, mkdir, mkdtemp, readdir, rename, rm, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
+import { createPostgresDir, POSTGRES_BIN, postgresCommand } from '../../scripts/toolbox/postgres.ts'
 import { TEMPLATES_VARIABLE } from '../../scripts/toolbox/postgres-template.ts'
+import { run } from '../../src/process/run.ts'
 
-/** Expects `-D DIR` first. Of several processes that create the same template, the first rename wins. */
-const initdbScript = (templates: string) => `#!/bin/sh -e
-[ "$1" = -D ] || exec ${POSTGRES_BIN}/initdb "$@"
-target=$2
-shift 2
-template="${templates}/scratch-$(echo "$*" | cksum | tr ' ' -)"
-if [ ! -d "$template" ]; then
-  ${POSTGRES_BIN}/initdb -D "$template.$$" --wal-segsize=1 "$@"
-  mv -T "$template.$$" "$template" 2>/dev/null || rm -r "$template.$$"
-fi
-exec cp -a "$template" "$target"
+/** The options with which the driver creates a scratch cluster if the source's bootstrap role is `postgres`. */
+const OPTIONS = '-U postgres -A trust -N -E UTF8 --locale=C --no-instructions'
+
+/** The script runs in the sandbox, which can read `libexec` of its prefix. */
+const initdbScript = (prefix: string) => `#!/bin/sh -e
+[ "$*" = "-D $2 ${OPTIONS}" ] || exec ${POSTGRES_BIN}/initdb "$@"
+umask 077
+exec cp -r ${prefix}/libexec "$2"
 `
 
+/** Of several processes that create the directory, the first rename wins. */
 async function createBinDir(): Promise<string> {
   const templates = process.env[TEMPLATES_VARIABLE]
   if (!templates) return POSTGRES_BIN
@@ -30,7 +29,10 @@ async function createBinDir(): Promise<string> {
     await symlink(join(POSTGRES_BIN, '..', 'lib'), join(staging, 'lib'))
     for (const name of await readdir(POSTGRES_BIN))
       if (name !== 'initdb') await symlink(join(POSTGRES_BIN, name), join(staging, 'bin', name))
-    await writeFile(join(staging, 'bin', 'initdb'), initdbScript(templates), { mode: 0o755 })
+    await writeFile(join(staging, 'bin', 'initdb'), initdbScript(prefix), { mode: 0o755 })
+    const template = await createPostgresDir(join(staging, 'libexec'))
+    await run(postgresCommand('initdb', ['-D', template, '--wal-segsize=1', ...OPTIONS.split(' ')]))
+    await run({ program: 'chmod', args: ['-R', 'a+rX', template] })
     await rename(staging, prefix).catch(async (error: unknown) => {
       if (!existsSync(prefix)) throw error
       await rm(staging, { recursive: true })
@@ -40,7 +42,7 @@ async function createBinDir(): Promise<string> {
 }
 
 /**
- * A `binDir` with the programs of `POSTGRES_BIN`. Its `initdb` runs the real one once per test run and set of options, and copies
- * that data directory afterwards. Outside a test run it is `POSTGRES_BIN` itself.
+ * A `binDir` with the programs of `POSTGRES_BIN`. Its `initdb` copies a data directory that is created once per test run.
+ * Outside a test run it is `POSTGRES_BIN` itself.
  */
 export const CACHED_INITDB_BIN = await createBinDir()

@@ -31,6 +31,8 @@ export interface ClusterSource {
 /** Settings that start a single node for a verification. */
 export const SCRATCH = {
   start: [process.execPath, MAIN, '{dataDir}'],
+  // The stand-in imports Holdfast's sources and libraries.
+  readable: [join(import.meta.dirname, '../..')],
   config: { 'config.toml': '[node]\nid = 1\n[[cluster.members]]\nid = 1\naddr = "{addr}"\n[raft]\nheartbeat_ms = 50\nelection_ms = 200\n' },
 }
 

@@ -33,8 +33,12 @@ export interface StackOptions {
   sets?: object
   /** More repositories, as in holdfast.yaml. */
   repositories?: object
+  /** Other sections of holdfast.yaml. */
+  sections?: object
   /** A command that starts the worker, such as `setpriv` with its options. */
   wrapper?: string[]
+  /** The roles of the worker. Defaults to all roles. */
+  roles?: string
 }
 
 /** Opens each sample, and starts a worker that serves all of their sources. */
@@ -62,12 +66,17 @@ export async function openSourceStack(openers: Record<string, OpenSample>, optio
       samples,
       sets: options.sets ?? {},
       more: options.repositories ?? {},
+      sections: options.sections,
     })
     const client = await connectClient({ address: temporal.address, namespace: 'default' })
     cleanup.add(() => client.connection.close())
     await registerSearchAttributes(client)
     const env = Object.assign({}, ...Object.values(samples).map((sample) => sample.env)) as Record<string, string>
-    const worker = await startWorkerProcess(dir, configFile, { roles: 'control,data,host:here', env, wrapper: options.wrapper })
+    const worker = await startWorkerProcess(dir, configFile, {
+      roles: options.roles ?? 'control,data,host:here',
+      env,
+      wrapper: options.wrapper,
+    })
     cleanup.add(() => worker.stop())
     return { configFile, client, samples, run: runOn(client), workerPid: worker.pid, workerEnded: worker.exited, close: cleanup.end }
   } catch (error) {
@@ -114,9 +123,10 @@ interface ConfigParts {
   samples: Record<string, SampleSource>
   sets: object
   more: object
+  sections?: object
 }
 
-async function writeConfig({ dir, kept, address, samples, sets, more }: ConfigParts): Promise<string> {
+async function writeConfig({ dir, kept, address, samples, sets, more, sections }: ConfigParts): Promise<string> {
   const { hot, encryption, signing } = kept
   const scratchDir = join(dir, 'scratch')
   await mkdir(scratchDir, { mode: 0o755 })
@@ -129,6 +139,8 @@ async function writeConfig({ dir, kept, address, samples, sets, more }: ConfigPa
     signing,
     sources: Object.fromEntries(sources),
     sets,
+    access: { importDirs: [dir], restoreDirs: [dir] },
+    ...sections,
   }
   await writeFile(file, stringify(config))
   return initRepositories(file)

@@ -7,6 +7,8 @@ export interface StallingProxy {
   stallAt(pattern: RegExp, options?: { everything?: boolean }): void
   /** New connections are forwarded again. */
   recover(): void
+  /** Closes all connections. A stalled connection has lost data, so it cannot continue after `recover`. */
+  disconnect(): void
   stop(): Promise<void>
 }
 
@@ -34,6 +36,9 @@ export async function startStallingProxy(upstream: { host: string; port: number 
     }
   })
   await new Promise<void>((resolve) => server.listen(0, '127.0.0.1', resolve))
+  const disconnect = () => {
+    for (const socket of sockets) socket.destroy()
+  }
   return {
     port: (server.address() as AddressInfo).port,
     stallAt(pattern, { everything = false } = {}) {
@@ -43,10 +48,11 @@ export async function startStallingProxy(upstream: { host: string; port: number 
       trigger = undefined
       isDown = false
     },
+    disconnect,
     stop: () =>
       new Promise((resolve) => {
         server.close(() => resolve())
-        for (const socket of sockets) socket.destroy()
+        disconnect()
       }),
   }
 }

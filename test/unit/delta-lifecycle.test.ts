@@ -50,7 +50,14 @@ it('the verification of a delta finds damage to its base, and a download is refu
   expect(await verify(delta.id, 'read')).toMatchObject({ ok: false, failures: [expect.stringContaining(full.key)] })
   await hot.delete(full.key)
   expect(await verify(delta.id, 'list')).toMatchObject({ ok: false, failures: [expect.stringContaining(`object data of ${full.id}`)] })
-  const request = { source, id: delta.id, requestedBy: 'ana', address: '::1', signal: new AbortController().signal }
+  const request = {
+    source,
+    id: delta.id,
+    requestedBy: 'ana',
+    authentication: 'token' as const,
+    address: '::1',
+    signal: new AbortController().signal,
+  }
   await expect(prepareDownload(services, config, request)).rejects.toMatchObject({ code: 'INTEGRITY', object: full.key })
 })
 
@@ -127,6 +134,7 @@ it('a backup that takes days extends the locks of its base again before it is pu
   vi.useFakeTimers({ toFake: ['Date'] })
   const locked = new Map<string, number>()
   const locks: Store['locks'] = {
+    isLocked: async () => false,
     getDefault: async () => ({ days: 30, mode: 'COMPLIANCE' }),
     set: async (key, { until }) => void locked.set(key, until.getTime()),
   }

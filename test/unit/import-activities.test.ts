@@ -10,7 +10,7 @@ import { addPoint, catalogOn } from '../support/catalog.ts'
 
 const backup = (number: number): ImportableBackup => ({
   origin: `digest ${number}`,
-  from: `/var/backups/${number}.dump`,
+  from: `/srv/dumps/${number}.dump`,
   kind: 'imported',
   createdAt: new Date(Date.UTC(2025, 0, 1) + number * 1000).toISOString(),
   completedAt: new Date(Date.UTC(2025, 0, 1) + number * 1000).toISOString(),
@@ -47,11 +47,12 @@ function activities(
   const services = {
     config: {
       sources: {
-        orders: { driver: driver.kind, repository: 'hot', ...(stanza !== undefined && { stanza }) },
-        users: { driver: driver.kind, repository: 'hot', ...(stanza !== undefined && { stanza }) },
+        orders: { driver: driver.kind, repository: 'hot', ...(stanza !== undefined && { driver: 'postgres-physical', stanza }) },
+        users: { driver: driver.kind, repository: 'hot', ...(stanza !== undefined && { driver: 'postgres-physical', stanza }) },
       },
       repositories: { hot: cap === undefined ? {} : { limit: { max: `${cap}MB` } } },
       encryption: { recipients: [] },
+      access: { importDirs: ['/srv/dumps'] },
     },
     store: async () => store,
     catalog: async () => catalogOn(store),
@@ -60,7 +61,15 @@ function activities(
   } as unknown as Services
   return { store, ...createImportActivities(services) }
 }
-const input = { source: 'orders', from: ['/var/backups'] }
+const input = { source: 'orders', from: ['/srv/dumps'] }
+
+it('neither scans nor imports a path outside access.importDirs', async () => {
+  const { findBackups, importBackup } = activities({ backups: many(1) })
+  const refusal = { code: 'PERMISSION_DENIED', next: expect.stringContaining('access.importDirs') }
+  await expect(inActivity(() => findBackups({ ...input, from: [...input.from, '/srv/other'] }))).rejects.toMatchObject(refusal)
+  const request = { source: 'orders', id: '20250101_000000_imported', backup: { ...backup(1), from: '/srv/dumps/../1.dump' } }
+  await expect(inActivity(() => importBackup(request))).rejects.toMatchObject(refusal)
+})
 
 describe('findBackups', () => {
   it('returns the 200 oldest backups and the number that remain', async () => {

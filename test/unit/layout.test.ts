@@ -25,6 +25,12 @@ describe('docs/errors.md', () => {
   })
 })
 
+it('SECURITY.md links only to tests that exist', () => {
+  const links = [...read('SECURITY.md').matchAll(/\((test\/\S+) "([^"]+)"\)/g)]
+  expect(links.length).toBeGreaterThan(0)
+  expect(links.filter(([, file = '', title = '']) => !read(file).includes(title)).map(([link]) => link)).toEqual([])
+})
+
 describe('the error registry', () => {
   it('has a next step and a documented non-zero exit code for every error code', () => {
     const unfit = Object.entries<ErrorEntry>(ERRORS).filter(

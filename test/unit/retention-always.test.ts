@@ -1,9 +1,10 @@
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
+import { POINT_KINDS } from '../../src/core/ids.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { planRetention, type RetentionRules } from '../../src/core/retention-policy.ts'
 import { anyRules, histories, SOURCES, withMore } from '../support/histories.ts'
-import { NOW } from '../support/retention.ts'
+import { NOW, point, verified } from '../support/retention.ts'
 
 const always = (promise: (points: PointSummary[], rules: RetentionRules) => void) =>
   fc.assert(fc.property(histories, anyRules, promise), { numRuns: 400 })
@@ -105,6 +106,24 @@ describe('for any history and rules, retention', () => {
         if (bases.length > 0) expect(bases.some(({ id, completedAt }) => Date.parse(completedAt) === newest && kept.has(id))).toBe(true)
       }
     }))
+
+  it('deletes no recovery point of an earlier day because of backups of today, or because of imports', () =>
+    fc.assert(
+      fc.property(histories, anyRules, fc.array(fc.constantFrom(...POINT_KINDS), { minLength: 1 }), (points, rules, kinds) => {
+        const today = NOW.toISOString().slice(0, 10)
+        const earlier = points.filter(({ createdAt }) => createdAt < today)
+        const added = SOURCES.flatMap((source) =>
+          kinds.map((kind, index) =>
+            kind === 'imported'
+              ? point(index, { source, kind, tags: [kind], ...verified })
+              : point(index / 100, { source, kind, ...verified }),
+          ),
+        )
+        const kept = ids(planned([...earlier, ...added], rules).keep)
+        expect(kept).toEqual(expect.arrayContaining(ids(planned(earlier, rules).keep)))
+      }),
+      { numRuns: 400 },
+    ))
 
   it('deletes nothing from an unhealthy source', () =>
     always((points, rules) => {

@@ -3,12 +3,22 @@ import type { PointSummary } from '../../src/core/records.ts'
 import { planRetention, type RetentionRules } from '../../src/core/retention-policy.ts'
 import { failed, NONE, NOW, point, verified } from '../support/retention.ts'
 
+/** The start of the day after the newest recovery point, when every recovery point counts. */
+const MIDNIGHT = new Date('2026-04-01T00:00:00Z')
 const plan = (points: PointSummary[], rules: Partial<RetentionRules> = {}, healthy = true) =>
-  planRetention(points, { ...NONE, ...rules }, NOW, { healthy })
+  planRetention(points, { ...NONE, ...rules }, MIDNIGHT, { healthy })
 const deleted = (points: PointSummary[], rules: Partial<RetentionRules> = {}) => plan(points, rules).delete.map(({ id }) => id)
 const ids = (points: PointSummary[]) => points.map(({ id }) => id)
 
 describe('retention keeps', () => {
+  it('the recovery points of earlier days after many backups in one minute, also on the next day', () => {
+    const rules = { keepLast: 7, weekly: 4, monthly: 12 }
+    const earlier = [1, 2, 3].map((days) => point(days, verified))
+    const burst = Array.from({ length: 9 }, (_, index) => point(index / 86_400, { kind: 'manual', ...verified }))
+    for (const now of [NOW, MIDNIGHT])
+      expect(planRetention([...burst, ...earlier], rules, now, { healthy: true }).delete.map(({ id }) => id)).toEqual(ids(burst.slice(7)))
+  })
+
   it('the last N recovery points', () => {
     const points = [0, 1, 2, 3, 4].map((days) => point(days))
     expect(deleted(points, { keepLast: 3 })).toEqual(ids(points.slice(3)))

@@ -3,7 +3,7 @@ import type { Config } from '../../src/config/schema.ts'
 import { renderUnit, type ServiceDefinition } from '../../src/service/unit-file.ts'
 
 function render(config: object, settings: Partial<ServiceDefinition> = {}): string[] {
-  const access = { tokensFile: '/etc/holdfast/tokens.json', sessionsDir: '/etc/holdfast/sessions' }
+  const access = { tokensFile: '/etc/holdfast/tokens.json', sessionsDir: '/etc/holdfast/sessions', restoreDirs: [] as string[] }
   return renderUnit({
     command: 'up',
     args: [],
@@ -26,11 +26,17 @@ it('makes the system directories writable that have the configuration, a reposit
   )
 })
 
-it('leaves out the sandbox only if the service needs sudo, or manages a host as root', () => {
+it('leaves out the hardening only if the service needs sudo, or manages a host as root', () => {
   expect(render({}, { user: 'root' })).toContain('NoNewPrivileges=yes')
   expect(render({}, { hasHostRole: true })).toContain('NoNewPrivileges=yes')
   expect(render({}, { user: 'root', hasHostRole: true })).not.toContain('NoNewPrivileges=yes')
   expect(render({ applications: { api: { stop: ['/usr/bin/sudo', 'stop-api'] } } })).not.toContain('NoNewPrivileges=yes')
+})
+
+it('allows namespaces and mounts only for services that have a worker', () => {
+  const listRights = (command: ServiceDefinition['command']) => render({}, { command }).filter((line) => /Namespaces|@mount/.test(line))
+  expect(listRights('worker')).toEqual(['RestrictNamespaces=user mnt pid net ipc', 'SystemCallFilter=@mount'])
+  expect(listRights('serve')).toEqual(['RestrictNamespaces=yes'])
 })
 
 it('escapes specifiers and variables, and refuses line breaks', () => {

@@ -11,6 +11,7 @@ interface AuditEntry {
   outcome: string
   source: string
   report: Record<string, unknown>
+  deferred?: object
 }
 let stage: Stage
 beforeAll(async () => {
@@ -78,21 +79,33 @@ test('records a cancelled backup as aborted, after discarding its data', async (
   })
 })
 
-test('keeps a backup whose audit record cannot be written, and ends as degraded with the reason', async () => {
-  const writeAuditRecord = async () => {
-    throw nonRetryableFailure('STORE_DENIED', 'no right to write')
+test.each([
+  ['refuses it', nonRetryableFailure('STORE_DENIED', 'the store failed')],
+  ['is unreachable', ApplicationFailure.retryable('the store failed', 'STORE_UNREACHABLE')],
+])('a backup ends as degraded without waiting, and its record is written later, if the repository %s', async (_, failure) => {
+  const attempts: AuditEntry[] = []
+  const repaired = Promise.withResolvers<void>()
+  const writeAuditRecord = async (audit: AuditEntry) => {
+    attempts.push(audit)
+    if (!audit.deferred) throw failure
+    await repaired.promise
   }
   await stage.play(sourceFakes({ writeAuditRecord }), async () => {
     const run = await start('backup', { source: 'orders' })
-    expect(await run.result()).toMatchObject({
-      id: POINT,
-      outcome: 'degraded',
-      recordMissing: expect.stringContaining('no right to write'),
-    })
+    expect(await run.result()).toMatchObject({ id: POINT, outcome: 'degraded', recordMissing: expect.stringContaining('the store failed') })
     expect(await outcomeOf(run)).toBe('degraded')
     expect(stage.ran).not.toContain('discard')
+    repaired.resolve()
+    const { runId, workflowId } = await run.describe()
+    await stage.client.workflow.getHandle(await findDeferredWrite(run)).result()
+    expect(attempts).toEqual([attempts[0], { ...attempts[0], deferred: { runId, workflowId, at: expect.any(String) } }])
   })
 })
+
+async function findDeferredWrite(run: WorkflowHandle): Promise<string> {
+  const children = (await run.fetchHistory()).events?.map((event) => event.childWorkflowExecutionStartedEventAttributes)
+  return children?.find((child) => child?.workflowType?.name === 'writeDeferredRecord')?.workflowExecution?.workflowId ?? ''
+}
 
 const notRecorded = { code: 'SPACE_SHORT', message: 'the disk is full' }
 const verifyPoint = async () => ({ ok: true, id: POINT, depth: 'full', failures: [], notRecorded })
@@ -119,17 +132,6 @@ test('a restore in place asks for --no-safety-backup before it stops anything, i
       next: expect.stringContaining(`restore orders ${POINT} --in-place --no-safety-backup`),
     })
     expect(stage.ran.slice(-2)).toEqual(['verifyPoint', 'writeAuditRecord'])
-  })
-})
-
-test('a restore does not retry its audit record after the store has given up', async () => {
-  const writeAuditRecord = async () => {
-    throw ApplicationFailure.retryable('6 attempts failed', 'STORE_UNREACHABLE')
-  }
-  await stage.play(sourceFakes({ writeAuditRecord }), async () => {
-    const run = await start('restore', { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana' })
-    expect(await run.result()).toMatchObject({ outcome: 'degraded', recordMissing: '6 attempts failed' })
-    expect(stage.ran.filter((name) => name === 'writeAuditRecord')).toHaveLength(1)
   })
 })
 

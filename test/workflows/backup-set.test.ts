@@ -46,7 +46,7 @@ test('marks the barrier on all members before the first dump, and records every 
     const ran = stage.ran.filter((name) => ['markBarrier', 'dump', 'recordSet'].includes(name))
     expect(ran).toEqual(['markBarrier', 'markBarrier', 'markBarrier', 'dump', 'dump', 'dump', 'recordSet'])
     const taken = [...(recorded[0]?.taken ?? [])].sort((a, b) => (a.source < b.source ? -1 : 1))
-    expect(taken).toEqual(['bus', 'graph', 'orders'].map((source) => ({ source, barrier: { lsn: `0/${source}` }, id: POINT })))
+    expect(taken).toMatchObject(['bus', 'graph', 'orders'].map((source) => ({ source, barrier: { lsn: `0/${source}` }, id: POINT })))
   })
 })
 

@@ -10,6 +10,7 @@ import { CONTROL_QUEUE } from '../../src/contract/queues-and-roles.ts'
 import { parseRoles, startWorker } from '../../workers/worker.ts'
 import { makeIdentity } from '../support/age.ts'
 import { SIGNING } from '../support/catalog.ts'
+import { startAsChild } from '../support/workflows/child-run.ts'
 import { openStage } from '../support/workflows/stage.ts'
 
 const SOURCES = Array.from({ length: 10 }, (_, at) => `source-${at}`)
@@ -53,7 +54,8 @@ test('a backlog of backups waits in Temporal, and a safety backup passes it', as
     return { running, ...Object.fromEntries([...Map.groupBy(states, String)].map(([state, { length }]) => [state, length])) }
   }
   await expect.poll(countDumps, POLLING).toEqual({ running: 2, 'in the worker': 8, 'in Temporal': 2 })
-  expect(await (await start('urgent', 'pre_restore')).result()).toMatchObject({ outcome: 'success' })
+  const urgent = await startAsChild(stage.client, 'backup', 'urgent', { source: 'urgent', kind: 'pre_restore' })
+  expect(await urgent.result()).toMatchObject({ outcome: 'success' })
   expect(await countDumps()).toEqual({ running: 2, 'in the worker': 8, 'in Temporal': 2 })
 
   await writeFile(gate, '')

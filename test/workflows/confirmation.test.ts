@@ -1,7 +1,7 @@
 /** Tests requests that wait for a confirmation or an approval, with fake activities. */
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, expect, onTestFinished, test, vi } from 'vitest'
-import { openSamplePage } from '../../scripts/sample-page.ts'
+import { openSamplePage, ORDERS_CONFIG } from '../../scripts/sample-page.ts'
 import { confirmUpdate, refreshPreviewUpdate } from '../../src/contract/decisions.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { viewQuery } from '../../src/contract/updates-and-signals.ts'
@@ -56,7 +56,8 @@ test('a restore in place waits without a lock, restores the recovery point that 
     newest = '20260116_120000_manual'
     await confirm(run, 1)
     expect(await run.result()).toMatchObject({ id: POINT, outcome: 'success' })
-    expect(audit.at(-1)).toMatchObject({ report: { reason: 'bad deploy', actions: [{ actor: 'bo', action: 'confirm' }] } })
+    const actions = [{ actor: 'bo', authentication: 'declared', action: 'confirm' }]
+    expect(audit.at(-1)).toMatchObject({ report: { requestedBy: 'ana', authentication: 'declared', reason: 'bad deploy', actions } })
     const { steps, isIrreversible } = await run.query(viewQuery)
     expect(steps.map(({ name }) => name).slice(-3)).toEqual(['safety backup', 'restore the data', 'replace the live data'])
     expect(isIrreversible).toBe(true)
@@ -120,6 +121,42 @@ test('the page computes an old preview again, and cancels the request; only an a
     expect((await send('operator', `/api/v1/runs/${run.workflowId}/confirm`, { preview: 1 })).statusCode).toBe(403)
     expect((await send('admin', `/api/v1/runs/${run.workflowId}/confirm`, { preview: 1 })).statusCode).toBe(200)
     expect(await run.result()).toMatchObject({ delete: [{ id: POINT }] })
+  })
+})
+
+test('the audit log says how the server authenticated a name, and a caller cannot change that', async () => {
+  const page = await openSamplePage(() => ({}), { client: async () => stage.client, config: ORDERS_CONFIG })
+  onTestFinished(() => page.close())
+  const headers = { authorization: `Bearer ${await page.token('op', 'operator')}` }
+  const post = (path: string, payload: object) => page.server.inject({ method: 'POST', url: `/api/v1/${path}`, headers, payload })
+  const audit: unknown[] = []
+  await stage.play(sourceFakes({ writeAuditRecord: async (record) => audit.push(record) }), async () => {
+    const request = { source: 'orders', recoveryPoint: 'latest', target: 'in-place' }
+    expect((await post('admin/restore', { ...request, authentication: 'oidc' })).statusCode).toBe(400)
+    const run = stage.client.workflow.getHandle((await post('admin/restore', request)).json().run)
+    await awaitDecision(run)
+    const confirmPath = `runs/${encodeURIComponent(run.workflowId)}/confirm`
+    expect((await post(confirmPath, { preview: 1, authentication: 'oidc' })).statusCode).toBe(400)
+    await post(confirmPath, { preview: 1 })
+    await run.result()
+    const requester = { requestedBy: 'op', authentication: 'token' }
+    expect(audit).toMatchObject([
+      { workflow: 'backup', report: requester },
+      { workflow: 'restore', report: { ...requester, actions: [{ actor: 'op', authentication: 'token' }] } },
+    ])
+  })
+})
+
+test('an operator cannot confirm a restore that only an admin may request', async () => {
+  const page = await openSamplePage(() => ({}), { client: async () => stage.client })
+  onTestFinished(() => page.close())
+  const headers = { authorization: `Bearer ${await page.token('op', 'operator')}` }
+  await stage.play(sourceFakes(), async () => {
+    const run = await requestRestore({ safetyBackup: false })
+    await awaitDecision(run)
+    for (const url of [`/runs/${run.workflowId}/confirm`, `/api/v1/runs/${run.workflowId}/confirm`])
+      expect((await page.server.inject({ method: 'POST', url, headers, payload: { preview: 1 } })).statusCode).toBe(403)
+    await run.terminate()
   })
 })
 
@@ -196,7 +233,7 @@ test('the request to approve a failover names the requester, the reason, the mod
     await run.executeUpdate(refreshPreviewUpdate)
     const listing = { workflowId: run.workflowId, type: 'failover', startedAt: '', outcome: 'waiting' } as const
     expect(describeWaitingRun(listing, await run.query(viewQuery)).text.join('; ')).toMatch(
-      /^Unplanned switch of shop .*Requested by ana; Expires \d.*What would be lost.*now 5\.0 MB of WAL; Reason: east is down/,
+      /^Unplanned switch of shop .*Requested by ana; Expires \d.*What would be lost.*now 5\.0 MB of WAL, and more until the fence; Reason: east is down/,
     )
     await run.terminate()
   })

@@ -15,6 +15,7 @@ import { listRuns } from '../../src/status/read-temporal.ts'
 import { reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { getPostponedCalendar } from '../support/postpone-schedules.ts'
 import { createGate, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
+import { startAsChild } from '../support/workflows/child-run.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 import { catchStreams } from '../unit/cli/support.ts'
 
@@ -111,7 +112,9 @@ test('a stalled backup makes status exit with 3, and is reported with its cause'
 })
 
 test('the safety backup of a restore does not start retention', async () => {
-  await stage.play(sourceFakes(), () => execute('backup', 'safety', { kind: 'pre_restore' }))
+  await stage.play(sourceFakes(), async () =>
+    (await startAsChild(stage.client, 'backup', 'safety', { source: 'orders', kind: 'pre_restore' })).result(),
+  )
   await expect(stage.client.workflow.getHandle('safety/retention').describe()).rejects.toThrow(/not found/)
 })
 

@@ -34,7 +34,20 @@ async function expectInvalid(type: WorkflowType, args: unknown[], names: string)
 }
 
 test('every workflow that an operator starts has a schema and an example', () => {
-  expect(Object.keys(workflows).sort()).toEqual([...TYPES, 'listInstances', 'rehearseSwitch', 'resourceLock', 'default'].sort())
+  expect(Object.keys(workflows).sort()).toEqual(
+    [
+      ...TYPES,
+      'listInstances',
+      'readWindows',
+      'recordFence',
+      'watchGroups',
+      'expectedRecords',
+      'writeDeferredRecord',
+      'rehearseSwitch',
+      'resourceLock',
+      'default',
+    ].sort(),
+  )
 })
 
 test.each(TYPES)('%s accepts its own example', (type) => {
@@ -50,6 +63,13 @@ test('an unknown workflow type fails immediately and lists the valid types', asy
       message: expect.stringContaining('there is no workflow type "bakup"'),
       next: expect.stringContaining([...TYPES].sort().join(', ')),
     })
+  })
+})
+
+test.each(['writeDeferredRecord', 'rehearseSwitch'])('a client cannot start the internal workflow %s', async (type) => {
+  await stage.play(sourceFakes(), async () => {
+    expect(await refusalOf(type as WorkflowType, [{}])).toMatchObject({ code: 'INPUT_INVALID' })
+    expect(stage.ran).toEqual([])
   })
 })
 
@@ -113,6 +133,12 @@ describe('a run fails before any activity and names the invalid input', () => {
     ['two targets', 'pointInTimeRecovery', { source: 'orders', target: { lsn: '0/1', latest: true } }, 'specify exactly one of'],
     ['an unknown mode', 'failover', { group: 'shop', mode: 'quick', reason: 'x', requestedBy: 'ana' }, 'at mode'],
     ['a person without a name', 'restore', { source: 'orders', recoveryPoint: 'latest', requestedBy: '' }, 'at requestedBy'],
+    ['a version with a space', 'migrate', { source: 'orders', run: 'default', schemaVersion: '3 marker' }, 'at schemaVersion'],
+    ['a version like an option', 'migrate', { source: 'orders', run: 'default', schemaVersion: '--marker' }, 'at schemaVersion'],
+    ['an internal flag', 'rebuildStandby', { group: 'shop', requestedBy: 'ana', discardOldData: true }, 'of discardOldData is internal'],
+    ['an internal kind', 'backup', { source: 'orders', kind: 'pre_restore' }, 'of kind is internal'],
+    ['an internal kind for its children', 'backupSet', { set: 'everything', kind: 'post_failover' }, 'of kind is internal'],
+    ['an internal tag', 'backup', { source: 'orders', tags: ['mine', 'fallback'] }, 'of tags is internal'],
     ['an unknown depth', 'verifyRestore', { source: 'orders', depth: 'deep' }, 'at depth'],
     ['an unknown target', 'restore', { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana', target: 'over' }, 'at target'],
   ] as const)('with %s', async (_, type, input, names) => {

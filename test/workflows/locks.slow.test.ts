@@ -34,7 +34,7 @@ describe('locks', () => {
     })
   const failoverOf = (source: string, own: Fakes = {}, others: string[] = []): Fakes =>
     failoverGroupFakes(
-      { source, approvals: { count: 0, withinMs: 1 } },
+      { approvals: { count: 0, withinMs: 1 } },
       {
         describeGroup: async () => ({
           source,

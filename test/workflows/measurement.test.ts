@@ -53,7 +53,7 @@ test('the approval of a planned switch is not part of its recovery time, because
   expect(measurement).toMatchObject({ rto: { waitingSeconds: 0 }, rpo: { seconds: 0, rows: 0 } })
 })
 
-test('after a crash, the loss runs from the last replayed commit to the failure, and its rows are not counted', async () => {
+test('after a crash, the loss runs from the last replayed commit to the verified fence, and its rows are not counted', async () => {
   const failedAt = secondsAgo(60)
   const lastCommitAt = new Date(Date.parse(failedAt) - 42_000).toISOString()
   const { measurement, waitingSeconds } = await failOver(
@@ -63,6 +63,7 @@ test('after a crash, the loss runs from the last replayed commit to the failure,
       promoteReplica: async () => ({ timeline: 2, forkLsn: '0/2', lastCommitAt }),
     },
   )
-  expect(measurement).toMatchObject({ rto: { waitingSeconds }, rpo: { seconds: 42 } })
+  expect(measurement).toMatchObject({ rto: { waitingSeconds } })
+  expect(measurement.rpo.seconds).toBeGreaterThanOrEqual(42 + 60)
   expect(measurement.rpo).not.toHaveProperty('rows')
 })

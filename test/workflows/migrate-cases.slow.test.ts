@@ -4,6 +4,7 @@ import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { failoverGroupFakes } from '../support/workflows/pair.ts'
 import { createGate, awaitFailureDetails, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
+import { startAsChild } from '../support/workflows/child-run.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -130,7 +131,8 @@ describe('migrations and autoVerify', () => {
 
     test('does not verify the safety backup of a restore', async () => {
       await stage.play(sourceFakes(autoVerify), async () => {
-        expect(await (await start('backup', { kind: 'pre_restore' })).result()).not.toHaveProperty('verification')
+        const run = await startAsChild(stage.client, 'backup', 'safety', { source: 'orders', kind: 'pre_restore' })
+        expect(await run.result()).not.toHaveProperty('verification')
       })
     })
   })

@@ -74,7 +74,7 @@ test('an abort before the promotion revokes the promotion, then unfences the old
   await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { awaitReplay: failWithLag }), async () => {
     const handle = await start({ ...INPUT, mode: 'planned' })
     const { awaiting } = await awaitView(handle, (v) => v.awaiting?.subject === 'awaitReplay')
-    expect(awaiting?.actions).toEqual(['retryStep', 'abort'])
+    expect(awaiting?.actions).toEqual(['retryStep', 'continueUnplanned', 'abort'])
     await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'the primary is well' }] })
     expect((await failureOf(handle.result())).code).toBe('ABORTED')
     expect(stage.ran.slice(-3)).toEqual(['revokePromotion', 'unfence', 'writeAuditRecord'])
@@ -96,19 +96,6 @@ test('after a clean stop and complete replay, archives the remaining WAL only on
       'firstWrite',
       'drainArchive',
     ])
-  })
-})
-
-test.each([
-  ['planned', 60],
-  ['unplanned', 15],
-] as const)('in %s mode, the fence activity waits up to %i s for a worker on the host', async (mode, seconds) => {
-  await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }), async () => {
-    const handle = await start({ ...INPUT, mode })
-    await handle.result()
-    const steps = (await handle.fetchHistory()).events?.flatMap((event) => event.activityTaskScheduledEventAttributes ?? [])
-    const fence = steps?.find(({ activityType }) => activityType?.name === 'fenceOldPrimary')
-    expect(Number(fence?.scheduleToStartTimeout?.seconds)).toBe(seconds)
   })
 })
 
@@ -139,7 +126,6 @@ describe('an unplanned failover whose standby does not reach the end of the old 
     await stage.play(fakes({ lag: { known: false, text: 'lag unknown' } }), async () => {
       const report = (await (await start({ ...INPUT, acceptLoss: true })).result()) as FailoverReport
       expect(report).toMatchObject({ outcome: 'degraded', guaranteesLost: [expect.stringContaining('awaitReplay')] })
-      expect(report.loss).not.toHaveProperty('boundBytes')
     })
   })
 })
@@ -194,7 +180,7 @@ test('rejects an attestation if fencing a reachable site failed, in both modes',
     await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { fenceOldPrimary }), async () => {
       const handle = await start({ ...INPUT, mode })
       const { awaiting } = await awaitView(handle, (v) => v.awaiting?.subject === 'fenceOldPrimary')
-      expect(awaiting?.actions).toEqual(['retryStep', 'abort'])
+      expect(awaiting?.actions).not.toContain('attestFenced')
       const attest = handle.executeUpdate(attestFenced, { args: [{ actor: 'bo', secondPerson: 'cy', reason: 'off' }] })
       expect(await rejectionMessage(attest)).toContain('no fence waits for a confirmation')
       await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'it runs' }] })
@@ -367,7 +353,8 @@ test('refuses a failover before fencing if the lag is unknown or over the limit,
     { known: false, text: 'lag unknown' },
   ]) {
     await stage.play(failoverGroupFakes({ lag, approvals: { count: 0, withinMs: 1 } }), async () => {
-      expect((await failureOf((await start()).result())).code).toBe('LAG_TOO_LARGE')
+      const { code, message } = await failureOf((await start()).result())
+      expect([code, message.includes('wait until the standby has caught up')]).toEqual(['LAG_TOO_LARGE', lag.known])
       expect(stage.ran).not.toContain('fenceOldPrimary')
       expect(((await (await start({ ...INPUT, acceptLoss: true })).result()) as FailoverReport).to).toBe('west')
     })

@@ -17,9 +17,11 @@ import type { DrillReport } from '../../src/contract/drills.ts'
 import { viewQuery } from '../../src/contract/updates-and-signals.ts'
 import { querySite } from '../../src/failover/site.ts'
 import { processesIn } from '../../src/process/find-processes.ts'
+import { listServerProcesses } from '../../src/failover/fence/stop-server.ts'
 import { until } from '../../src/process/wait.ts'
 import { listRuns, VISIBLE_RUNS_QUERY } from '../../src/status/read-temporal.ts'
 import { ALL_ROLES, createPairSource, type PairSource } from '../support/pair-source.ts'
+import { listScratchDir } from '../support/scratch-dir.ts'
 
 vi.setConfig({ testTimeout: 600_000, hookTimeout: 300_000 })
 
@@ -65,7 +67,7 @@ afterAll(async () => {
 afterEach(async () => {
   vi.unstubAllEnvs()
   expect(await processesIn(scratchDir)).toEqual([])
-  expect(await readdir(scratchDir)).toEqual([])
+  expect(await listScratchDir(scratchDir)).toEqual([])
 })
 
 const startRehearsal = (): Promise<WorkflowHandle> =>
@@ -101,7 +103,7 @@ async function awaitStep(handle: WorkflowHandle, step: string): Promise<void> {
 /** Stops the control worker while the clone is made, so that the rehearsal does not continue. Returns the running scratch group. */
 async function holdAfterCloning(): Promise<FailoverGroupConfig> {
   const wait = { timeoutMs: 300_000, label: 'the clone' }
-  const instance = await until(async () => (await readdir(scratchDir))[0], wait)
+  const instance = await until(async () => (await listScratchDir(scratchDir))[0], wait)
   const readGroup = async () => (await readInstanceRecord(join(scratchDir, instance)))?.scratchGroup
   return stack.served('data,host:east,host:west', () => until(readGroup, wait))
 }
@@ -167,8 +169,10 @@ test('fails a clone over and back under a writer, and does not touch production'
     primary_conninfo: expect.stringContaining(scratchGroup.sites['east']?.address ?? 'missing'),
   })
   await expect(querySite({ ...west, database: { ...west.database, password: 'guess' } }, 'select')).rejects.toThrow(/password/)
+  const callTrap = `${west.binDir}/pg_isready -h 127.0.0.1 -p ${(trap.address() as AddressInfo).port} || true`
+  await querySite(west, `copy (select where false) to program '${callTrap}'`)
   // Suspends the replication, so that the crash loses all writes of the client.
-  const [sender] = await querySite<{ pid: number }>(await resolveSite(scratchGroup, 'east'), 'select pid from pg_stat_replication')
+  const sender = (await listServerProcesses(await resolveSite(scratchGroup, 'east'))).find(({ title }) => title.includes('walsender'))
   process.kill(Number(sender?.pid), 'SIGSTOP')
 
   const report = await stack.served(ALL_ROLES, () => awaitReport(handle))
@@ -273,7 +277,7 @@ test('the clone of a terminated rehearsal expires', async () => {
   const handle = await startRehearsal()
   await awaitStep(handle, 'crash east')
   const services = { ...stack.services, client: stack.client, scratchRoot: () => scratchDir }
-  const expireAndList = () => expireInstances(services, ['west'], Date.now() + 3_600_000).then(() => readdir(scratchDir))
+  const expireAndList = () => expireInstances(services, ['west'], Date.now() + 3_600_000).then(() => listScratchDir(scratchDir))
   expect(await expireAndList()).toHaveLength(1)
   await handle.terminate()
   await until(async () => (await expireAndList()).length === 0, { timeoutMs: 120_000, everyMs: 1_000, label: 'the clone to expire' })

@@ -9,6 +9,7 @@ import { createFolderStore } from '../../src/repository/stores/folder.ts'
 import { verifier } from '../support/catalog.ts'
 import { type CopiedSource, copiedSource } from '../support/workflows/replicas.ts'
 import { createGate, awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
+import { startAsChild } from '../support/workflows/child-run.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -201,7 +202,8 @@ describe('a backup', () => {
 
   test('skips replication if its kind is pre_restore or pre_migration', async () => {
     await stage.play(copied(['dr']), async () => {
-      for (const kind of ['pre_restore', 'pre_migration']) await run('backup', { kind })
+      for (const kind of ['pre_restore', 'pre_migration'])
+        await (await startAsChild(stage.client, 'backup', kind, { source: 'orders', kind })).result()
       expect(stage.ran).not.toContain('replicatePoint')
     })
   })

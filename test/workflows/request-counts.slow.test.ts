@@ -104,11 +104,11 @@ async function countBackup(source: string, deletions: number): Promise<number> {
   return proxy.requests.length
 }
 
-test('a small backup makes 17 requests, and 26 if it prunes a recovery point, and leaves nothing behind', async () => {
+test('a small backup makes 17 requests, and 27 if it prunes a recovery point, and leaves nothing behind', async () => {
   await backUp('orders')
   const counts = []
   for (const deletions of [0, 0, 1, 1]) counts.push(await countBackup('orders', deletions))
-  expect(counts).toEqual([17, 17, 26, 26])
+  expect(counts).toEqual([17, 17, 27, 27])
   expect(await keysIn(direct, sourcePrefix('orders'))).toHaveLength(KEEP_LAST * 4)
 })
 
@@ -118,7 +118,7 @@ test('the count does not depend on earlier recovery points, other sources or aud
   const keys = Array.from({ length: 1100 }, (_, at) => [`${AUDIT_ROOT}other/${at}.json`, `${dataPrefix('large', hours[0] ?? '')}${at}`])
   await mapConcurrently(keys.flat(), (key) => direct.put(key, Buffer.from('x'), { ifAbsent: false }))
   await backUp('users')
-  expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([17, 26])
+  expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([17, 27])
 })
 
 test('a delta names its base, and its number of requests does not grow with the number of deltas', async () => {
@@ -129,7 +129,7 @@ test('a delta names its base, and its number of requests does not grow with the 
   expect(counts[1]).toBe(counts[0])
 })
 
-test('the status makes 14 requests in ten minutes, shows a backup of another worker at once, and notices other changes', async () => {
+test('the status makes 18 requests in ten minutes, shows a backup of another worker at once, and notices other changes', async () => {
   // The page and the notifier of another process.
   const copy = { ...config }
   const client = async () => stage.client
@@ -149,13 +149,16 @@ test('the status makes 14 requests in ten minutes, shows a backup of another wor
 
   proxy.requests.length = 0
   await rest(10)
-  expect(proxy.requests).toHaveLength(14)
+  expect(proxy.requests).toHaveLength(18)
 
   await direct.delete(manifestKey('users', id))
   await direct.delete(REPOSITORY_ID_KEY)
   await rest(5)
   expect(await countPoints()).toBe(before)
-  expect((await collect())?.mismatched).toMatchObject([{ repository: 'hot' }])
+  expect(await collect()).toMatchObject({
+    mismatched: [{ repository: 'hot' }],
+    missingRecords: [{ scope: 'users', keys: [`${id}/manifest.json`] }],
+  })
   await direct.put(REPOSITORY_ID_KEY, encodeRepositoryId(config.repositories['hot']?.id ?? ''), { ifAbsent: true })
   expect((await collect())?.mismatched).toEqual([])
 })
@@ -171,7 +174,7 @@ test('a deletion leaves no hidden version if versioning was enabled after the la
 })
 
 test('a backup to a bucket with versioning makes one more request per deleted object', async () => {
-  expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([19, 32])
+  expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([19, 34])
 })
 
 test('a backup is refused directly after the repository ID was replaced', async () => {

@@ -429,7 +429,7 @@ describe('a restore in a failover group', () => {
 
   test.each([
     ['does not answer', side('down', { reachable: false, reason: 'no worker' }), 'host:db2'],
-    ['takes writes as well', side('primary'), 'stop the other one now'],
+    ['takes writes as well', side('primary'), 'how to stop the other one'],
   ])('fails with NOT_READY before any change if the other site %s', async (_, west, next) => {
     await stage.play(fakes({}, west), async () => {
       const end = await failed()

@@ -1,3 +1,4 @@
+import { Context } from '@temporalio/activity'
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
@@ -122,5 +123,18 @@ test('a failed verification fails its run, lists the failed checks, and is recor
     expect(end.message).toContain('digest of orders: expected aa, found bb')
     expect(audit).toMatchObject([{ outcome: 'failed', workflow: 'verifyRestore' }])
     await until(async () => (await outcomeOf(run)) === 'failed', { timeoutMs: 30_000, label: 'the outcome' })
+  })
+})
+
+test('an instance is discarded on the host that has it, even if that host answers last', async () => {
+  const findInstance = async () => {
+    const { taskQueue, workflowExecution } = Context.current().info
+    if (taskQueue.endsWith('db1')) return { found: false }
+    const run = stage.client.workflow.getHandle(workflowExecution?.workflowId ?? '')
+    await until(async () => (await run.describe()).raw.pendingActivities?.length === 1, { timeoutMs: 60_000, label: 'the other host' })
+    return { found: true }
+  }
+  await stage.play(sourceFakes({ listInstanceHosts: async () => ({ hosts: ['db1', 'db2'] }), findInstance }), async () => {
+    expect(await (await start('discardInstance', { instance: 'restore-1' })).result()).toMatchObject({ host: 'db2' })
   })
 })

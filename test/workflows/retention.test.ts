@@ -292,6 +292,18 @@ test('during a restore, a delete fails with BUSY and a hold waits', async () => 
   })
 })
 
+test('a WAL switch is degraded if a pgBackRest repository may lack WAL', async () => {
+  const repositories = [
+    { repository: 'hot', copied: 0, problem: 'it does not answer' },
+    { repository: 'dr', copied: 0 },
+  ]
+  await stage.play(sourceFakes({ switchWal: async () => ({ segment: '000000010000000000000003', repositories }) }), async () => {
+    const run = await start('walSwitch', { source: 'orders' })
+    expect(await run.result()).toMatchObject({ warnings: ['hot may lack WAL: it does not answer'] })
+    expect(await outcomeOf(run)).toBe('degraded')
+  })
+})
+
 test.each([
   ['walSwitch', { source: 'orders' }, 'switchWal'],
   ['discardInstance', { source: 'orders', instance: 'pitr-1' }, 'discardInstance'],

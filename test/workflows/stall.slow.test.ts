@@ -63,6 +63,7 @@ beforeAll(async () => {
       slow: sample('postgres-logical', { connection: cluster.connection('slow') }),
       cache: sample('redis', { url: `redis://127.0.0.1:${toRedis.port}` }),
       remote: sample('postgres-logical', { connection: cluster.connection('shop'), repository: 'far' }, keys),
+      patient: sample('postgres-logical', { connection: cluster.connection('shop'), repository: 'far', stallTimeout: '15m' }, keys),
     },
     { repositories: { far } },
   )
@@ -100,8 +101,8 @@ test('if the whole server is cut off, the error gives the statement that release
   await until(async () => (await locks()).length === 0, { timeoutMs: 30_000, label: 'the locks to be released' })
 })
 
-test('a backup whose repository stalls fails, although its clean-up stalls too', async () => {
-  toS3.stallAt(/^PUT \S*\/data\//, { everything: true })
+test('a backup whose repository stalls an upload fails', async () => {
+  toS3.stallAt(/^PUT \S*\/data\//)
   expect(await awaitFailureDetails(backup('remote'))).toMatchObject({
     code: 'STALLED',
     message: expect.stringContaining('the repository to'),
@@ -109,6 +110,15 @@ test('a backup whose repository stalls fails, although its clean-up stalls too',
   expect(await locks()).toEqual([])
   toS3.recover()
   expect(await backup('remote')).toMatchObject({ outcome: 'success' })
+})
+
+test('a backup whose repository goes silent fails, without waiting for its clean-up', async () => {
+  toS3.stallAt(/^PUT \S*\/data\//, { everything: true })
+  expect(await awaitFailureDetails(backup('patient'))).toMatchObject({
+    code: 'STORE_UNREACHABLE',
+    message: expect.stringContaining('does not answer'),
+  })
+  expect(await locks()).toEqual([])
 })
 
 test('a restore that builds an index without output or CPU time is not stopped', async () => {

@@ -9,7 +9,7 @@ import type { WorkflowResult } from '../../src/contract/results.ts'
 import { plural } from '../../src/core/format.ts'
 import { measureRecovery, type RecoveryMeasurement } from '../../src/core/measurement.ts'
 import { precheckStep } from '../failover-steps/plan-steps.ts'
-import { cleanupWorker, control, controlWith, dataWorker, scratchWorker } from '../lib/activity-options.ts'
+import { cleanupWorker, control, controlWith, dataWorker, getOutage, scratchWorker } from '../lib/activity-options.ts'
 import { explainMissingWorker, rootFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
 import type { RehearsedWorkflow } from '../rehearse-switch.ts'
@@ -36,7 +36,8 @@ export async function runRehearsalDrill(
 ): Promise<DrillFindings> {
   const { group, scenario } = drill
   run.phase('check')
-  const plan = await control.planRehearsal({ group, scenario, host: drill.host }, group)
+  const hasOutage = getOutage() !== undefined
+  const plan = await control.planRehearsal({ group, scenario, host: drill.host, hasOutage }, group)
   const { source, host, settings, skipped } = plan
   const { id, repository } = await control.resolvePoint({ source, recoveryPoint: 'latest', readable: true })
   const point = { source, id, repository }
@@ -46,13 +47,13 @@ export async function runRehearsalDrill(
   })
 
   const kind = plan.isSynchronous ? 'synchronous' : 'asynchronous'
-  const subject = `a clone of ${group} (${kind}, from the backup ${id})`
+  const subject = `a clone of ${group} (${kind}, from the backup ${id}${hasOutage ? ' and its archived WAL' : ''})`
   const summary = `Rehearsed a crash of the primary, the failover and the failback on ${subject}.`
   const findings: DrillFindings = { summary, recoveries: [], checks: await precheckOwnSteps(plan), skipped, host }
   const requested = { host, source, instance: `rehearsal-${workflowInfo().runId.slice(-12)}` }
   const rehearse = async () => {
     run.phase('restore')
-    const clone = () => worker.cloneGroup({ ...point, group, settings, instance: requested.instance }, id)
+    const clone = () => worker.cloneGroup({ ...point, group, settings, instance: requested.instance, replaysWal: hasOutage }, id)
     const { instance } = await run.step('clone the group', clone, { detail: id, describe: () => `from ${id}, on ${host}` })
     await switchUnderWriter({ run, plan, request, findings }, { ...requested, instance })
   }

@@ -10,6 +10,7 @@ import { cleanupWorker, control, dataWorker, findRepositoryWorker } from '../lib
 import { runChild } from '../lib/define-workflow.ts'
 import { rootFailure, workflowFailure } from '../lib/failure.ts'
 import { measureSetRestore } from '../lib/measure-restore.ts'
+import { isWorkerLost, withWorkerFallback } from '../lib/retry-on-worker.ts'
 import type { Run } from '../lib/run-state.ts'
 import { withLocks } from '../lib/with-locks.ts'
 
@@ -25,6 +26,8 @@ interface RestoreDrill {
   measurements: Map<string, RecoveryMeasurement>
   hosts: Set<string>
   removed: string[]
+  /** The instances on lost data workers. */
+  abandoned: string[]
   cleanupProblems: string[]
   interruptedBy?: string
 }
@@ -42,19 +45,22 @@ export async function runRestoreDrill(run: Run, settings: RestoreDrillConfig, re
   const { sources, objectives } = await control.listDrillSources(settings)
   const plan = await run.step('choose the state to restore', () => planDrill(settings, sources), { describe: (plan) => plan.description })
 
-  const findings = { checks: [], skipped: [...(plan.warnings ?? [])], removed: [], cleanupProblems: [] }
+  const findings = { checks: [], skipped: [...(plan.warnings ?? [])], removed: [], abandoned: [], cleanupProblems: [] }
   const drill: RestoreDrill = { run, settings, request, ...findings, measurements: new Map(), hosts: new Set() }
   for (const choice of plan.choices) {
     if (run.isCancelled || drill.interruptedBy) drill.skipped.push(`${choice.source} was not restored: the drill was stopped`)
     else await testSource(drill, choice, plan.liveServerHints.get(choice.source))
   }
 
-  const { checks, skipped, measurements, hosts, removed, cleanupProblems, interruptedBy } = drill
+  const { checks, skipped, measurements, hosts, removed, abandoned, cleanupProblems, interruptedBy } = drill
   const isPassing = !run.isCancelled && !interruptedBy && checks.every(({ ok }) => ok)
   if (isPassing && measurements.size === 0)
     checks.push({ name: `${target}: restored sources`, ok: false, expected: 'at least one', found: 'none' })
-  const removal =
-    removed.length > 0 ? `Removed ${plural(removed.length, 'scratch instance')}: ${removed.join(', ')}` : 'No instance remained'
+  const removals = [
+    ...(removed.length > 0 ? [`Removed ${plural(removed.length, 'scratch instance')}: ${removed.join(', ')}`] : []),
+    ...abandoned.map((instance) => `${instance} is removed when that worker returns`),
+  ]
+  const removal = removals.join('; ') || 'No instance remained'
   return {
     summary: `Tested the restore of ${target} from ${plan.description}; ${measurements.size} of ${plural(sources.length, 'source')} restored.`,
     recoveries: listRecoveries(drill, sources, objectives),
@@ -88,7 +94,8 @@ async function planDrill(drill: RestoreDrillConfig, sources: string[]) {
 async function testSource(drill: RestoreDrill, choice: DrillChoice, liveServerHint?: string): Promise<void> {
   const { run, checks, skipped } = drill
   const { source, id, moment } = choice
-  let attempted = { name: `${source}: restore`, expected: 'a complete restore' }
+  const restoreCheck = { name: `${source}: restore`, expected: 'a complete restore' }
+  let attempted = restoreCheck
   if (id === undefined && !moment) {
     if (choice.isOptional) skipped.push(`${source} was not restored: the recovery set has no recovery point of this optional source`)
     else checks.push({ ...attempted, ok: false, found: `no recovery point in the set. Next: holdfast set backup ${drill.settings.set}` })
@@ -102,19 +109,28 @@ async function testSource(drill: RestoreDrill, choice: DrillChoice, liveServerHi
       return void checks.push({ ...attempted, ok: true, found: 'intact' })
     }
     run.phase('restore')
+    attempted = restoreCheck
     const restored = await run.step(`restore ${source}`, () => restoreSource(drill, choice), { describe: ({ instance }) => instance })
+    const checkCount = checks.length
     try {
       drill.measurements.set(source, restored.measurement)
       checks.push({ ...attempted, ok: true, found: attempted.expected })
       attempted = { name: `${source}: checks`, expected: 'all checks run' }
       await checkInstance(drill, choice, restored)
-    } finally {
-      await CancellationScope.nonCancellable(() => removeInstance(drill, restored))
+    } catch (error) {
+      if (isWorkerLost(error)) {
+        // The source is restored again, and only that restore counts.
+        checks.length = checkCount
+        drill.measurements.delete(source)
+        drill.abandoned.push(`${restored.instance} on ${restored.host}`)
+      } else await removeInstance(drill, restored)
+      throw error
     }
+    await removeInstance(drill, restored)
   }
   // The lock keeps retention from pruning the recovery point between the restore and its checks.
   const lock = { resources: [`points/${source}`], operation: 'drill' as const, wait: true, description: `restore drill of ${source}` }
-  await withLocks(run, lock, test).catch((error: unknown) => {
+  await withLocks(run, lock, () => withWorkerFallback(run, undefined, test)).catch((error: unknown) => {
     const { code, message, details } = rootFailure(error)
     if (code === 'PREEMPTED') drill.interruptedBy = String(details.object)
     if (code === 'PREEMPTED' || isCancellation(error)) skipped.push(`${source} was not tested completely: the drill was stopped`)
@@ -160,16 +176,20 @@ async function checkInstance({ run, checks, skipped, hosts }: RestoreDrill, choi
   hosts.add(result.location)
 }
 
-async function removeInstance({ run, removed, cleanupProblems }: RestoreDrill, { source, instance, host }: RestoredSource): Promise<void> {
+async function removeInstance(
+  { run, removed, abandoned, cleanupProblems }: RestoreDrill,
+  { source, instance, host }: RestoredSource,
+): Promise<void> {
   const remove = async () => {
     await cleanupWorker(host).discardInstance({ source, instance }, instance)
     const { found } = await cleanupWorker(host).findInstance({ source, instance }, instance)
     if (found) throw workflowFailure('PROCESS_FAILED', 'its directory still exists', { object: instance })
   }
   try {
-    await run.step(`remove ${source}`, remove)
+    await CancellationScope.nonCancellable(() => run.step(`remove ${source}`, remove))
     removed.push(instance)
   } catch (error) {
+    if (isWorkerLost(error)) return void abandoned.push(`${instance} on ${host}`)
     cleanupProblems.push(`${instance} was not removed: ${rootFailure(error).reason}. Run: holdfast instance discard ${source} ${instance}`)
   }
 }

@@ -1,9 +1,9 @@
 /** Transfers the last WAL of the fenced primary to the standby and the archive, and reports any data loss. */
+import { isCancellation } from '@temporalio/workflow'
 import type { DrainSummary, FailoverPlan, FenceSummary, PromoteSummary, SwitchReport } from '../../src/contract/failover.ts'
 import { siteWorker } from '../lib/activity-options.ts'
-import { tolerate } from '../lib/failure.ts'
 import { getPromotionRetryOptions } from './fence-or-attest.ts'
-import type { RejoinOutcome } from './rejoin.ts'
+import { type RejoinOutcome, runOnOldHost } from './rejoin.ts'
 import type { SwitchJob } from './step-runner.ts'
 
 /** The timeout for the standby to replay the WAL that it has already received, for each failover mode. */
@@ -17,22 +17,22 @@ const STREAMED_REPLAY_TIMEOUT_MS = { planned: 60_000, unplanned: 5_000 }
  *
  * @returns A summary. Undefined if the old primary did not shut down cleanly, or if the run continues after a failed wait.
  */
-export async function awaitStreamedWal({ run, steps, plan, mode }: SwitchJob, fence: FenceSummary): Promise<DrainSummary | undefined> {
+export async function awaitStreamedWal(job: SwitchJob, fence: FenceSummary): Promise<DrainSummary | undefined> {
+  const { steps, plan } = job
   const { clean, lsn, timeline } = fence
   if (!clean || lsn === undefined || timeline === undefined) return undefined
   const awaitReplay = async (): Promise<DrainSummary> => {
-    const input = { group: plan.group, site: plan.to, mustReach: { lsn, timeline }, timeoutMs: STREAMED_REPLAY_TIMEOUT_MS[mode] }
+    const input = { group: plan.group, site: plan.to, mustReach: { lsn, timeline }, timeoutMs: STREAMED_REPLAY_TIMEOUT_MS[job.mode] }
     const { replayedLsn } = await siteWorker(plan.toHost).awaitReplay(input, `${plan.to}, past ${lsn}`)
     return { reachable: true, segments: 0, replayedLsn, detail: 'the standby had received all WAL' }
   }
-  const describe = ({ replayedLsn }: DrainSummary) => `replayed up to ${replayedLsn}, past the clean stop at ${lsn}`
-  if (mode === 'planned') return steps.required('awaitReplay', awaitReplay, describe)
-  return run.step('awaitReplay', awaitReplay, { describe }).catch(
-    tolerate(() => {
-      run.setStep('awaitReplay', 'waiting', 'the standby has not received all WAL: the rest comes from the archive')
-      return undefined
-    }),
-  )
+  const tolerateIfUnplanned = (error: unknown) => {
+    if (job.mode === 'planned' || isCancellation(error)) throw error
+    return undefined
+  }
+  const describe = (drain?: DrainSummary) =>
+    drain ? `replayed up to ${drain.replayedLsn}, past the clean stop at ${lsn}` : 'the standby has not received all WAL yet'
+  return steps.required('awaitReplay', () => awaitReplay().catch(tolerateIfUnplanned), describe, { canContinue: true })
 }
 
 /**
@@ -43,16 +43,23 @@ export async function awaitStreamedWal({ run, steps, plan, mode }: SwitchJob, fe
  */
 export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<DrainSummary> {
   const { steps, plan, acceptLoss } = job
-  const isReadable = fence.method === 'stop-instance'
+  const isReadable = fence.method === 'stop-instance' && !job.isOldHostLost
   const pushed = isReadable
-    ? await pushRemainingWal(job, 'the last writes of the old primary may be missing on the new primary')
+    ? await steps.skippable(
+        'drainArchive',
+        'the last writes of the old primary may be missing on the new primary',
+        () => pushRemainingWal(job),
+        ({ detail }) => detail,
+      )
     : undefined
   const mustPass = fence.clean ? fence.lsn : pushed?.lastRecord
   const loss = 'the last writes of the old primary are missing on the new primary'
+  // If the last WAL was not archived, the standby can only replay what it has.
+  const timeoutMs = !pushed && fence.clean ? STREAMED_REPLAY_TIMEOUT_MS.unplanned : undefined
   const replay = await steps.skippable(
     'awaitReplay',
     loss,
-    () => siteWorker(plan.toHost).awaitReplay({ group: plan.group, site: plan.to, mayMiss: acceptLoss, mustPass }, plan.to),
+    () => siteWorker(plan.toHost).awaitReplay({ group: plan.group, site: plan.to, mayMiss: acceptLoss, mustPass, timeoutMs }, plan.to),
     ({ replayedLsn, reached }) => `${replayedLsn}${reached ? '' : ', the end was not reached'}`,
     getPromotionRetryOptions(fence),
   )
@@ -72,7 +79,11 @@ export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<Dra
  */
 export async function archiveRemainingWal(job: SwitchJob, drain: DrainSummary, rejoined?: RejoinOutcome): Promise<DrainSummary> {
   const options = { arrived: true, rejoined: rejoined?.isStarted ? rejoined : undefined }
-  const pushed = await pushRemainingWal(job, 'the last writes of the old primary may be missing from the archive', options)
+  const lostIfSkipped = 'the last writes of the old primary may be missing from the archive'
+  const pushed = await runOnOldHost(job, 'drainArchive', lostIfSkipped, () => pushRemainingWal(job, options), {
+    describe: ({ detail }) => detail,
+  })
+  if (!pushed && job.isOldHostLost) return { ...(await archiveInheritedWal(job, { ...drain, reachable: false })), reachable: true }
   return { ...drain, segments: pushed?.segments ?? 0, detail: `${drain.detail}; ${pushed?.detail ?? 'its remaining WAL was not archived'}` }
 }
 
@@ -91,22 +102,22 @@ export async function archiveInheritedWal({ steps, plan: { group, to, toHost } }
   return { ...drain, segments: drain.segments + (archived?.segments ?? 0) }
 }
 
-function pushRemainingWal(
-  { steps, plan: { group, from, fromHost } }: SwitchJob,
-  lostIfSkipped: string,
-  options: { arrived?: boolean; rejoined?: RejoinOutcome } = {},
-) {
-  const push = () => siteWorker(fromHost).drainArchive({ group, site: from, ...options }, from)
-  return steps.skippable('drainArchive', lostIfSkipped, push, ({ detail }) => detail)
-}
+const pushRemainingWal = ({ plan: { group, from, fromHost } }: SwitchJob, options: { arrived?: boolean; rejoined?: RejoinOutcome } = {}) =>
+  siteWorker(fromHost, { scheduleToStartTimeout: '10s' }).drainArchive({ group, site: from, ...options }, from)
 
 /** Describes the worst-case data loss of a failover for its report. */
 export function describeDataLoss(
-  { lag }: FailoverPlan,
+  { from, lag }: FailoverPlan,
   fence: FenceSummary,
   drain: DrainSummary,
   { lastCanary, forkLsn }: PromoteSummary,
 ): SwitchReport['loss'] {
+  const lacking = `after ${forkLsn}. A failback counts and exports them when its data can be read. Last test write that arrived: ${lastCanary ?? 'none'}`
+  // This also applies to a synchronous group: a primary that still runs can be made to commit without its standby.
+  if (!fence.verified) {
+    const text = `unknown, because the fence was not verified: ${from} may have accepted writes, and may still accept them, ${lacking}`
+    return { isZero: false, isUnknown: true, lastCanary, text }
+  }
   if (fence.clean && drain.reachable)
     return { isZero: true, lastCanary, text: 'nothing was lost: the old primary stopped cleanly, and the new primary has all its writes' }
   if (lag.isConfirmed) return { isZero: true, lastCanary, text: `no acknowledged commit was lost: ${lag.text}` }
@@ -114,6 +125,5 @@ export function describeDataLoss(
     const text = `only writes that were not in the WAL of the old primary when it failed: ${drain.segments} WAL segments were archived, and replayed up to ${drain.replayedLsn}`
     return { isZero: false, lastCanary, text }
   }
-  const text = `the writes of the old primary after ${forkLsn}. Failback counts and exports them when its data can be read. Last test write that arrived: ${lastCanary ?? 'none'}. ${lag.text}`
-  return { isZero: false, boundBytes: lag.bytes, lastCanary, text }
+  return { isZero: false, lastCanary, text: `the writes of the old primary until its fence, ${lacking}` }
 }

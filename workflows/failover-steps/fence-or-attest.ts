@@ -1,52 +1,124 @@
 /** Ensures that the old primary accepts no more writes: by stopping it, by a fence command, or by the confirmation of two people. */
-import { ActivityFailure, TimeoutFailure } from '@temporalio/common'
-import { isCancellation } from '@temporalio/workflow'
+import { CancellationScope, condition } from '@temporalio/workflow'
 import type { FailoverPlan, FenceSummary } from '../../src/contract/failover.ts'
 import type { Attestation } from '../../src/contract/updates-and-signals.ts'
-import { control, siteWorker } from '../lib/activity-options.ts'
-import { rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
+import { control, controlWith, siteWorker } from '../lib/activity-options.ts'
+import { isActivityTimeout, rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
 import type { RetryOptions, SwitchJob } from './step-runner.ts'
 
 const STEP_NAME = 'fenceOldPrimary'
 /** The age after which a fence is probed again, even if the run has not waited for people. Temporal or a worker may have been down. */
 const MAX_FENCE_AGE_MS = 60_000
+/** How long a fence command may run before operators can attest the fence instead. */
+const COMMAND_PATIENCE_MS = 6_000
+/** How long the worker on the old primary's host may take to start a step. */
+const WORKER_TIMEOUT = '10s'
+
+/** The ways in which a run has tried to fence. A failed attempt may have had an effect, so a rollback undoes each of them. */
+interface FenceAttempts {
+  onHost?: boolean
+  byCommand?: boolean
+}
 
 /**
  * Fences the old primary: ensures that it accepts no more writes. Retries until that succeeds or an operator aborts the failover. If the
- * host is unreachable in an unplanned failover, operators may instead confirm that the server is down.
+ * host is unreachable in an unplanned failover, operators may instead confirm that the server is down. Registers the rollback.
  */
 export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary> {
-  const { run, operator, steps, plan, mode } = job
-  let isHostReachable = plan.fromReachable
-  let canAutoRetry = mode === 'unplanned'
+  const { run, operator, steps } = job
+  const attempts: FenceAttempts = {}
+  run.onRollback('unfence', () => rollBackFence(job.plan, attempts), 'FENCE_UNVERIFIED')
+  let canAutoRetry = true
   while (true) {
     await operator.gate()
-    run.setStep(STEP_NAME, 'running', plan.from)
+    run.setStep(STEP_NAME, 'running', job.plan.from)
+    if (job.isOldHostLost) {
+      attempts.byCommand = true
+      const fence = await fenceLostHost(job)
+      if (fence) return fence
+      // The worker may be running again, and a fence on the host is more reliable than a fence command.
+      job.isOldHostLost = false
+      continue
+    }
     try {
-      const fence = await (isHostReachable ? fenceOnHost(job) : fenceByCommand(plan))
+      attempts.onHost = true
+      const fence = await fenceOnHost(job)
       run.setStep(STEP_NAME, 'done', describeFence(fence))
       return fence
     } catch (error) {
-      if (isCancellation(error)) throw error
-      const { code, message } = rootFailure(error)
-      const problem = `${code}: ${message}`
-      run.setStep(STEP_NAME, 'failed', problem)
-      if (mode === 'unplanned' && isHostReachable && isActivityTimeout(error)) {
+      const problem = showFailure(job, error)
+      if (job.mode === 'unplanned' && isActivityTimeout(error)) {
         // The host has failed since the plan was made, so fall back to the fence command.
-        isHostReachable = false
-      } else if (isHostReachable && canAutoRetry && code === 'FENCE_UNVERIFIED') {
+        job.isOldHostLost = true
+      } else if (job.mode === 'unplanned' && canAutoRetry && rootFailure(error).code === 'FENCE_UNVERIFIED') {
         // Retries once without an operator. Fencing is idempotent, and the second attempt may succeed.
         canAutoRetry = false
-      } else if (mode === 'planned' || isHostReachable) {
-        const outcome = await steps.park({ name: STEP_NAME, action: () => finishFence(job, problem), describe: describeFence }, error)
-        if (typeof outcome === 'object') return outcome.result
       } else {
-        const decision = await awaitManualConfirmation(job, problem)
-        if (decision !== 'retry') return toAttestedFence(decision)
-        // The worker may be running again, and a fence on the host is more reliable than a fence command.
-        isHostReachable = true
+        const step = { name: STEP_NAME, action: () => finishFence(job, problem), describe: describeFence, canContinue: true }
+        const outcome = await steps.park(step, error)
+        if (typeof outcome === 'object') return outcome.result
       }
     }
+  }
+}
+
+/** Marks the step as failed, and returns the description of the error. Rethrows a cancellation. */
+function showFailure({ run }: SwitchJob, error: unknown): string {
+  const problem = tolerate(({ code, message }) => `${code}: ${message}`)(error)
+  run.setStep(STEP_NAME, 'failed', problem)
+  return problem
+}
+
+/**
+ * Fences an unreachable host with the fence command, or by the confirmation of two operators. They may confirm while a slow command still
+ * runs. A confirmation is rejected if probes show that the server is alive.
+ *
+ * @returns Undefined if an operator retries the step.
+ */
+async function fenceLostHost(job: SwitchJob): Promise<FenceSummary | undefined> {
+  const { run, operator, plan } = job
+  let fence: FenceSummary | undefined
+  let problem: string | undefined
+  const scope = new CancellationScope()
+  const runCommand = async () => {
+    try {
+      fence = await fenceByCommand(plan)
+    } catch (error) {
+      if (scope.consideredCancelled) return
+      problem = showFailure(job, error)
+      operator.showProblem(STEP_NAME, problem)
+    }
+  }
+  const command = scope.run(runCommand).catch(() => {})
+  try {
+    await condition(() => Boolean(fence ?? problem), COMMAND_PATIENCE_MS)
+    while (!fence) {
+      const slow = `the command that fences ${plan.from} has not finished. The run continues by itself if the command succeeds`
+      const decision = await operator.awaitAttestation(STEP_NAME, problem ?? slow, () => fence !== undefined)
+      if (fence) break
+      if (decision === 'retry') return undefined
+      const people = `${decision.actor} and ${decision.secondPerson}`
+      run.setStep(STEP_NAME, 'running', `checking whether ${plan.from} is still running`)
+      const contradiction = await probeOldPrimary(plan).catch(
+        tolerate(({ message }) => `Holdfast cannot tell whether ${plan.from} still runs: ${message}`),
+      )
+      if (fence) break
+      if (contradiction === undefined) {
+        run.setStep(STEP_NAME, 'done', `confirmed by ${people}`)
+        return toAttestedFence(decision)
+      }
+      problem = `FENCE_UNVERIFIED: the confirmation of ${people} is not accepted: ${contradiction}`
+      run.setStep(STEP_NAME, 'failed', problem)
+    }
+    run.setStep(STEP_NAME, 'done', describeFence(fence))
+    return fence
+  } catch (error) {
+    // The rollback releases the fence, so the command must have ended by then.
+    scope.cancel()
+    await command
+    throw error
+  } finally {
+    scope.cancel()
   }
 }
 
@@ -94,33 +166,13 @@ function describeFence({ clean, disconnected = [] }: FenceSummary): string {
  */
 export const getPromotionRetryOptions = ({ method }: FenceSummary): RetryOptions => ({ needsOperator: method !== 'stop-instance' })
 
-/** Waits for two operators to confirm that the old primary is down. Rejects the confirmation if probes show that the server still runs. */
-async function awaitManualConfirmation({ run, operator, plan }: SwitchJob, firstProblem: string): Promise<Attestation | 'retry'> {
-  let problem = firstProblem
-  while (true) {
-    const decision = await operator.awaitAttestation(STEP_NAME, problem)
-    if (decision === 'retry') return decision
-    const people = `${decision.actor} and ${decision.secondPerson}`
-    run.setStep(STEP_NAME, 'running', `checking whether ${plan.from} is still running`)
-    const contradiction = await probeOldPrimary(plan).catch(
-      tolerate(({ message }) => `Holdfast cannot tell whether ${plan.from} still runs: ${message}`),
-    )
-    if (contradiction === undefined) {
-      run.setStep(STEP_NAME, 'done', `confirmed by ${people}`)
-      return decision
-    }
-    problem = `FENCE_UNVERIFIED: the confirmation of ${people} is not accepted: ${contradiction}`
-    run.setStep(STEP_NAME, 'failed', problem)
-  }
-}
-
 /**
  * Checks an operator's claim that the old primary is down, by probing it from the standby's host and from the control worker. Returns a
  * message if the old primary still runs, and otherwise undefined.
  */
 async function probeOldPrimary({ group, from, fromHost, to, toHost }: FailoverPlan): Promise<string | undefined> {
   const input = { group, site: from, standby: to }
-  const probes = await Promise.all([siteWorker(toHost).signsOfLife(input, from), control.signsOfLife(input, from)])
+  const probes = await Promise.all([siteWorker(toHost).signsOfLife(input, from), control.signsOfLife({ ...input, brief: true }, from)])
   const signs = [...new Set(probes.flatMap((probe) => probe.signs))]
   if (signs.length === 0) return undefined
   return `${from} still runs: ${signs.join('; ')}. Start a worker there with --roles host:${fromHost}, then retry the step; or power off its host, then confirm again`
@@ -128,10 +180,10 @@ async function probeOldPrimary({ group, from, fromHost, to, toHost }: FailoverPl
 
 /**
  * Stops the old primary and blocks further writes (fencing), through the Holdfast worker on its host. Only that worker can shut the server
- * down cleanly. A planned switchover waits up to a minute for the worker to take the task, so that a crashed worker has time to restart.
+ * down cleanly.
  */
 function fenceOnHost({ plan: { group, from, fromHost, epoch }, mode }: SwitchJob): Promise<FenceSummary> {
-  const worker = siteWorker(fromHost, mode === 'planned' ? { scheduleToStartTimeout: '1m' } : {})
+  const worker = siteWorker(fromHost, { scheduleToStartTimeout: WORKER_TIMEOUT })
   return worker.fenceOldPrimary({ group, site: from, epoch, mode }, `${from}, epoch ${epoch}`)
 }
 
@@ -153,8 +205,6 @@ async function fenceByCommand({ group, from, to, toHost }: FailoverPlan): Promis
   )
 }
 
-const isActivityTimeout = (error: unknown): boolean => error instanceof ActivityFailure && error.cause instanceof TimeoutFailure
-
 function toAttestedFence({ actor, secondPerson, reason }: Attestation): FenceSummary {
   const attestedBy = `${actor} and ${secondPerson}: ${reason}`
   return { verified: false, method: 'attested', clean: false, killed: 0, preparedTransactions: [], attestedBy, seconds: {} }
@@ -166,9 +216,27 @@ function toAttestedFence({ actor, secondPerson, reason }: Attestation): FenceSum
  *
  * @throws PAST_NO_RETURN if the standby is already promoted.
  */
-export async function rollBackFence({ group, from, fromHost, fromReachable, to, toHost, epoch }: FailoverPlan): Promise<void> {
-  const { promoted } = await siteWorker(toHost).revokePromotion({ group, site: to, epoch: epoch + 1 })
+async function rollBackFence(plan: FailoverPlan, attempts: FenceAttempts): Promise<void> {
+  const { group, from, fromHost, to, toHost } = plan
+  const epoch = plan.epoch + 1
+  const { promoted } = await siteWorker(toHost).revokePromotion({ group, site: to, epoch })
   if (promoted) throw workflowFailure('PAST_NO_RETURN', `${to} is promoted`, { object: to })
-  if (fromReachable) await siteWorker(fromHost).unfence({ group, site: from, epoch: epoch + 1 })
-  else await control.releaseFence({ group, site: from })
+  try {
+    if (attempts.byCommand) await controlWith({ scheduleToCloseTimeout: '1m' }).releaseFence({ group, site: from })
+    if (attempts.onHost) await siteWorker(fromHost, { scheduleToStartTimeout: WORKER_TIMEOUT }).unfence({ group, site: from, epoch })
+  } catch (error) {
+    const { reason, next } = rootFailure(error)
+    const { state, failover } = describeAbandonedSwitch(plan)
+    const message = `Cannot start ${from} again: ${reason}. ${state}`
+    throw workflowFailure('FENCE_UNVERIFIED', message, {
+      object: from,
+      next: isActivityTimeout(error) ? failover : `${next}; or ${failover}`,
+    })
+  }
 }
+
+/** Describes a group whose switch has ended before the promotion and without contact to the old primary, and the way forward. */
+export const describeAbandonedSwitch = ({ group, from, to }: FailoverPlan) => ({
+  state: `${to} was not promoted, and it is unknown whether ${from} accepts writes`,
+  failover: `if no site accepts writes: holdfast failover ${group} --accept-loss --reason <text>`,
+})

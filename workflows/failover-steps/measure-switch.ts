@@ -1,5 +1,5 @@
 /** Measures the phases, the recovery time and the data loss of a failover or failback. */
-import { FAILOVER_PHASES, type FailoverPlan, type PhaseDurations, type SwitchReport } from '../../src/contract/failover.ts'
+import { FAILOVER_PHASES, type PhaseDurations, type SwitchReport } from '../../src/contract/failover.ts'
 import type { DataLoss, RecoveryTime } from '../../src/core/measurement.ts'
 import type { Run } from '../lib/run-state.ts'
 
@@ -36,27 +36,26 @@ export function createPhaseTimer(run: Run, failedAt?: string) {
       return { seconds: (lastMark - outage.start) / 1000, waitingSeconds, basis }
     },
 
-    /** Returns the time until which the old primary accepted writes, in epoch milliseconds. */
-    getLastWriteBound: ({ fromRunning }: FailoverPlan): number => (fromRunning ? fencedAt : outage.start),
+    /** Returns the time at which the fence was complete, in epoch milliseconds. */
+    getFenceTime: (): number => fencedAt,
   }
 }
 
 /**
  * Returns the data loss of a switch. Lost rows cannot be counted until a failback reads the old primary.
  *
- * @param lastWriteBound - The time until which the old primary accepted writes, in epoch milliseconds.
+ * @param fencedAt - The time at which the fence was verified, in epoch milliseconds. The old primary may have accepted writes until then.
  */
-export function measureSwitchLoss(
-  { loss, drain, promote }: Pick<SwitchReport, 'loss' | 'drain' | 'promote'>,
-  lastWriteBound: number,
-): DataLoss {
+export function measureSwitchLoss({ loss, drain, promote }: Pick<SwitchReport, 'loss' | 'drain' | 'promote'>, fencedAt: number): DataLoss {
+  if (loss.isUnknown)
+    return { basis: 'the loss is unknown, because the fence was not verified and the old primary may have accepted further writes' }
   if (loss.isZero) return { seconds: 0, rows: 0, basis: loss.text }
   if (drain.reachable)
     return { seconds: 0, basis: 'all WAL of the old primary was replayed; only commits with synchronous_commit = off can be missing' }
   const lastCommit = promote.lastCommitAt ?? promote.lastCanary
   if (lastCommit === undefined) return { basis: 'the time of the last commit that reached the new primary is unknown' }
   return {
-    seconds: Math.max(0, (lastWriteBound - Date.parse(lastCommit)) / 1000),
-    basis: `an upper bound, from the last commit that reached the new primary (${lastCommit}) to the outage; a failback counts the lost rows`,
+    seconds: Math.max(0, (fencedAt - Date.parse(lastCommit)) / 1000),
+    basis: `an upper bound, from the last commit that reached the new primary (${lastCommit}) to the verified fence; a failback counts the lost rows`,
   }
 }

@@ -3,8 +3,10 @@ import { CancellationScope, condition, defineUpdate, setHandler, workflowInfo } 
 import { z } from 'zod'
 import type { Preview } from '../../src/contract/decisions.ts'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
+import { formatRunAdvice } from '../../src/contract/run-commands.ts'
 import {
   type Attestation,
+  type Continuation,
   type OperatorActionInput,
   type StepAction,
   UPDATES,
@@ -16,10 +18,10 @@ import { isSamePerson } from '../../src/core/person-names.ts'
 import { isRehearsal } from '../lib/activity-options.ts'
 import { openDecision } from '../lib/await-decision.ts'
 import { getDrillRules } from '../lib/drill-child.ts'
-import { workflowFailure } from '../lib/failure.ts'
+import { fillAdvice, workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
 
-type StepDecision = 'retry' | 'skip'
+type StepDecision = 'retry' | 'skip' | Continuation
 
 /** The actions that operators have taken so far, and the decision that the run waits for. */
 interface OperatorState {
@@ -53,7 +55,7 @@ export function createOperatorControl(run: Run) {
   }
   const waitForOperator = async (subject: string, reason: string, actions: string[], isAnswered: () => boolean, timeoutMs?: number) => {
     if (isRehearsal()) throw workflowFailure('CHECK_FAILED', `a real run would wait for an operator at ${subject}: ${reason}`)
-    view.awaiting = { subject, reason, actions }
+    view.awaiting = { subject, reason: fillAdvice(reason, subject), actions }
     run.showOutcome('awaiting-operator')
     const isOver = () => isAnswered() || state.abortedBy !== undefined
     await (timeoutMs === undefined ? condition(isOver) : condition(isOver, timeoutMs))
@@ -97,11 +99,15 @@ export function createOperatorControl(run: Run) {
       const isDecided = () => approvers.length >= count || state.rejectedBy !== undefined || state.abortedBy !== undefined
       const isReopened = () => !approval.isExpired || state.rejectedBy !== undefined
       state.approval = approval
+      state.rejectedBy = undefined
+      // The phase of a parked switch stays, because it tells the status that clients may be unable to write.
+      const isParked = view.phase !== 'approval'
       const getExpiry = () => new Date(approval.deadline).toISOString()
       const { decision } = openDecision(run, { kind: 'approval', requestedBy, reason, expiresAt: getExpiry() }, preview, refresh)
       view.decision = decision
       while (!isDecided()) {
         decision.expiresAt = getExpiry()
+        if (isParked) run.showOutcome('awaiting-operator')
         run.refresh()
         if (await condition(isDecided, Math.max(1, approval.deadline - Date.now()))) break
         // A drill must not block backups until an operator notices it.
@@ -111,14 +117,15 @@ export function createOperatorControl(run: Run) {
       }
       state.approval = undefined
       view.decision = undefined
+      if (isParked) run.showOutcome('running')
       run.refresh()
       throwIfAborted()
       if (state.rejectedBy) throw workflowFailure('REJECTED', `Rejected by ${state.rejectedBy}`)
     },
 
-    /** Waits until an operator retries or skips a failed step, or until `isResolved` returns true. */
-    async awaitDecision(step: string, problem: string, isSkippable: boolean, isResolved?: () => boolean): Promise<StepDecision> {
-      const actions = ['retryStep', ...(isSkippable ? ['skipStep'] : []), ...(view.isIrreversible ? [] : ['abort'])]
+    /** Waits until an operator takes one of the `choices` for a failed step, or until `isResolved` returns true. */
+    async awaitDecision(step: string, problem: string, choices: string[], isResolved?: () => boolean): Promise<StepDecision> {
+      const actions = [...choices, ...(view.isIrreversible ? [] : ['abort'])]
       return (await waitAtStep(step, problem, actions, isResolved)).decision ?? 'retry'
     },
 
@@ -129,7 +136,7 @@ export function createOperatorControl(run: Run) {
      */
     async awaitCompletion(name: string, instructions: string, timeoutSeconds: number): Promise<string> {
       const step: WaitingStep = { name, actions: ['completeStep', ...(view.isIrreversible ? [] : ['abort'])] }
-      const request = `${instructions.replace(/\.?\s*$/, '.')} Then run: holdfast run complete-step ${workflowInfo().workflowId} ${name} --reason <text>`
+      const request = `${instructions.replace(/\.?\s*$/, '.')} Then run: holdfast run complete-step <run> <step> --reason <text>`
       state.waitingStep = step
       await waitForOperator(name, request, step.actions, () => step.completedBy !== undefined, timeoutSeconds * 1000)
       state.waitingStep = undefined
@@ -139,9 +146,15 @@ export function createOperatorControl(run: Run) {
       })
     },
 
-    /** Waits until two people confirm that the old primary accepts no writes, or an operator retries the step. */
-    async awaitAttestation(step: string, problem: string): Promise<Attestation | 'retry'> {
-      return (await waitAtStep(step, problem, ['attestFenced', 'retryStep', 'abort'])).attestation ?? 'retry'
+    /** Waits until two people confirm that the old primary accepts no writes, an operator retries the step, or `isResolved` returns true. */
+    async awaitAttestation(step: string, problem: string, isResolved: () => boolean): Promise<Attestation | 'retry'> {
+      return (await waitAtStep(step, problem, ['attestFenced', 'retryStep', 'abort'], isResolved)).attestation ?? 'retry'
+    },
+
+    /** Replaces the problem that is shown while the run waits at `step`. */
+    showProblem(step: string, problem: string): void {
+      if (view.awaiting?.subject === step) view.awaiting.reason = fillAdvice(problem, step)
+      run.refresh()
     },
   }
 }
@@ -198,6 +211,11 @@ function registerUpdates(run: Run, state: OperatorState): void {
     getWaitingStep('completeStep', input, refuse).completedBy = input.actor
     return input.step
   })
+  handleUpdate(run, 'continueUnplanned', (continuation, refuse) => {
+    if (!state.waitingStep?.actions.includes('continueUnplanned')) throw refuse('no planned switch waits for its old primary')
+    state.waitingStep.decision = continuation
+    return `the run makes a new plan, which needs a new approval: holdfast run show ${workflowInfo().workflowId}`
+  })
   handleUpdate(run, 'attestFenced', (attestation, refuse) => {
     if (!state.waitingStep?.actions.includes('attestFenced')) throw refuse('no fence waits for a confirmation')
     if (isSamePerson(attestation.actor, attestation.secondPerson)) throw refuse('two different people must confirm')
@@ -228,13 +246,13 @@ function handleUpdate<Name extends keyof typeof UPDATES>(
   }
   const handler = (input: UpdateInput<Name>): UpdateResponse => {
     const log = (refused?: string) => {
-      const { actor, reason, step, secondPerson }: OperatorActionInput & Partial<StepAction & Attestation> = input
-      run.view.log.push({ at: new Date().toISOString(), actor, action, reason, step, secondPerson, refused })
+      const { actor, authentication, reason, step, secondPerson }: OperatorActionInput & Partial<StepAction & Attestation> = input
+      run.view.log.push({ at: new Date().toISOString(), actor, authentication, action, reason, step, secondPerson, refused })
       run.refresh()
     }
     const message = handle(input, (problem, code = 'APPROVAL_REFUSED') => {
       log(problem)
-      return workflowFailure(code, `${action} refused: ${problem}`)
+      return workflowFailure(code, `${action} refused: ${problem}`, { next: formatRunAdvice(workflowInfo().workflowId, run.view) })
     })
     log()
     return { accepted: true, message }

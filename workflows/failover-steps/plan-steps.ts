@@ -1,8 +1,8 @@
 /** Runs the user's own steps of a failover plan: their prechecks, the steps before the fence, and the steps after the promotion. */
 import { type ActivityOptions, CancellationScope, sleep } from '@temporalio/workflow'
-import type { FailoverPlan, PlanStep } from '../../src/contract/failover.ts'
+import type { FailoverPlan, PlanStep, ReadinessCheck } from '../../src/contract/failover.ts'
 import { controlWith, siteWorker } from '../lib/activity-options.ts'
-import { tolerate } from '../lib/failure.ts'
+import { isActivityTimeout, tolerate } from '../lib/failure.ts'
 import type { SwitchJob } from './step-runner.ts'
 
 type SwitchMode = SwitchJob['mode']
@@ -15,10 +15,13 @@ interface StepTask {
   /** If true, a failed task is not retried automatically, because a repetition may disturb clients or have side effects. */
   needsOperator?: boolean
   action(): Promise<string | undefined>
+  canContinue?: boolean
 }
 
 /** A step that holds clients. `timer` releases them if the switch takes too long. */
 interface ClientHold {
+  /** The input with which the step ran. */
+  input: StepRef
   releaseAt: number
   timer: CancellationScope
 }
@@ -31,16 +34,36 @@ const stepWorker = ({ host, timeoutSeconds }: PlanStep, overrides: ActivityOptio
 
 const toStepRef = ({ group, from, to }: SwitchDirection, { name }: PlanStep, mode: SwitchMode) => ({ group, from, to, mode, name })
 
+type StepRef = ReturnType<typeof toStepRef>
+
 const selectSteps = ({ steps = [] }: FailoverPlan, mode: SwitchMode) => steps.filter((step) => (step.mode ?? mode) === mode)
 
 /** Runs the precheck of a step, which changes nothing. `mode` applies unless the step runs in only one mode. */
-export async function precheckStep(direction: SwitchDirection, step: PlanStep, mode: SwitchMode): Promise<FailoverPlan['checks'][number]> {
-  const worker = stepWorker(step, step.host ? { scheduleToStartTimeout: '6s' } : {})
-  const result = await worker
+export async function precheckStep(
+  direction: SwitchDirection & { fromHost?: string },
+  step: PlanStep,
+  mode: SwitchMode,
+): Promise<ReadinessCheck & { isLeftOut?: boolean }> {
+  const name = `step ${step.name}`
+  const leftOut = {
+    name,
+    ok: false,
+    blocking: false,
+    isLeftOut: true,
+    detail: `it is left out, because its host ${step.host} does not answer`,
+  }
+  if (step.isInLostSite && step.host === direction.fromHost) return leftOut
+  const limit: ActivityOptions =
+    mode === 'planned' ? { scheduleToStartTimeout: '6s' } : { scheduleToCloseTimeout: step.isInLostSite ? '5s' : '10s' }
+  const result = await stepWorker(step, step.host ? limit : {})
     .checkPlanStep(toStepRef(direction, step, step.mode ?? mode), step.name)
-    .catch(tolerate(({ message }) => ({ ok: false, blocking: mode === 'planned', detail: message })))
+    .catch((error: unknown) => {
+      if (step.isInLostSite && isActivityTimeout(error)) return undefined
+      return tolerate(({ message }) => ({ ok: false, blocking: mode === 'planned', detail: message }))(error)
+    })
+  if (!result) return leftOut
   const advice = result.ok || mode === 'planned' ? '' : `. To fail over without this step, add --skip-step ${step.name}`
-  return { name: `step ${step.name}`, ...result, detail: result.detail + advice }
+  return { name, ...result, detail: result.detail + advice }
 }
 
 /**
@@ -49,7 +72,11 @@ export async function precheckStep(direction: SwitchDirection, step: PlanStep, m
  * @param hasBothModes - If true, also checks the steps that run only in the other mode.
  */
 export async function addStepChecks(plan: FailoverPlan, mode: SwitchMode, hasBothModes: boolean): Promise<FailoverPlan> {
-  const check = (step: PlanStep) => precheckStep(plan, step, mode)
+  const check = async (step: PlanStep) => {
+    const { isLeftOut, ...result } = await precheckStep(plan, step, mode)
+    step.isLeftOut = isLeftOut
+    return result
+  }
   const checks = await Promise.all((hasBothModes ? (plan.steps ?? []) : selectSteps(plan, mode)).map(check))
   const problems = checks.filter(({ ok }) => !ok).map(({ name, detail }) => `${name}: ${detail}`)
   return { ...plan, checks: [...plan.checks, ...checks], text: [...plan.text, ...problems] }
@@ -59,31 +86,38 @@ export async function addStepChecks(plan: FailoverPlan, mode: SwitchMode, hasBot
 export class PlanSteps {
   readonly #job: SwitchJob
   readonly #holds = new Map<PlanStep, ClientHold>()
+  readonly #started = new Set<string>()
 
   constructor(job: SwitchJob) {
     this.#job = job
   }
 
-  /** Runs the steps of a phase, stage by stage. Steps before the fence register their undo first. */
+  /** Runs the steps of a phase that have not run yet, stage by stage. Steps before the fence register their undo first. */
   async run(phase: PlanStep['phase']): Promise<void> {
-    const steps = selectSteps(this.#job.plan, this.#job.mode).filter((step) => step.phase === phase)
-    for (const stage of new Set(steps.map((step) => step.stage)))
-      await this.#runParallel(steps.filter((step) => step.stage === stage).map((step) => this.#createTask(step)))
+    while (true) {
+      // Selected again for each stage, because the mode can change while a step is parked.
+      const pending = selectSteps(this.#job.plan, this.#job.mode).filter((step) => step.phase === phase && !this.#started.has(step.name))
+      const stage = pending.filter((step) => step.stage === pending[0]?.stage)
+      if (stage.length === 0) return
+      for (const { name } of stage) this.#started.add(name)
+      await this.#runParallel(stage.map((step) => this.#createTask(step)))
+    }
   }
 
   /** Releases the held clients to the new primary. `dnsCacheExpiresAt` is an ISO 8601 time, or empty if no record was changed. */
   async releaseClients(dnsCacheExpiresAt = ''): Promise<void> {
-    const { plan, mode } = this.#job
-    const tasks = [...this.#holds].map(([step, { releaseAt, timer }]) => ({
-      name: `resume ${step.name}`,
-      lostIfSkipped: 'clients of this pooler may not reach the new primary',
-      action: async () => {
-        const input = { ...toStepRef(plan, step, mode), releaseAt, dnsCacheExpiresAt: Date.parse(dnsCacheExpiresAt) || 0 }
-        const result = await stepWorker(step).releasePlanStep(input, step.name)
-        timer.cancel()
-        return result?.detail
-      },
-    }))
+    const tasks = [...this.#holds]
+      .filter(([step]) => !this.#isLeftOut(step))
+      .map(([step, { input, releaseAt, timer }]) => ({
+        name: `resume ${step.name}`,
+        lostIfSkipped: 'clients of this pooler may not reach the new primary',
+        action: async () => {
+          const times = { releaseAt, dnsCacheExpiresAt: Date.parse(dnsCacheExpiresAt) || 0 }
+          const result = await stepWorker(step).releasePlanStep({ ...input, ...times }, step.name)
+          timer.cancel()
+          return result?.detail
+        },
+      }))
     if (tasks.length > 0) await this.#runParallel(tasks)
   }
 
@@ -93,55 +127,62 @@ export class PlanSteps {
     const describe = (detail = '') => detail
     await operator.gate()
     const results = await Promise.allSettled(tasks.map(({ name, action }) => run.step(name, action, { describe })))
-    for (const [index, { name, lostIfSkipped, needsOperator, action }] of tasks.entries()) {
+    for (const [index, { name, lostIfSkipped, needsOperator, canContinue, action }] of tasks.entries()) {
       const result = results[index]
       if (result?.status !== 'rejected') continue
       const failures = [result.reason]
       const failThenRetry = () => (failures.length > 0 ? Promise.reject(failures.pop()) : action())
-      await steps.skippable(name, lostIfSkipped, failThenRetry, describe, { needsOperator })
+      await steps.skippable(name, lostIfSkipped, failThenRetry, describe, { needsOperator, canContinue })
     }
   }
 
   #createTask(step: PlanStep): StepTask {
-    const { run, operator, plan, mode } = this.#job
-    const input = toStepRef(plan, step, mode)
+    const { run, operator, steps, plan } = this.#job
+    const lostIfSkipped = `not done: ${step.text}`
     let needsUndo = step.hasUndo
     const action = async () => {
+      if (this.#isLeftOut(step) || (step.mode ?? this.#job.mode) !== this.#job.mode) {
+        steps.waive(step.name, lostIfSkipped)
+        return 'left out'
+      }
+      const input = toStepRef(plan, step, this.#job.mode)
       if (needsUndo) {
         const state = step.hasState ? await stepWorker(step).inspectPlanStep(input, step.name) : undefined
-        run.onRollback(step.name, () => this.#undo(step, state))
+        run.onRollback(step.name, () => this.#undo(step, input, state))
         needsUndo = false
       }
       if (step.instructions) return `completed by ${await operator.awaitCompletion(step.name, step.instructions, step.timeoutSeconds)}`
       this.#holds.get(step)?.timer.cancel()
       const attempt = stepWorker(step).runPlanStep(input, step.name)
       // A failed attempt may have paused the pooler too.
-      if (step.maxPauseSeconds !== undefined) this.#limitHold(step, (await attempt.catch(() => undefined))?.releaseAt)
+      if (step.maxPauseSeconds !== undefined) this.#limitHold(step, input, (await attempt.catch(() => undefined))?.releaseAt)
       return (await attempt).detail
     }
-    return { name: step.name, lostIfSkipped: `not done: ${step.text}`, needsOperator: true, action }
+    return { name: step.name, lostIfSkipped, needsOperator: true, canContinue: step.phase === 'before', action }
   }
 
-  async #undo(step: PlanStep, state?: unknown): Promise<void> {
-    const { plan, mode } = this.#job
-    await stepWorker(step, { retry: { initialInterval: '1s', maximumAttempts: 6 } }).undoPlanStep(
-      { ...toStepRef(plan, step, mode), state },
-      step.name,
-    )
+  /** Returns true if the host of a step is lost. The job's plan is newer than the step if the switch has continued as unplanned. */
+  #isLeftOut({ name, host }: PlanStep): boolean {
+    const { plan, isOldHostLost } = this.#job
+    return Boolean((isOldHostLost && host === plan.fromHost) || plan.steps?.find((step) => step.name === name)?.isLeftOut)
+  }
+
+  async #undo(step: PlanStep, input: StepRef, state?: unknown): Promise<void> {
+    await stepWorker(step, { retry: { initialInterval: '1s', maximumAttempts: 6 } }).undoPlanStep({ ...input, state }, step.name)
     this.#holds.get(step)?.timer.cancel()
   }
 
   /** Starts the timer that resumes a pooler if the switch does not finish, for example because a step waits for an operator. */
-  #limitHold(step: PlanStep, releaseAt = 0): void {
+  #limitHold(step: PlanStep, input: StepRef, releaseAt = 0): void {
     const { name, maxPauseSeconds = 0 } = step
     const { steps } = this.#job
     // Must outlive a cancellation of the run, which has no effect after the point of no return.
     const timer = new CancellationScope({ cancellable: true, parent: new CancellationScope({ cancellable: false }) })
-    this.#holds.set(step, { releaseAt, timer })
+    this.#holds.set(step, { input, releaseAt, timer })
     const resumeLater = async () => {
       await sleep(maxPauseSeconds * 1000)
       steps.waive(name, `clients were released after ${maxPauseSeconds} s, before the switch had finished, and may have seen errors`)
-      await this.#undo(step).catch(tolerate(({ message }) => steps.waive(name, `it may still be paused: ${message}`)))
+      await this.#undo(step, input).catch(tolerate(({ message }) => steps.waive(name, `it may still be paused: ${message}`)))
     }
     // Only a cancellation rejects.
     timer.run(resumeLater).catch(() => {})

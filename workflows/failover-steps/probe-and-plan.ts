@@ -1,4 +1,5 @@
 /** Prepares the plan of a failover: probes both sites, builds and checks the plan, and waits for operators to approve it. */
+import { condition } from '@temporalio/workflow'
 import type { Preview } from '../../src/contract/decisions.ts'
 import type { FailoverMode, FailoverPlan, SiteFacts } from '../../src/contract/failover.ts'
 import { checkLagLimit } from '../../src/core/failover-lag-limit.ts'
@@ -8,6 +9,7 @@ import { tolerate, workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
 import type { OperatorControl } from './operator-actions.ts'
 import { addStepChecks } from './plan-steps.ts'
+import type { SwitchRequest } from './step-runner.ts'
 
 /** Activity options for probing a site. A failed probe is retried once, because a crashed worker may already have been replaced. */
 const PROBE_OPTIONS = {
@@ -21,6 +23,8 @@ const PROBE_OPTIONS = {
  * be mistaken for a lost host.
  */
 const MAX_PROBE_ROUNDS = 3
+/** How long the worker of a site may still answer after its database port has stayed silent and the standby has answered. */
+const SILENT_SITE_GRACE_MS = 1_500
 /** The age after which a failover plan may be outdated. If approval takes longer, the plan is recomputed and checked for changes. */
 const MAX_PLAN_AGE_MS = 60_000
 
@@ -33,18 +37,13 @@ const UNREACHABLE_SITE: SiteFacts = {
   walReadable: false,
 }
 
-/** The host of each site, by site name. */
-type SiteHosts = Record<string, string>
+type SiteHosts = SwitchRequest['sites']
 
-interface SwitchRequest {
-  group: string
-  sites: SiteHosts
-  mode: 'planned' | 'unplanned'
-  acceptLoss: boolean
-  skipSteps?: string[]
-  requestedBy: string
-  reason: string
-}
+/** Probes one site through its worker. If the worker does not respond in time, the result has `reachable: false`. */
+export const probeSite = (group: string, site: string, host: string, probesPeer?: boolean): Promise<SiteFacts> =>
+  siteWorker(host, PROBE_OPTIONS)
+    .inspect({ group, site, probesPeer }, site)
+    .catch(tolerate(({ message }) => ({ ...UNREACHABLE_SITE, reason: message })))
 
 /**
  * Probes all sites in parallel. A site that does not respond in time is returned with `reachable: false`.
@@ -54,17 +53,40 @@ interface SwitchRequest {
  */
 export async function probeAllSites(group: string, sites: SiteHosts, isSufficient = areAllReachable): Promise<Record<string, SiteFacts>> {
   for (let round = 1; ; round++) {
-    const probes = Object.entries(sites).map(async ([site, host]) => {
-      const probe = siteWorker(host, PROBE_OPTIONS).inspect({ group, site }, site)
-      return [site, await probe.catch(tolerate(({ message }) => ({ ...UNREACHABLE_SITE, reason: message })))] as const
-    })
+    const probes = Object.entries(sites).map(async ([site, host]) => [site, await probeSite(group, site, host)] as const)
     const facts = Object.fromEntries(await Promise.all(probes))
     if (round === MAX_PROBE_ROUNDS || isSufficient(Object.values(facts))) return facts
+    // If its database port is silent too, the host is cut off, and another round would only wait again.
+    const ports = await control.probePorts({ group }, group)
+    if (Object.keys(sites).some((site) => !facts[site]?.reachable && ports[site] === 'no answer')) return facts
   }
 }
 
 const areAllReachable = (all: SiteFacts[]): boolean => all.every(({ reachable }) => reachable)
-const hasReachableStandby = (all: SiteFacts[]): boolean => all.some(({ reachable, role }) => reachable && role === 'standby')
+
+/**
+ * Probes the workers and the database ports of all sites at the same time. Once a standby has answered, a site with a silent port gets
+ * only a little more time. The probes are repeated until a standby answers.
+ */
+async function probeForFailover(group: string, sites: SiteHosts) {
+  for (let round = 1; ; round++) {
+    const facts: Record<string, SiteFacts> = {}
+    const probes = Promise.all(
+      Object.entries(sites).map(async ([site, host]) => {
+        facts[site] = await probeSite(group, site, host, true)
+      }),
+    )
+    // Only a cancellation rejects, which also ends the waits below.
+    probes.catch(() => {})
+    const ports = await control.probePorts({ group }, group)
+    const hasStandby = () => Object.values(facts).some(({ role }) => role === 'standby')
+    const listPending = () => Object.keys(sites).filter((site) => !facts[site])
+    await condition(() => listPending().every((site) => hasStandby() && ports[site] === 'no answer'))
+    if (listPending().length > 0) await condition(() => listPending().length === 0, SILENT_SITE_GRACE_MS)
+    if (round < MAX_PROBE_ROUNDS && !hasStandby()) continue
+    return { ports, facts: Object.fromEntries(Object.keys(sites).map((site) => [site, facts[site] ?? UNREACHABLE_SITE])) }
+  }
+}
 
 /** Probes both sites of a failover group, and returns the plan for the operation that `mode` selects. */
 export async function probeAndPlan(
@@ -73,8 +95,8 @@ export async function probeAndPlan(
   mode: FailoverMode,
   { isReadinessCheck = false, skipSteps }: { isReadinessCheck?: boolean; skipSteps?: string[] } = {},
 ): Promise<FailoverPlan> {
-  const facts = await probeAllSites(group, sites, mode === 'unplanned' ? hasReachableStandby : areAllReachable)
-  const plan = await control.planSwitch({ group, mode, facts, skipSteps }, `${group} ${mode}`)
+  const probed = mode === 'unplanned' ? await probeForFailover(group, sites) : { facts: await probeAllSites(group, sites) }
+  const plan = await control.planSwitch({ group, mode, ...probed, skipSteps, isReadinessCheck }, `${group} ${mode}`)
   return mode === 'planned' || mode === 'unplanned' ? addStepChecks(plan, mode, isReadinessCheck) : plan
 }
 
@@ -94,9 +116,11 @@ export async function buildReadyPlan({ group, sites, mode, acceptLoss, skipSteps
     })
   const lagProblem = mode === 'planned' || acceptLoss ? undefined : checkLagLimit(plan)
   if (lagProblem === undefined) return plan
+  // Without a measured lag, the primary is down or unreachable, and the standby cannot catch up.
+  const wait = plan.lag.bytes === undefined ? '' : 'wait until the standby has caught up, or '
   throw workflowFailure('LAG_TOO_LARGE', lagProblem, {
     object: group,
-    next: `wait until the standby has caught up, or accept the loss: holdfast failover ${group} --accept-loss --reason <text>`,
+    next: `${wait}accept the loss: holdfast failover ${group} --accept-loss --reason <text>`,
   })
 }
 
@@ -106,7 +130,6 @@ export async function awaitApprovedPlan(run: Run, operator: OperatorControl, req
   const refresh = async () => describeSwitch(request, await probeAndPlan(group, sites, mode, { skipSteps }))
   let plan = first
   while (true) {
-    run.phase('approval')
     run.trace.readiness = plan.checks
     const shownAt = Date.now()
     const approval = { requestedBy, reason, preview: describeSwitch(request, plan), refresh }
@@ -121,9 +144,10 @@ export async function awaitApprovedPlan(run: Run, operator: OperatorControl, req
 /** Describes a failover for its approvers: whether it is planned, and which writes it could lose. */
 function describeSwitch({ mode, acceptLoss }: SwitchRequest, plan: FailoverPlan): Preview {
   const { group, from, to, lag, text } = plan
+  const warning = `${from} is unreachable, which does not mean that it is down: it may still accept writes, and they would be lost. If its fence can only be attested, the loss is unknown.`
   return {
     action: `${mode === 'planned' ? 'Planned' : 'Unplanned'} switch of ${group} from ${from} to ${to}`,
-    loss: [describePossibleLoss(mode, plan)],
+    loss: [describePossibleLoss(mode, plan), ...(plan.fromReachable ? [] : [warning])],
     notes: acceptLoss ? ['The requester has accepted a loss of any size.'] : [],
     details: text.filter((line) => line !== lag.text),
   }
@@ -134,7 +158,7 @@ function describePossibleLoss(mode: SwitchRequest['mode'], { from, to, lag }: Fa
   if (lag.isConfirmed) return `No acknowledged commit: ${lag.text}.`
   if (!lag.known) return `Every write that ${to} has not received from ${from}. The amount cannot be measured (${lag.text}).`
   if (lag.bytes === undefined) return `Probably nothing: ${lag.text}.`
-  return `If the remaining WAL of ${from} cannot be fetched, the writes that ${to} lacks: now ${formatBytes(lag.bytes)} of WAL.`
+  return `If the remaining WAL of ${from} cannot be fetched, the writes that ${to} lacks: now ${formatBytes(lag.bytes)} of WAL, and more until the fence.`
 }
 
 /** Serializes a failover plan, so that two plans can be compared. Omits volatile values, such as the replication lag. */

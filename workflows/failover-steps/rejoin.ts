@@ -1,12 +1,42 @@
 /** Makes the old primary a standby after a switch, and lifts and restores synchronous replication while no standby can confirm commits. */
-import { CancellationScope, isCancellation, sleep } from '@temporalio/workflow'
+import { CancellationScope, sleep } from '@temporalio/workflow'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
 import { siteWorker } from '../lib/activity-options.ts'
-import { tolerate } from '../lib/failure.ts'
+import { isActivityTimeout, rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
-import type { GroupJob } from './step-runner.ts'
+import { probeSite } from './probe-and-plan.ts'
+import { markUnprotected } from './protect-primary.ts'
+import type { GroupJob, SwitchJob } from './step-runner.ts'
 
-const REJOIN_OPTIONS = { startToCloseTimeout: '10m' } as const
+const REJOIN_OPTIONS = { startToCloseTimeout: '10m', scheduleToStartTimeout: '10s' } as const
+/** How long a switch waits for the old primary to stream, before it checks whether that site's host is lost. */
+const STREAMING_TIMEOUT_MS = 30_000
+
+/**
+ * Runs a step that needs the old primary's host after the promotion. If that host is cut off, skips the step, so that the run ends and
+ * releases its locks.
+ *
+ * @param options - With `needsApproval`, the step parks instead, because going on would lift synchronous replication.
+ */
+export function runOnOldHost<T>(
+  job: SwitchJob,
+  name: string,
+  lostIfSkipped: string,
+  action: () => Promise<T>,
+  { describe, needsApproval }: { describe?: (result: T) => string; needsApproval?: boolean },
+) {
+  const { group, from, fromHost } = job.plan
+  const shouldSkip = async (error: unknown) => {
+    if (!needsApproval && !job.isOldHostLost) {
+      const isCutOff = isActivityTimeout(error) || rootFailure(error).code === 'SOURCE_UNREACHABLE'
+      job.isOldHostLost = isCutOff || !(await probeSite(group, from, fromHost)).reachable
+    }
+    if (job.isOldHostLost) markUnprotected(job)
+    return Boolean(job.isOldHostLost)
+  }
+  const attempt = () => (job.isOldHostLost ? Promise.reject(workflowFailure('WORKER_UNREACHABLE', `${from} is cut off`)) : action())
+  return job.steps.skippable(name, lostIfSkipped, attempt, describe, { shouldSkip, canContinue: needsApproval })
+}
 
 /** The result of a rejoin. `oldestUnarchived` is the first WAL file that the site had not archived when it started as a standby. */
 export interface RejoinOutcome {
@@ -21,26 +51,33 @@ export interface RejoinOutcome {
  *
  * @returns A function that waits until the standby streams. A failure parks the run only there, so other steps can run in between.
  */
-export function beginRejoin(job: GroupJob): () => Promise<RejoinOutcome> {
+export function beginRejoin(job: SwitchJob): () => Promise<RejoinOutcome> {
   const { run, steps, plan } = job
   const { group, from: site, fromHost, to: primary, toHost, epoch, synchronous, traffic } = plan
   const input = { group, site, primary, epoch, isClosed: traffic.length > 0 }
   const rejoin = () => siteWorker(fromHost, REJOIN_OPTIONS).rejoinStandby(input, site)
-  const firstAttempt = [rejoin()]
+  const firstAttempt = job.isOldHostLost ? [] : [rejoin()]
   firstAttempt[0]?.catch(() => {})
-  const lostIfSkipped = `the failover group has no standby${synchronous?.names ? ', and synchronous replication is lifted' : ''}`
+  const needsApproval = Boolean(synchronous?.names)
+  const lostIfSkipped = `the failover group has no standby${needsApproval ? ', and synchronous replication is lifted' : ''}. When ${site} is back: holdfast standby rebuild ${group}`
 
   return async () => {
     run.phase('rejoin')
-    const started = await steps.skippable(`rejoin ${site}`, lostIfSkipped, () => firstAttempt.pop() ?? rejoin())
+    const started = await runOnOldHost(job, `rejoin ${site}`, lostIfSkipped, () => firstAttempt.pop() ?? rejoin(), { needsApproval })
     if (started?.notClosed) steps.waive(`rejoin ${site}`, `clients with a cached address may connect to ${site}: ${started.notClosed}`)
     // If the start was skipped, another wait would only keep the clients of a synchronous primary blocked.
-    const isPointless = started === undefined && Boolean(synchronous?.names)
-    const awaitStream = () => awaitStreaming(job, { site, primary }, toHost)
+    const isPointless = started === undefined && (needsApproval || job.isOldHostLost)
+    const awaitStream = () => awaitStreaming(job, { site, primary, timeoutMs: STREAMING_TIMEOUT_MS }, toHost)
     const stream = isPointless
       ? undefined
-      : await steps.skippable(`awaitStreaming ${site}`, lostIfSkipped, awaitStream, ({ slot }) => `slot ${slot}`)
-    if (!stream) await liftSynchronous(job, primary, toHost)
+      : await runOnOldHost(job, `awaitStreaming ${site}`, lostIfSkipped, awaitStream, {
+          describe: ({ slot }) => `slot ${slot}`,
+          needsApproval,
+        })
+    if (!stream) {
+      markUnprotected(job)
+      await liftSynchronous(job, primary, toHost)
+    }
     return { isStarted: started !== undefined, isStreaming: stream !== undefined, oldestUnarchived: started?.oldestUnarchived }
   }
 }
@@ -94,17 +131,20 @@ export async function awaitDnsExpiry(run: Run, site: string, expiresAt: string |
  * Opens the rejoined site to clients when the DNS caches have expired. A cancellation ends the wait and opens the site at once. Call this
  * function without holding locks, because the wait can be long.
  */
-export async function openOldSite({ run, steps, plan }: GroupJob, expiresAt: string | undefined): Promise<void> {
+export async function openOldSite(job: SwitchJob, expiresAt: string | undefined): Promise<void> {
+  const { run, steps, plan } = job
   const { group, from: site, fromHost, epoch, traffic } = plan
-  if (traffic.length === 0) return
-  await awaitDnsExpiry(run, site, expiresAt).catch((error: unknown) => {
-    if (!isCancellation(error)) throw error
-  })
+  if (traffic.length === 0 || job.mode === 'unplanned' || job.isOldHostLost) return
+  await run.waitCancellably(() => awaitDnsExpiry(run, site, expiresAt))
   // Waits for a worker that has crashed to come back.
-  const worker = siteWorker(fromHost, { scheduleToStartTimeout: '5m' })
+  const worker = siteWorker(fromHost, { scheduleToStartTimeout: '30s' })
   await CancellationScope.nonCancellable(() => run.step(`open ${site}`, () => worker.openToClients({ group, site, epoch }, site))).catch(
-    tolerate(({ message }) =>
-      steps.waive(`open ${site}`, `it rejects clients until Holdfast's lines are removed from its pg_hba.conf: ${message}`),
-    ),
+    (error: unknown) => {
+      steps.waive(
+        `open ${site}`,
+        `it rejects clients until Holdfast's lines are removed from its pg_hba.conf: ${rootFailure(error).message}`,
+      )
+      if (isActivityTimeout(error)) markUnprotected(job)
+    },
   )
 }

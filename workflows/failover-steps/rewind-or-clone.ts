@@ -8,8 +8,11 @@ import { rootFailure, workflowFailure } from '../lib/failure.ts'
 import { awaitDnsExpiry, awaitStreaming, recordEvidence } from './rejoin.ts'
 import { EXPENSIVE_STEP, type GroupJob } from './step-runner.ts'
 
-/** Returns the activities that rebuild a site on `host`. The timeout is 12 hours, because an activity may copy a whole data directory. */
-const rebuildWorker = (host: string) => siteWorker(host, { startToCloseTimeout: '12h' })
+/**
+ * Returns the activities that rebuild a site on `host`. An activity may copy a whole data directory, and a worker can need a minute to
+ * reconnect after a partition.
+ */
+const rebuildWorker = (host: string) => siteWorker(host, { scheduleToStartTimeout: '90s', startToCloseTimeout: '12h' })
 
 /** The export report for a site that has no writes missing from the primary. */
 export const NO_LOST_WRITES: LostWrites = { known: true, transactions: 0, tables: [], exported: [], bytes: 0 }

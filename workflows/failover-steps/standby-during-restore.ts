@@ -102,7 +102,10 @@ function requireSafeToFence({ group, primary, site, host }: GroupSites & { host:
   const other = facts[site]
   const refuse = (reason: string, next: string) => workflowFailure('NOT_READY', `${group}: ${reason}`, { object: site, next })
   if (other?.role === 'primary')
-    throw refuse(`both ${primary} and ${site} accept writes`, 'find out which one is the primary, and stop the other one now')
+    throw refuse(
+      `both ${primary} and ${site} accept writes`,
+      `see which one is the primary, and how to stop the other one: holdfast standby check ${group}`,
+    )
   if (!other?.reachable)
     throw refuse(
       `Cannot fence ${site}: its host does not answer: ${other?.reason ?? 'no worker'}`,

@@ -1,8 +1,9 @@
 /** Runs the steps of a failover. A failed step parks the run until an automatic retry succeeds, or an operator retries or skips it. */
 import { CancellationScope, condition, isCancellation, sleep } from '@temporalio/workflow'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
+import type { Continuation } from '../../src/contract/updates-and-signals.ts'
 import type { RecoveryObjectives } from '../../src/core/measurement.ts'
-import { rootFailure } from '../lib/failure.ts'
+import { isActivityTimeout, rootFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
 import type { OperatorControl } from './operator-actions.ts'
 
@@ -13,18 +14,36 @@ export interface GroupJob {
   plan: FailoverPlan
 }
 
-/** The context of the steps that move the primary to the other site. */
-export interface SwitchJob extends GroupJob {
-  operator: OperatorControl
+/** A request to move the primary to the other site. */
+export interface SwitchRequest {
+  group: string
+  /** The host of each site, by site name. */
+  sites: Record<string, string>
   mode: 'planned' | 'unplanned'
   acceptLoss: boolean
+  skipSteps?: string[]
+  requestedBy: string
+  reason: string
+}
+
+/** The context of the steps that move the primary. `mode`, `acceptLoss` and `plan` change if a planned switch continues as unplanned. */
+export interface SwitchJob extends GroupJob, SwitchRequest {
+  operator: OperatorControl
   objectives: RecoveryObjectives
+  /** True if the old primary's host was found unreachable. No later step waits for it. */
+  isOldHostLost?: boolean
+  /** True if the new primary needs a backup, because it has no standby. */
+  isUnprotected?: boolean
 }
 
 /** Controls how a failed step is retried. */
 export interface RetryOptions {
   /** If true, only an operator repeats the step. Set it if a repetition is expensive, or has side effects that a person must weigh. */
   needsOperator?: boolean
+  /** If true, an operator may continue a planned switch as an unplanned failover while this step is parked. The step is then retried. */
+  canContinue?: boolean
+  /** If this function returns true for a failure, the step is skipped without an operator. */
+  shouldSkip?(error: unknown): Promise<boolean>
 }
 
 /** The options of a step that copies data. Repeating it unattended would load the primary or fill the repository. */
@@ -49,6 +68,12 @@ const RETRY_DELAYS_MS = Array.from({ length: 120 }, (_, index) => Math.round(Mat
  */
 export function createStepRunner(run: Run, operator: OperatorControl | undefined) {
   const guaranteesLost: string[] = []
+  let continueUnplanned: ((request: Continuation) => Promise<void>) | undefined
+
+  /** Sets the function that continues a planned switch as an unplanned failover. It is called until it has succeeded once. */
+  function onContinue(handler: typeof continueUnplanned): void {
+    continueUnplanned = handler
+  }
 
   /** Records that the failover no longer provides a guarantee, such as zero data loss. The run then ends as degraded. */
   function waive(step: string, guarantee: string): void {
@@ -60,27 +85,40 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
    * Parks the run after `step` failed with `error`. The run stays parked during automatic retries, so an operator can decide at any time.
    * A decision cancels the attempt in progress.
    *
+   * @param refusal - Explains why the last request to continue as an unplanned failover had no effect.
    * @returns The result of an automatic retry, or the operator's decision.
    */
-  async function park<T>(step: Step<T>, error: unknown): Promise<{ result: T } | 'retry' | 'skip'> {
+  async function park<T>(step: Step<T>, error: unknown, refusal = ''): Promise<{ result: T } | 'retry' | 'skip'> {
     if (!operator || isCancellation(error)) throw error
-    const { name, isSkippable = false } = step
+    const { name, isSkippable } = step
+    const choices = isSkippable ? ['retryStep', 'skipStep'] : ['retryStep']
+    if (step.canContinue && continueUnplanned) choices[isActivityTimeout(error) ? 'unshift' : 'push']('continueUnplanned')
     const needsOperator = step.needsOperator || isLeftToOperator(error)
     let success: { result: T } | undefined
     const scope = new CancellationScope()
     const retry = async () => {
-      if (!needsOperator) success = await retryWithBackoff(run, step)
+      if (!needsOperator) success = await retryWithBackoff(run, step, (problem) => operator.showProblem(name, problem + refusal))
     }
     const retries = scope.run(retry).catch((cause: unknown) => {
       if (!isCancellation(cause)) throw cause
     })
     const decision = await operator
-      .awaitDecision(name, describeProblem(error, !needsOperator), isSkippable, () => success !== undefined)
+      .awaitDecision(name, describeProblem(error, !needsOperator) + refusal, choices, () => success !== undefined)
       .finally(() => {
         scope.cancel()
         return retries
       })
-    return success ?? decision
+    if (success) return success
+    if (typeof decision === 'string') return decision
+    try {
+      await continueUnplanned?.(decision)
+    } catch (cause) {
+      const { code, reason } = rootFailure(cause)
+      if (code === 'ABORTED' || isCancellation(cause)) throw cause
+      return park(step, error, `. The switch did not continue as an unplanned failover: ${code}: ${reason}`)
+    }
+    continueUnplanned = undefined
+    return 'retry'
   }
 
   /**
@@ -102,7 +140,8 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
       try {
         return await run.step(name, action, { describe })
       } catch (error) {
-        const outcome = await park({ name, action, describe, isSkippable: lostIfSkipped !== undefined, ...options }, error)
+        const step = { name, action, describe, isSkippable: lostIfSkipped !== undefined, ...options }
+        const outcome = (await step.shouldSkip?.(error)) ? 'skip' : await park(step, error)
         if (typeof outcome === 'object') return outcome.result
         if (outcome === 'retry' || lostIfSkipped === undefined) continue
         run.setStep(name, 'skipped', lostIfSkipped)
@@ -116,14 +155,14 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
   const required = <T>(name: string, action: () => Promise<T>, describe?: (result: T) => string, options?: RetryOptions) =>
     skippable(name, undefined, action, describe, options) as Promise<T>
 
-  return { guaranteesLost, waive, park, skippable, required }
+  return { guaranteesLost, waive, onContinue, park, skippable, required }
 }
 
 /**
  * Repeats a parked step until it succeeds, and shows its latest error. Waits while the run is paused. Returns undefined if all retries
  * failed, or after a failure with `needsOperator` in its details.
  */
-async function retryWithBackoff<T>(run: Run, { name, action, describe }: Step<T>): Promise<{ result: T } | undefined> {
+async function retryWithBackoff<T>(run: Run, { name, action, describe }: Step<T>, showProblem: (problem: string) => void) {
   for (const [index, delayMs] of RETRY_DELAYS_MS.entries()) {
     await sleep(delayMs)
     await condition(() => !run.view.paused)
@@ -134,8 +173,7 @@ async function retryWithBackoff<T>(run: Run, { name, action, describe }: Step<T>
     } catch (error) {
       if (isCancellation(error)) throw error
       const isRetried = index + 1 < RETRY_DELAYS_MS.length && !isLeftToOperator(error)
-      if (run.view.awaiting?.subject === name) run.view.awaiting.reason = describeProblem(error, isRetried)
-      run.refresh()
+      showProblem(describeProblem(error, isRetried))
       if (!isRetried) break
     }
   }

@@ -3,13 +3,15 @@ import { CancellationScope } from '@temporalio/workflow'
 import { type DrainSummary, type FenceSummary, listFindings, type SwitchReport } from '../../src/contract/failover.ts'
 import { plural } from '../../src/core/format.ts'
 import { measureRecovery } from '../../src/core/measurement.ts'
-import { control, siteWorker } from '../lib/activity-options.ts'
-import { rootFailure, tolerate } from '../lib/failure.ts'
+import { control, controlWith, siteWorker } from '../lib/activity-options.ts'
+import { rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
 import { unlessEmpty } from '../lib/run-state.ts'
+import { continueUnplanned } from './continue-unplanned.ts'
 import { archiveInheritedWal, archiveRemainingWal, awaitStreamedWal, describeDataLoss, drainWal } from './drain-and-data-loss.ts'
-import { fenceOldPrimarySite, getPromotionRetryOptions, rollBackFence, watchFence } from './fence-or-attest.ts'
+import { describeAbandonedSwitch, fenceOldPrimarySite, getPromotionRetryOptions, watchFence } from './fence-or-attest.ts'
 import { measureSwitchLoss, type PhaseTimer } from './measure-switch.ts'
 import { PlanSteps } from './plan-steps.ts'
+import { markUnprotected } from './protect-primary.ts'
 import { beginRejoin, liftSynchronous, recordEvidence } from './rejoin.ts'
 import type { SwitchJob } from './step-runner.ts'
 
@@ -19,42 +21,51 @@ import type { SwitchJob } from './step-runner.ts'
  * A planned switch also makes the old primary a standby, which rejects clients until `openOldSite` is called.
  */
 export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<SwitchReport> {
-  const { run, operator, plan, mode } = job
-  if (mode === 'planned') {
+  const { run, operator, steps, plan } = job
+  job.isOldHostLost = !plan.fromReachable
+  if (job.mode === 'planned') {
+    steps.onContinue((request) => continueUnplanned(job, request))
     await prepareStop(job)
     clock.mark('approval')
     clock.startPlannedOutage()
   }
+  try {
+    run.phase('fence')
+    const ownSteps = new PlanSteps(job)
+    await ownSteps.run('before')
+    const fence = await fenceOldPrimarySite(job)
+    const requireFence = watchFence(job, fence)
+    clock.mark('fence')
 
-  run.phase('fence')
-  const ownSteps = new PlanSteps(job)
-  await ownSteps.run('before')
-  run.onRollback('unfence', () => rollBackFence(plan), 'FENCE_UNVERIFIED')
-  const fence = await fenceOldPrimarySite(job)
-  const requireFence = watchFence(job, fence)
-  clock.mark('fence')
+    run.phase('drain')
+    const streamed = await awaitStreamedWal(job, fence)
+    // If the switch has continued as an unplanned failover, the steps of only that mode have not run yet.
+    await ownSteps.run('before')
 
-  run.phase('drain')
-  const streamed = await awaitStreamedWal(job, fence)
-
-  // The point of no return is passed before any irreversible activity is scheduled. Otherwise a lost reply could lead to unfencing the old
-  // primary after a promotion.
-  await operator.gate()
-  await requireFence().catch((error: unknown) => {
-    // A probe that could not run is repeated before the promotion.
-    if (rootFailure(error).code === 'FENCE_UNVERIFIED') throw error
-  })
-  // The run may have been aborted or cancelled during the probe.
-  await operator.gate()
-  run.passPointOfNoReturn()
-  // A cancellation from here on would leave the old primary fenced and no site promoted.
-  return CancellationScope.nonCancellable(() => completeSwitchOver({ ...job, ownSteps, requireFence }, clock, fence, streamed))
+    // The point of no return is passed before any irreversible activity is scheduled. Otherwise a lost reply could lead to unfencing the
+    // old primary after a promotion.
+    await operator.gate()
+    await requireFence().catch((error: unknown) => {
+      // A probe that could not run is repeated before the promotion.
+      if (rootFailure(error).code === 'FENCE_UNVERIFIED') throw error
+    })
+    // The run may have been aborted or cancelled during the probe.
+    await operator.gate()
+    run.passPointOfNoReturn()
+    // A cancellation from here on would leave the old primary fenced and no site promoted.
+    return CancellationScope.nonCancellable(() => completeSwitchOver(job, clock, { ownSteps, requireFence, fence, streamed }))
+  } catch (error) {
+    const { code, reason } = rootFailure(error)
+    if (code !== 'ABORTED' || !job.isOldHostLost) throw error
+    const { state, failover } = describeAbandonedSwitch(plan)
+    throw workflowFailure(code, `${reason}. ${state}`, { next: failover })
+  }
 }
 
 /** Prepares the primary for a quick shutdown, to shorten a planned switchover. A failure is ignored, because it only costs time. */
 async function prepareStop({ run, plan: { group, from: site, fromHost } }: SwitchJob): Promise<void> {
   await run
-    .step('prepareStop', () => siteWorker(fromHost).prepareStop({ group, site }, site), {
+    .step('prepareStop', () => siteWorker(fromHost, { scheduleToStartTimeout: '6s' }).prepareStop({ group, site }, site), {
       detail: site,
       describe: ({ waiting }) => (waiting > 1 ? `${waiting} WAL segments will be archived after the switchover` : undefined),
     })
@@ -62,10 +73,14 @@ async function prepareStop({ run, plan: { group, from: site, fromHost } }: Switc
 }
 
 async function completeSwitchOver(
-  job: SwitchJob & { ownSteps: PlanSteps; requireFence(): Promise<void> },
+  job: SwitchJob,
   clock: PhaseTimer,
-  fence: FenceSummary,
-  streamed?: DrainSummary,
+  {
+    ownSteps,
+    requireFence,
+    fence,
+    streamed,
+  }: { ownSteps: PlanSteps; requireFence(): Promise<void>; fence: FenceSummary; streamed?: DrainSummary },
 ): Promise<SwitchReport> {
   const { run, steps, plan, mode } = job
   const { group, from, to, toHost, epoch } = plan
@@ -78,28 +93,36 @@ async function completeSwitchOver(
   const promote = await steps.required(
     'promoteReplica',
     async () => {
-      await job.requireFence()
-      return siteWorker(toHost).promoteReplica({ group, site: to, epoch, mustReach, attested: !fence.verified }, `${to}, epoch ${epoch}`)
+      await requireFence()
+      const pendingFence = fence.verified ? (fence.method === 'command' ? 'command' : undefined) : 'attested'
+      return siteWorker(toHost).promoteReplica(
+        { group, site: to, epoch, mustReach, attested: !fence.verified, pendingFence },
+        `${to}, epoch ${epoch}`,
+      )
     },
-    ({ timeline }) => `timeline ${timeline}`,
+    ({ timeline, isArchiveSkipped }) =>
+      `timeline ${timeline}${isArchiveSkipped ? '; restore_command hung, so the standby was restarted and promoted without the archive' : ''}`,
     getPromotionRetryOptions(fence),
   )
   clock.mark('promote')
+  if (mode === 'unplanned') markUnprotected(job)
 
   // Synchronous commits wait for the old primary, so it starts while the clients are redirected.
   const finishRejoin = mode === 'planned' && plan.synchronous?.names ? beginRejoin(job) : undefined
 
   run.phase('traffic')
+  // A name server that did not answer for the plan gets one attempt before operators are asked.
+  const dnsWorker = plan.traffic.includes(null) ? controlWith({ retry: { maximumAttempts: 1 } }) : control
   const traffic = await steps.skippable(
     'updateDns',
     'clients are not sent to the new primary',
-    () => control.updateDns({ group, to, previous: plan.traffic }, `to ${to}`),
+    () => dnsWorker.updateDns({ group, to, previous: plan.traffic }, `to ${to}`),
     ({ changed, confirmedBy }) => (changed ? `confirmed by ${confirmedBy.join(', ')}` : 'already up to date'),
   )
-  await job.ownSteps.releaseClients(traffic?.dnsCacheExpiresAt)
+  await ownSteps.releaseClients(traffic?.dnsCacheExpiresAt)
   // The user's steps may write to the database, so they need the standby too.
   let rejoined = await finishRejoin?.()
-  await job.ownSteps.run('after')
+  await ownSteps.run('after')
   clock.mark('traffic')
 
   run.phase('first successful write')
@@ -118,11 +141,11 @@ async function completeSwitchOver(
   const loss = describeDataLoss(plan, fence, drain, promote)
   return {
     group,
-    mode,
+    mode: job.mode,
     from,
     to,
     epoch,
-    measurement: measureRecovery(job.objectives, recoveryTime, measureSwitchLoss({ loss, drain, promote }, clock.getLastWriteBound(plan))),
+    measurement: measureRecovery(job.objectives, recoveryTime, measureSwitchLoss({ loss, drain, promote }, clock.getFenceTime())),
     phases: clock.phases,
     fence,
     fenceVerified: fence.verified,

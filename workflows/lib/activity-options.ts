@@ -1,5 +1,6 @@
 /** Typed proxies through which workflows call activities, with the task queue, timeouts and retry policy of each kind of activity. */
-import { ActivityCancellationType, type ActivityOptions, proxyActivities, proxyLocalActivities } from '@temporalio/workflow'
+import type { Duration } from '@temporalio/common'
+import { ActivityCancellationType, type ActivityOptions, proxyActivities, proxyLocalActivities, workflowInfo } from '@temporalio/workflow'
 import type { BackupActivities } from '../../activities/backup/backup.ts'
 import type { ImportActivities } from '../../activities/backup/import.ts'
 import type { SetActivities } from '../../activities/backup/sets.ts'
@@ -25,11 +26,15 @@ import {
   BULK_QUEUE,
   CONTROL_QUEUE,
   DATA_QUEUE,
+  hostOfQueue,
   hostQueue,
+  isDataWorker,
   isLongActivity,
   type OperationKind,
   PRIORITY,
 } from '../../src/contract/queues-and-roles.ts'
+import type { SiteOutage } from '../../src/contract/drills.ts'
+import { rootFailure, workflowFailure } from './failure.ts'
 
 type DataActivities = ApplicationActivities &
   BackupActivities &
@@ -66,6 +71,26 @@ export function confineToScratchGroup(scratch: ScratchGroupRef): void {
 /** Returns true if this run acts on the scratch group of a rehearsal. */
 export const isRehearsal = (): boolean => confinement !== undefined
 
+let outage: SiteOutage | undefined
+
+/** Makes all later activities of this run and of its children work with a configuration that lacks the site. */
+export function simulateOutage(simulated: SiteOutage | undefined): void {
+  outage = simulated
+}
+
+/** Returns the outage that this run simulates, if any. A child run inherits it through its memo. */
+export const getOutage = (): SiteOutage | undefined => outage ?? (workflowInfo().memo?.['outage'] as SiteOutage | undefined)
+
+let asOf: string | undefined
+
+/** Makes the activities of this run read the repositories as they were at `time`. Children, such as a safety backup, use the present. */
+export function readRepositoriesAsOf(time: string | undefined): void {
+  asOf = time
+}
+
+/** The worker takes the second argument of an activity as the outage to simulate, and the third as the time of the repositories. */
+const toArguments = (input: unknown): unknown[] => (asOf || getOutage() ? [input, getOutage(), asOf] : [input])
+
 /** Temporal runs lower keys first. */
 const toPriorityKey = (work: OperationKind): number => Math.max(1, 1 + PRIORITY.restore - PRIORITY[work])
 
@@ -75,13 +100,48 @@ function selectQueue(name: string, { taskQueue, priority }: ActivityOptions): st
   return taskQueue === DATA_QUEUE && isRoutine && isLongActivity(name) && name !== 'upload' ? BULK_QUEUE : taskQueue
 }
 
+/** How long a step waits for the data worker that has its files, before the worker counts as lost. Enough for a restart. */
+const DATA_WORKER_WAIT_MS = 30_000
+
+/**
+ * Runs an activity on one data worker. Waits for as long as no other data worker could take over, unless `options` limit the total time.
+ *
+ * @throws WORKER_UNREACHABLE, with the worker as its object, if the worker is lost.
+ */
+async function runOnDataWorker(host: string, options: ActivityOptions, name: string, input: unknown): Promise<unknown> {
+  const schedule = (scheduleToStartTimeout?: number) =>
+    proxyActivities({ ...options, scheduleToStartTimeout })[name]?.(...toArguments(input))
+  // The wait doubles, so that a long outage adds little history.
+  for (let waitMs = DATA_WORKER_WAIT_MS; ; waitMs *= 2) {
+    try {
+      return await schedule(waitMs)
+    } catch (error) {
+      if (rootFailure(error).code !== 'WORKER_UNREACHABLE') throw error
+    }
+    // These activities name their objects after the attempt number, which would start at 1 again.
+    const canReschedule = name !== 'upload' && name !== 'importBackup'
+    if (!canReschedule || (await control.hasOtherDataWorker({ host })))
+      throw workflowFailure('WORKER_UNREACHABLE', `The data worker ${host} did not answer in the step ${name}`, {
+        object: host,
+        next: 'start that worker with its scratch directory, then run the command again',
+      })
+    if (options.scheduleToCloseTimeout) return schedule()
+  }
+}
+
 function createProxy<A>(options: ActivityOptions, scratchGroup?: ScratchGroupRef): ActivityProxy<A> {
   // Always set explicitly, because an unset cancellation type behaves like TRY_CANCEL.
   const cancellationType = ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
   return new Proxy({} as ActivityProxy<A>, {
     get: (_, name: string) => (input: unknown, summary?: string) => {
       const scratch = scratchGroup ?? confinement
-      if (!scratch) return proxyActivities({ ...options, taskQueue: selectQueue(name, options), cancellationType, summary })[name]?.(input)
+      const host = hostOfQueue(options.taskQueue ?? '')
+      if (!scratch && isDataWorker(host) && !options.scheduleToStartTimeout)
+        return runOnDataWorker(host, { ...options, cancellationType, summary }, name, input)
+      if (!scratch)
+        return proxyActivities({ ...options, taskQueue: selectQueue(name, options), cancellationType, summary })[name]?.(
+          ...toArguments(input),
+        )
       // The timeout gives the worker time to restart.
       const routing = { taskQueue: hostQueue(scratch.host), scheduleToStartTimeout: '90s', summary: name } as const
       return proxyActivities({ ...options, ...routing, cancellationType })['runOnScratchGroup']?.({ scratch, name, input })
@@ -95,6 +155,8 @@ export const scratchWorker = (scratch: ScratchGroupRef) =>
 
 /** The retry policy of activities on the control queue. */
 export const CONTROL_RETRY = { initialInterval: '500ms', backoffCoefficient: 2, maximumInterval: '20s', maximumAttempts: 6 } as const
+const DATA_RETRY = { initialInterval: '2s', backoffCoefficient: 3, maximumInterval: '1m', maximumAttempts: 4 } as const
+const ROLLBACK_RETRY = { initialInterval: '1s', maximumInterval: '30s' } as const
 
 /** Returns a proxy for the activities on the control queue. `overrides` replaces the default timeouts and retry policy. */
 export const controlWith = (overrides: ActivityOptions) =>
@@ -118,20 +180,26 @@ export const lookup = proxyLocalActivities<Pick<BackupActivities, 'checkBackupWi
   retry: CONTROL_RETRY,
 })
 
+/** Selects the task queue of `host`. `timeout` does not apply to a data worker, which {@link runOnDataWorker} waits for. */
+const routeTo = (host: string, timeout: Duration): ActivityOptions => ({
+  taskQueue: hostQueue(host),
+  scheduleToStartTimeout: isDataWorker(host) ? undefined : timeout,
+})
+
 /**
- * Returns a proxy that runs data transfer activities on `host`, or on any data worker if `host` is undefined.
+ * Returns a proxy that runs data transfer activities on `host`, which can be the name of a data worker, or on any data worker if `host` is undefined.
  *
  * @param work - The kind of operation, which determines the priority of the activities when a worker is at its concurrency limit.
  */
 export const dataWorker = (host: string | undefined, work?: OperationKind, overrides: ActivityOptions = {}) =>
   createProxy<DataActivities>({
     // Workers accept every task immediately, so a schedule-to-start timeout means that the host has no running worker.
-    ...(host ? { taskQueue: hostQueue(host), scheduleToStartTimeout: '90s' } : { taskQueue: DATA_QUEUE }),
+    ...(host ? routeTo(host, '90s') : { taskQueue: DATA_QUEUE }),
     // One day of work, plus one day of waiting for a free slot on the worker.
     startToCloseTimeout: '48h',
     // Short enough for a preemption to take effect within ten seconds.
     heartbeatTimeout: '10s',
-    retry: { initialInterval: '2s', backoffCoefficient: 3, maximumInterval: '1m', maximumAttempts: 4 },
+    retry: DATA_RETRY,
     priority: work && { priorityKey: toPriorityKey(work) },
     ...overrides,
   })
@@ -140,8 +208,8 @@ export const dataWorker = (host: string | undefined, work?: OperationKind, overr
  * Returns the host and the activity proxy for work that needs only a source's repository. Also works while a failover group has no primary.
  */
 export async function findRepositoryWorker(source: string, work: OperationKind, scenario?: string) {
-  const { host, objectives } = await control.resolveSource({ source, repositoryOnly: true, scenario })
-  return { host, objectives, worker: dataWorker(host, work) }
+  const resolved = await control.resolveSource({ source, repositoryOnly: true, scenario })
+  return { ...resolved, worker: dataWorker(resolved.host, work) }
 }
 
 /**
@@ -165,11 +233,9 @@ export const siteWorker = (host: string, overrides: ActivityOptions = {}) =>
  */
 export const rollbackWorker = (host: string | undefined, overrides: ActivityOptions = {}) =>
   createProxy<DataActivities>({
-    ...(host
-      ? { taskQueue: hostQueue(host), scheduleToStartTimeout: '15s', heartbeatTimeout: '10s' }
-      : { taskQueue: DATA_QUEUE, heartbeatTimeout: '30s' }),
+    ...(host ? { ...routeTo(host, '15s'), heartbeatTimeout: '10s' } : { taskQueue: DATA_QUEUE, heartbeatTimeout: '30s' }),
     startToCloseTimeout: '5m',
-    retry: { initialInterval: '1s', maximumInterval: '30s' },
+    retry: ROLLBACK_RETRY,
     ...overrides,
   })
 
@@ -182,3 +248,19 @@ export const cleanupWorker = (host: string | undefined, overrides: ActivityOptio
 
 /** The proxy for cleanup activities on the control queue. */
 export const controlCleanup = cleanupWorker(undefined, { taskQueue: CONTROL_QUEUE })
+
+/**
+ * Returns the proxies for one backup and its cleanup.
+ *
+ * @param hasAlternative - True if another repository has the backup or can take it. An unreachable repository is then not retried.
+ */
+export function backupWorkers(host: string | undefined, work: OperationKind, hasAlternative: boolean) {
+  const nonRetryableErrorTypes = hasAlternative ? ['STORE_UNREACHABLE'] : []
+  const cleanup = { retry: { ...ROLLBACK_RETRY, nonRetryableErrorTypes } }
+  return {
+    control: controlWith({ retry: { ...CONTROL_RETRY, nonRetryableErrorTypes } }),
+    worker: dataWorker(host, work, { retry: { ...DATA_RETRY, nonRetryableErrorTypes } }),
+    cleanup: cleanupWorker(host, cleanup),
+    controlCleanup: cleanupWorker(undefined, { ...cleanup, taskQueue: CONTROL_QUEUE }),
+  }
+}

@@ -1,16 +1,17 @@
-/** Writes the signed audit record of a run. A run whose record cannot be written ends as degraded. */
-import { CancellationScope, workflowInfo } from '@temporalio/workflow'
+/** Writes the signed audit record of a run. If no repository accepts it, the run ends as degraded, and the record is written later. */
+import { CancellationScope, startChild, uuid4, workflowInfo } from '@temporalio/workflow'
+import type { AuditRecordInput } from '../../activities/runtime/audit-log.ts'
 import type { WorkflowType } from '../../src/contract/inputs.ts'
 import type { VerificationResult } from '../../src/contract/results.ts'
 import { REPORTED_WORKFLOWS } from '../../src/contract/run-trace.ts'
 import type { RunOutcome } from '../../src/contract/search-attributes.ts'
-import { CONTROL_RETRY, controlWith } from './activity-options.ts'
+import { CONTROL_RETRY, controlWith, isRehearsal } from './activity-options.ts'
 import { rootFailure, explainMissingWorker, getFailureOutcome } from './failure.ts'
 import { type Run, unlessEmpty } from './run-state.ts'
 import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 
-/** The workflows that do not retry writing their audit record if the repository is unreachable. Retries would delay the recovery. */
-const RECOVERY_WORKFLOWS: readonly WorkflowType[] = ['restore', 'verifyRestore', 'pointInTimeRecovery', 'copyBack', 'recoverSite']
+/** An unreachable repository is not tried again, because the retries would delay a recovery or the next run. */
+const activities = controlWith({ scheduleToCloseTimeout: '2m', retry: { ...CONTROL_RETRY, nonRetryableErrorTypes: ['STORE_UNREACHABLE'] } })
 
 /** Identifies a run in its audit record. */
 export interface AuditSubject {
@@ -31,21 +32,31 @@ export const getStartedBy = (): string | undefined => workflowInfo().memo?.['sta
 /** Writes one audit record, even if the run was cancelled. Returns the error message if that fails, otherwise undefined. */
 export async function writeAuditRecord(run: Run, subject: AuditSubject, outcome: RunOutcome, report: object): Promise<string | undefined> {
   const { requestedBy = getStartedBy(), reason, recoveryPoint, details: known, ...identity } = subject
-  const nonRetryableErrorTypes = RECOVERY_WORKFLOWS.includes(subject.workflow) ? ['STORE_UNREACHABLE'] : []
-  // Limited to two minutes, so that an unreachable store cannot keep a failover open. The run then reports the missing record.
-  const activities = controlWith({ scheduleToCloseTimeout: '2m', retry: { ...CONTROL_RETRY, nonRetryableErrorTypes } })
+  // The memo is not part of the input, so a caller of the API cannot set it. It applies only to the name that it accompanies.
+  const method = requestedBy === getStartedBy() ? workflowInfo().memo?.['authentication'] : undefined
+  const requester = { requestedBy, authentication: requestedBy && (method ?? 'declared') }
+  const actions = unlessEmpty(run.view.log.map((entry) => ({ ...entry, authentication: entry.authentication ?? 'declared' })))
   // The audit log is not encrypted, so it must not contain definitions from the database.
-  const details = { recoveryPoint, ...known, ...report, dependentsSql: undefined, requestedBy, reason, actions: unlessEmpty(run.view.log) }
+  const details = { recoveryPoint, ...known, ...report, dependentsSql: undefined, ...requester, reason, actions }
   const trace = REPORTED_WORKFLOWS.includes(subject.workflow) ? run.trace : undefined
   const record = { ...identity, outcome, report: { ...details, waitingSeconds: run.waitingSeconds || undefined, trace } }
+  const at = new Date().toISOString()
   try {
     await CancellationScope.nonCancellable(() => activities.writeAuditRecord(record, `audit: ${outcome}`))
     return undefined
   } catch (error) {
     const { message } = rootFailure(error)
     run.setStep('record', 'failed', message)
+    if (!isRehearsal()) await CancellationScope.nonCancellable(() => deferRecord(record, at))
     return message
   }
+}
+
+/** Hands a record to a workflow that outlives this run. */
+async function deferRecord(record: AuditRecordInput, at: string): Promise<void> {
+  const { workflowId, runId } = workflowInfo()
+  const args = [{ ...record, deferred: { workflowId, runId, at } }]
+  await startChild('writeDeferredRecord', { workflowId: `writeDeferredRecord/${uuid4()}`, args, parentClosePolicy: 'ABANDON' })
 }
 
 /** Returns a warning if the result of a verification could not be stored. */

@@ -115,9 +115,9 @@ export async function awaitConfirmation(run: Run, request: ConfirmableRequest, c
         `Nobody confirmed this request within ${formatDuration(confirmWithinSeconds)}. Nothing was changed`,
       )
     run.showOutcome('running')
-    const { actor, preview: number, reason: comment } = confirmation
+    const { actor, authentication, preview: number, reason: comment } = confirmation
     const shown = previews[number - 1] as Preview
-    const entry = { at: now(), actor, action: 'confirm', reason: comment ?? `preview ${number}` }
+    const entry = { at: now(), actor, authentication, action: 'confirm', reason: comment ?? `preview ${number}` }
     const refused = findGreaterLoss(shown, await recompute())
     run.view.log.push({ ...entry, refused })
     if (refused === undefined) {

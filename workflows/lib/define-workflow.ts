@@ -4,14 +4,14 @@
  */
 import { type ChildWorkflowOptions, startChild, workflowInfo } from '@temporalio/workflow'
 import { z } from 'zod'
-import { type ParsedInput, type WorkflowInput, WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
+import { findInternalValue, type ParsedInput, type WorkflowInput, WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
 import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
-import { isRehearsal } from './activity-options.ts'
+import { getOutage, isRehearsal, readRepositoriesAsOf } from './activity-options.ts'
 import { workflowFailure, getFailureOutcome } from './failure.ts'
 import { type LockOptions, withLocks } from './with-locks.ts'
 import { Run } from './run-state.ts'
-import { getStartedBy, withAuditRecord } from './audit.ts'
+import { withAuditRecord } from './audit.ts'
 import { traceChildRun } from './trace-recorder.ts'
 
 /** The run of this workflow execution. Each execution has its own copy of the module's state. */
@@ -37,11 +37,12 @@ interface WorkflowDefinition<T extends WorkflowType> {
 export function defineWorkflow<T extends WorkflowType>(workflow: T, { kind, isAudited, lock, execute }: WorkflowDefinition<T>) {
   return async (rawInput: WorkflowInput<T>): Promise<WorkflowResult<T>> => {
     const input = parseInput(workflow, rawInput)
-    const { source, group, set, recoveryPoint, actor, requestedBy = actor, reason } = input as Record<string, string | undefined>
+    const { source, group, set, recoveryPoint, actor, requestedBy = actor, reason, asOf } = input as Record<string, string | undefined>
+    readRepositoriesAsOf(asOf)
     const run = new Run({ source, group: group ?? set, kind: typeof kind === 'function' ? kind(input) : kind })
     currentRun = run
     const body = () => (lock ? withLocks(run, lock(input), () => execute(input, run)) : execute(input, run))
-    const subject = { workflow, source, group, recoveryPoint, requestedBy, reason }
+    const subject = { workflow, source, group, recoveryPoint, requestedBy, reason, details: { asOf } }
     const result = isAudited === false ? withOutcome(run, body) : withAuditRecord(run, subject, body)
     return result as Promise<WorkflowResult<T>>
   }
@@ -50,14 +51,21 @@ export function defineWorkflow<T extends WorkflowType>(workflow: T, { kind, isAu
 /**
  * Validates the input of a workflow and applies its defaults.
  *
- * @throws INPUT_INVALID with the invalid fields and a valid example.
+ * @throws INPUT_INVALID with the invalid fields and a valid example. Internal values are invalid in a run without a parent.
  */
 export function parseInput<T extends WorkflowType>(type: T, input: unknown): ParsedInput<T> {
   const { schema, example } = WORKFLOWS[type]
   const { data, error } = schema.safeParse(input ?? {})
-  if (!error) return data as ParsedInput<T>
-  const message = `Cannot start ${type}: its input is not valid:\n${z.prettifyError(error)}\nValid: ${JSON.stringify(example)}`
+  const problem = error ? z.prettifyError(error) : !workflowInfo().parent && findInternalValue(data)
+  if (!problem) return data as ParsedInput<T>
+  const message = `Cannot start ${type}: its input is not valid:\n${problem}\nValid: ${JSON.stringify(example)}`
   throw workflowFailure('INPUT_INVALID', message, { object: type })
+}
+
+/** Throws INPUT_INVALID if a client has started an internal workflow, whose whole input is trusted. */
+export function requireParent(): void {
+  const { parent, workflowType } = workflowInfo()
+  if (!parent) throw workflowFailure('INPUT_INVALID', `Cannot start ${workflowType}: only Holdfast's own workflows may start it`)
 }
 
 async function withOutcome(run: Run, body: () => Promise<object>): Promise<object> {
@@ -86,12 +94,13 @@ export async function startChildRun<T extends WorkflowType>(
 ) {
   // A child would not inherit the confinement to the scratch group, and could reach production.
   if (isRehearsal()) throw workflowFailure('CHECK_FAILED', `A rehearsal cannot start the workflow ${type}`)
-  const startedBy = getStartedBy()
+  const { startedBy, authentication } = workflowInfo().memo ?? {}
+  const outage = getOutage()
   const child = await startChild<(input: WorkflowInput<T>) => Promise<WorkflowResult<T>>>(type, {
     workflowId: `${workflowInfo().workflowId}/${name}`,
     args: [input],
     ...options,
-    memo: { ...options.memo, ...(startedBy && { startedBy }) },
+    memo: { ...options.memo, ...(startedBy ? { startedBy, authentication } : {}), ...(outage && { outage }) },
   })
   traceChildRun(type, child.firstExecutionRunId)
   return child

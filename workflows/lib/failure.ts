@@ -2,6 +2,7 @@
 import { ActivityFailure, ApplicationFailure, ChildWorkflowFailure, TemporalFailure, TimeoutFailure } from '@temporalio/common'
 import { isCancellation, workflowInfo } from '@temporalio/workflow'
 import { asFailure, ERRORS, type ErrorCode, type FailureParts, messageOf, readFailureParts } from '../../src/core/errors.ts'
+import { quoteShellArg } from '../../src/core/shell.ts'
 
 /**
  * Creates a non-retryable failure. Workflows must throw such a failure, because Temporal retries the workflow task forever after a plain
@@ -48,6 +49,13 @@ export function rootFailure(error: unknown): RootFailure {
     return describe(cause.name, `the worker stopped answering in the step ${step}: it was killed, or its host is suspended or overloaded`)
   return describe(cause instanceof TemporalFailure ? cause.name : 'FAILED', messageOf(cause))
 }
+
+/** Replaces the placeholders `<run>` and `<step>` in the advice of an activity, which knows neither. */
+export const fillAdvice = (text: string, step: string): string =>
+  text.replaceAll('<run>', () => quoteShellArg(workflowInfo().workflowId)).replaceAll('<step>', () => quoteShellArg(step))
+
+/** Returns true if an activity failed because its worker did not start it, or stopped answering. */
+export const isActivityTimeout = (error: unknown): boolean => error instanceof ActivityFailure && error.cause instanceof TimeoutFailure
 
 /**
  * Creates a `catch` handler for a step whose failure must not end the run. The handler rethrows a cancellation, and passes the innermost

@@ -1,11 +1,12 @@
 /** Finds the host of a restored instance. An instance stays on its host even if the primary moves. */
 import { isCancellation } from '@temporalio/workflow'
 import type { ParsedInput } from '../../src/contract/inputs.ts'
+import { isDataWorker } from '../../src/contract/queues-and-roles.ts'
 import { control, dataWorker, siteWorker } from './activity-options.ts'
 import { rootFailure, workflowFailure } from './failure.ts'
 
 /**
- * Returns the host of a restored instance, or undefined if the instance is on a worker of the shared data queue.
+ * Returns the host or data worker that has a restored instance, or undefined if that data worker has no name.
  *
  * @throws SOURCE_UNREACHABLE if the instance was not found and some hosts did not respond.
  * @throws NOT_FOUND if no host has the instance.
@@ -13,10 +14,15 @@ import { rootFailure, workflowFailure } from './failure.ts'
 export async function findInstanceHost({ source, instance, host: named }: ParsedInput<'discardInstance'>): Promise<string | undefined> {
   const { hosts } = named === undefined ? await control.listInstanceHosts({ source }) : { hosts: [named] }
   const candidates = hosts.length > 0 ? hosts : [undefined]
-  const probes = await Promise.all(candidates.map((host) => probeHost(host, source, instance)))
-  const index = probes.findIndex(({ found }) => found)
-  if (index >= 0) return candidates[index]
-  const problems = probes.flatMap(({ problem }) => problem ?? [])
+  // The only data worker gets time to restart.
+  const isOnlyDataWorker = hosts.length <= 1 && named === undefined
+  const probes = candidates.map((host) => probeHost(host, { source, instance }, isOnlyDataWorker))
+  // A silent worker must not delay the search once another one has the instance.
+  const all = Promise.all(probes)
+  const results = await Promise.race([all, ...probes.map((probe) => probe.then((result) => (result.found ? [result] : all)))])
+  const hit = results.find(({ found }) => found)
+  if (hit) return hit.host
+  const problems = results.flatMap(({ problem }) => problem ?? [])
   if (problems.length > 0)
     throw workflowFailure('SOURCE_UNREACHABLE', `Cannot find ${instance}: some hosts did not answer (${problems.join('; ')})`, {
       object: instance,
@@ -24,16 +30,22 @@ export async function findInstanceHost({ source, instance, host: named }: Parsed
     })
   throw workflowFailure('NOT_FOUND', `There is no instance "${instance}" of ${source} on ${hosts.join(', ') || 'the data worker'}`, {
     object: instance,
-    next: 'it may have expired. To see the instances: holdfast instance list',
+    next: 'it may have expired, or its data worker stopped more than five minutes ago. To see the instances: holdfast instance list',
   })
 }
 
-async function probeHost(host: string | undefined, source: string, instance: string): Promise<{ found: boolean; problem?: string }> {
-  const worker = host
-    ? siteWorker(host, { scheduleToStartTimeout: '20s', startToCloseTimeout: '2m' })
-    : dataWorker(undefined, undefined, { scheduleToStartTimeout: '90s' })
+async function probeHost(
+  host: string | undefined,
+  ref: { source: string; instance: string },
+  isOnlyDataWorker: boolean,
+): Promise<{ found: boolean; host?: string; problem?: string }> {
+  const quick = { scheduleToStartTimeout: '8s', heartbeatTimeout: '8s', retry: { maximumAttempts: 1 } } as const
+  const worker =
+    host && !isDataWorker(host)
+      ? siteWorker(host, { scheduleToStartTimeout: '20s', startToCloseTimeout: '2m' })
+      : dataWorker(host, undefined, isOnlyDataWorker ? { scheduleToStartTimeout: '90s' } : quick)
   try {
-    return await worker.findInstance({ source, instance }, host ?? instance)
+    return { host, ...(await worker.findInstance(ref, host ?? ref.instance)) }
   } catch (error) {
     const { code, reason } = rootFailure(error)
     if (isCancellation(error) || !['TimeoutFailure', 'WORKER_UNREACHABLE'].includes(code)) throw error

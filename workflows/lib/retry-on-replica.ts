@@ -1,7 +1,9 @@
 /** Retries an operation on a replica when a repository cannot provide an intact recovery point. */
 import { isCancellation } from '@temporalio/workflow'
+import type { ResolvedSource } from '../../activities/backup/backup.ts'
+import type { PointQuery } from '../../activities/restore/resolve-point.ts'
 import { FALLBACK_ERROR_CODES } from '../../src/core/errors.ts'
-import { control } from './activity-options.ts'
+import { control, dataWorker } from './activity-options.ts'
 import { rootFailure, workflowFailure } from './failure.ts'
 import type { Run } from './run-state.ts'
 
@@ -14,6 +16,10 @@ export interface PointLocation {
   /** True if the user named the repository, which disables the fallback. */
   isFixed: boolean
 }
+
+/** Selects a recovery point and its repository. Only the database host can tell which of several pgBackRest repositories answers. */
+export const resolvePoint = ({ host, isBackedUpSeparately }: ResolvedSource, query: PointQuery) =>
+  isBackedUpSeparately ? dataWorker(host, 'restore').resolvePoint({ ...query, host }) : control.resolvePoint(query)
 
 interface RepositoryFault {
   problem: string

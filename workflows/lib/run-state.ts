@@ -13,8 +13,8 @@ import {
 import { type RunCompletion, type RunView, type StepStatus, type StepView, viewQuery } from '../../src/contract/updates-and-signals.ts'
 import type { RunTrace } from '../../src/contract/run-trace.ts'
 import { type RunOutcome, type RunPhase, SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
-import { asFailure, ERRORS, type ErrorCode } from '../../src/core/errors.ts'
-import { rootFailure } from './failure.ts'
+import { asFailure, type ErrorCode } from '../../src/core/errors.ts'
+import { fillAdvice, rootFailure } from './failure.ts'
 import { startTrace, traceProgress, traceStep } from './trace-recorder.ts'
 
 /** Temporal logs a warning for a memo of more than 2 kB. */
@@ -112,7 +112,8 @@ export class Run {
   }
 
   /** Sets the status of a step in the progress display. Use this method if the step is not run through the `step` method. */
-  setStep(name: string, status: StepStatus, detail?: string): void {
+  setStep(name: string, status: StepStatus, text?: string): void {
+    const detail = text && fillAdvice(text, name)
     if (status === 'running' && !this.#stepStarts.has(name)) this.#stepStarts.set(name, Date.now())
     const start = this.#stepStarts.get(name)
     const seconds = start !== undefined && status !== 'running' ? (Date.now() - start) / 1000 : undefined
@@ -144,6 +145,18 @@ export class Run {
     setCurrentDetails(renderDetails(this.view))
   }
 
+  /** Runs a wait that an operator may end with a cancellation, after which the run continues. */
+  async waitCancellably(wait: () => Promise<unknown>): Promise<void> {
+    this.view.isCancellable = true
+    try {
+      await wait()
+    } catch (error) {
+      if (!isCancellation(error)) throw error
+    } finally {
+      this.view.isCancellable = undefined
+    }
+  }
+
   /** Adds warnings to the run. Ignores undefined values and duplicates. */
   warn(...warnings: (string | undefined)[]): void {
     for (const warning of warnings) if (warning !== undefined && !this.warnings.includes(warning)) this.warnings.push(warning)
@@ -160,10 +173,15 @@ export class Run {
    * Registers a rollback action (the saga pattern). Register the action before the step that it undoes. The action must be harmless if that
    * step never ran.
    *
-   * @param failureCode - Replaces the error code of the run if this action fails.
+   * @param failureCode - If this action fails, the run ends with this error code and with the action's advice.
    */
   onRollback(name: string, undo: () => Promise<unknown>, failureCode?: ErrorCode): void {
     this.#rollbacks.push({ name, undo, failureCode })
+  }
+
+  /** The number of registered rollback actions. */
+  get rollbackCount(): number {
+    return this.#rollbacks.length
   }
 
   /** Marks the run as irreversible: discards all rollback actions, and refuses later abort requests. */
@@ -202,8 +220,8 @@ export class Run {
           this.setStep(name, 'undone')
           this.trace.rollbacks.push({ name })
         } catch (error) {
-          const { message } = rootFailure(error)
-          failures.push({ name, message, failureCode })
+          const { message, reason, next } = rootFailure(error)
+          failures.push({ name, message: failureCode ? reason : message, failureCode, next })
           this.trace.rollbacks.push({ name, problem: message })
           log.error('rollback failed', { name, error: message })
         }
@@ -216,17 +234,17 @@ export class Run {
 /** Returns the list, or undefined if the list is empty. Used to omit empty lists from results. */
 export const unlessEmpty = <T>(list: T[]): T[] | undefined => (list.length > 0 ? list : undefined)
 
-type RollbackFailure = Omit<RollbackAction, 'undo'> & { message: string }
+type RollbackFailure = Omit<RollbackAction, 'undo'> & { message: string; next?: string }
 
 function addRollbackFailures(error: unknown, failures: RollbackFailure[]): ApplicationFailure {
   const { code, reason, next, details } = rootFailure(error)
-  const failureCode = failures.find((failure) => failure.failureCode)?.failureCode
+  const decisive = failures.find(({ failureCode }) => failureCode)
   const parts = { ...details, isRollbackFailed: true }
   const list = failures.map(({ name, message }) => `${name}: ${message}`).join('; ')
   return ApplicationFailure.create({
-    type: failureCode ?? code,
+    type: decisive?.failureCode ?? code,
     nonRetryable: true,
-    ...asFailure(`${reason}. Rollback failed: ${list}`, { ...parts, next: failureCode ? ERRORS[failureCode].next : next }),
+    ...asFailure(`${reason}. Rollback failed: ${list}`, { ...parts, next: decisive?.next ?? next }),
     cause: error instanceof Error ? error : undefined,
   })
 }

@@ -22,6 +22,8 @@ export interface LockOptions {
   wait?: boolean
   /** A description of this run, such as `backup of orders`. Runs that wait for the lock display this text. */
   description: string
+  /** If true, a preempted backup gets no time to stop, because its host is unreachable. */
+  isHostLost?: boolean
 }
 
 /**
@@ -85,7 +87,7 @@ async function signalLock(resource: string, signal: typeof releaseSignal): Promi
 }
 
 /** Requests the lock of one resource, and waits until the lock is granted. Throws BUSY if the request is refused. */
-async function acquireLock(run: Run, resource: string, { operation, wait = false, description }: LockOptions): Promise<void> {
+async function acquireLock(run: Run, resource: string, { operation, wait = false, description, isHostLost }: LockOptions): Promise<void> {
   const { workflowId, runId, parent } = workflowInfo()
   const requester = { workflowId, runId, parent: parent && { workflowId: parent.workflowId, runId: parent.runId } }
   const showHolder = (holder: string | undefined) => {
@@ -93,15 +95,17 @@ async function acquireLock(run: Run, resource: string, { operation, wait = false
     run.refresh()
   }
   answers.delete(resource)
-  const lockRequest = { resource, ...requester, operation, priority: PRIORITY[operation], wait, description }
+  const lockRequest = { resource, ...requester, operation, priority: PRIORITY[operation], wait, description, isHostLost }
   const response = await control.acquireLock(lockRequest, `lock ${resource}`)
   if (!answers.has(resource)) showHolder(response?.behind)
   await condition(() => answers.has(resource)).finally(() => showHolder(undefined))
   const { granted, holder, holderId, since = 'a moment' } = answers.get(resource) as LockAnswer
   if (granted) return
+  // The holder may be a parked switch, which cannot be cancelled.
+  const advice = holderId && operation === 'failover' && (await control.adviseOnRun({ workflowId: holderId }))
   throw workflowFailure('BUSY', `${resource} is busy: ${holder ?? 'another run'} since ${since}`, {
     object: resource,
-    next: holderId && `wait for it, or cancel it: holdfast run cancel ${holderId}`,
+    next: advice || (holderId && `wait for it, or cancel it: holdfast run cancel ${holderId}`),
     details: { holder },
   })
 }

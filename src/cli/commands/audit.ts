@@ -1,36 +1,77 @@
-/** Implements `audit verify`, which checks the signed chains of the audit log. */
-import { EXIT } from '../../core/errors.ts'
+/** Implements `audit verify`, which checks the audit log and the set of records, and `audit accept-loss`. */
+import { randomUUID } from 'node:crypto'
+import { AUDIT_SCOPE, formatUndeleteCommand, listMissingKeys, type MissingRecords } from '../../contract/expected-records.ts'
+import { errors, EXIT } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
-import { type CommandContext, withServices } from '../context.ts'
+import { byOption, type CommandContext, REASON_OPTION, withServices } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 
-/** Registers `audit verify`. */
+/** Registers the `audit` commands. */
 export function addAuditCommands(program: CliCommand): void {
-  program
-    .command('audit')
-    .description('check the audit log')
-    .command('verify')
-    .description('check the signed chains, and find changed and missing records')
-    .handle(verifyAuditLog)
+  const audit = program.command('audit').description('check the audit log')
+  audit.command('verify').description('check the signed chains, and find changed and missing records').handle(verifyAuditLog)
+  audit
+    .command('accept-loss <repository>')
+    .description('sign the deletion of permanently lost records, which ends the alarm')
+    .requiredOption('--confirm <count>', 'number of missing records, as audit verify shows it')
+    .requiredOption(...REASON_OPTION)
+    .addOption(byOption())
+    .handle(acceptLoss)
 }
 
 async function verifyAuditLog(context: CommandContext): Promise<number> {
-  const { describeHeadCoverage, listIntegrityProblems, verifyAuditLogs } = await import('../../reports/audit-integrity.ts')
-  const integrity = await withServices(context, verifyAuditLogs)
-  const { ok, chains, invalidHeads } = integrity
-  const isDamaged = invalidHeads.length > 0 || chains.some(({ problems }) => problems.length > 0)
+  const { describeChain, listIntegrityProblems } = await import('../../reports/audit-integrity.ts')
+  const integrity = await withServices(context, (await import('../../reports/record-completeness.ts')).verifyRecords)
+  const { ok, chains, missingRecords, temporal } = integrity
+  const isShortened = (writer: string) => listMissingKeys(missingRecords).some((key) => key.startsWith(`${AUDIT_SCOPE}/${writer}/`))
+  const isDamaged = chains.some(({ problems }) => problems.length > 0)
   const total = chains.reduce((sum, { records }) => sum + records, 0)
-  const hasChainWithoutHead = chains.some(({ head }) => !head)
   context.output.result(integrity, [
-    ...chains.flatMap((chain) => [
-      `${chain.repository}, written by ${chain.writer}: ${plural(chain.records, 'record')}, ${chain.problems.length > 0 ? 'DAMAGED' : 'intact'}`,
-      `  ${describeHeadCoverage(chain)}`,
-    ]),
+    ...chains.map((chain) => describeChain(chain, integrity, isShortened(chain.writer))),
     ...listIntegrityProblems(integrity).map((problem) => `PROBLEM ${problem}`),
-    hasChainWithoutHead ? 'To store heads in a second repository, add it to the replicas of a source.' : undefined,
+    ...[...Map.groupBy(missingRecords, ({ repository }) => repository)].flatMap(describeLoss),
+    temporal && `Only the recovery points that the audit log names were checked. ${temporal}`,
     isDamaged ? 'The audit log is damaged or was altered. Keep the repository as it is, and find out who can write to it.' : undefined,
     ok && total > 0 ? `Checked ${plural(total, 'record')}: none is changed, and the chains have no gap.` : undefined,
     ok && total === 0 ? 'The audit log has no records.' : undefined,
   ])
-  return isDamaged ? EXIT.integrity : ok ? EXIT.ok : EXIT.unreachable
+  return isDamaged || missingRecords.length > 0 ? EXIT.integrity : ok ? EXIT.ok : EXIT.unreachable
+}
+
+function describeLoss([repository, missing]: [string, MissingRecords[]]): string[] {
+  const keys = listMissingKeys(missing)
+  return [
+    ...keys.map((key) => `PROBLEM ${repository}: ${key} is missing or invalid, and has no signed deletion`),
+    `To recover hidden objects: ${formatUndeleteCommand(repository)}`,
+    `If the loss is permanent: holdfast audit accept-loss ${repository} --confirm ${keys.length} --reason "…"`,
+  ]
+}
+
+type LossOptions = { repository: string; confirm: string; reason: string }
+
+function acceptLoss(context: CommandContext, { repository, confirm, reason }: LossOptions): Promise<void> {
+  return withServices(context, async (services, config) => {
+    const catalog = await services.catalog(repository)
+    await catalog.checkRepositoryId()
+    const { missingRecords } = await (await import('../../reports/record-completeness.ts')).verifyRecords(services, config)
+    const missing = missingRecords.filter((found) => found.repository === repository)
+    const keys = listMissingKeys(missing)
+    if (String(keys.length) !== confirm)
+      throw errors.confirmMismatch(`Cannot accept the loss: ${repository} lacks ${plural(keys.length, 'record')}, not ${confirm}`, {
+        object: repository,
+        next: 'holdfast audit verify',
+      })
+    const [runId, report] = [randomUUID(), { repository, keys, reason, requestedBy: context.actor }]
+    const record = {
+      at: new Date().toISOString(),
+      workflow: 'acceptLoss',
+      workflowId: `acceptLoss/${runId}`,
+      runId,
+      outcome: 'success',
+      report,
+    }
+    await (await import('../../repository/audit-replication.ts')).appendToAuditLogs(services, config, record, { preferred: repository })
+    for (const { scope, keys } of missing) await catalog.signDeletion(scope, keys)
+    context.output.result(report, [`Accepted the loss of ${plural(keys.length, 'record')} in ${repository}.`])
+  })
 }

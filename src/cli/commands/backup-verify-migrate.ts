@@ -16,6 +16,7 @@ import { type Failure, toFailure } from '../../temporal/runs/convert-failure.ts'
 import { formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import {
+  AS_OF_OPTION,
   byOption,
   collectRepeated,
   type CommandContext,
@@ -40,6 +41,7 @@ export function addBackupCommands(program: CliCommand): void {
     .option('-d, --description <text>', 'description of the recovery point')
     .option('--schema-version <version>', "record the version of the application's schema")
     .option('--verify <depth>', `verify the new recovery point: ${DEPTHS}`)
+    .option('--repository <name>', 'store the backup only in this repository of the source')
     .option(...DETACH_OPTION)
     .handle(runBackup)
   program
@@ -49,6 +51,7 @@ export function addBackupCommands(program: CliCommand): void {
     .option('--unverified', 'verify every unverified recovery point, and continue after a failure', false)
     .option('--keep', 'leave the restored instance running', false)
     .option('--repository <name>', 'verify the replica in this repository')
+    .option(...AS_OF_OPTION)
     .option(...RETRIEVE_OPTION)
     .option(...DETACH_OPTION)
     .handle(runVerify)

@@ -11,7 +11,8 @@ import { errors, EXIT, messageOf } from '../../core/errors.ts'
 import { findBinDir } from '../../postgres/programs.ts'
 import { ensureBackupPrograms } from '../../programs/required-programs.ts'
 import { findRepositoryId, initRepository } from '../../repository/stores/open.ts'
-import type { CommandContext } from '../context.ts'
+import { AS_OF_OPTION, type CommandContext } from '../context.ts'
+import { runUndelete } from './undelete.ts'
 import { createInstallation, planInitPaths } from '../init/create-installation.ts'
 import { addRestoreLogin, type DiscoveredServer, findServer, INIT_EXAMPLE } from '../init/find-server-and-databases.ts'
 import { formatColumns } from '../output.ts'
@@ -29,7 +30,7 @@ export function addInitCommands(program: CliCommand): void {
     .option('--keys <folder>', 'new folder for the keys (default: "keys" next to the configuration)')
     .handle(runInit)
 
-  const repository = program.command('repository').description('create a repository, or attach an existing one')
+  const repository = program.command('repository').description('create, attach or undelete a repository')
   repository
     .command('init <name>')
     .description('create a new repository, and write its ID into the configuration')
@@ -39,6 +40,12 @@ export function addInitCommands(program: CliCommand): void {
     .command('attach <name>')
     .description('write the ID of an existing repository into the configuration')
     .handle(runRepositoryAttach)
+  repository
+    .command('undelete <name>')
+    .description('preview the recovery of deleted and overwritten objects in a versioned bucket')
+    .option(AS_OF_OPTION[0], 'undo the changes after this time (default: all)', AS_OF_OPTION[2])
+    .option('--yes', 'make the changes')
+    .handle(runUndelete)
 }
 
 interface InitOptions {

@@ -17,11 +17,22 @@ import {
 } from '../../core/records.ts'
 import { findShrinkHold, findUnacceptedShrink, shrinkWarning } from '../../core/shrink.ts'
 import { listOwnerIds } from '../../repository/catalog/layout.ts'
+import { suggestUndelete } from '../../repository/undelete.ts'
 import { listRecoveryPoints, type LocatedPoint, openPoint, type PointListing } from '../../status/list-points.ts'
 import { computeSourceStats } from '../../status/growth-stats.ts'
 import { formatPruned, formatWarnings, type Lines } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { byOption, type CommandContext, DETACH_OPTION, oneOf, REASON_OPTION, RETRIEVE_OPTION, withServices } from '../context.ts'
+import {
+  AS_OF_OPTION,
+  byOption,
+  loadCommandConfig,
+  type CommandContext,
+  DETACH_OPTION,
+  oneOf,
+  REASON_OPTION,
+  RETRIEVE_OPTION,
+  withServices,
+} from '../context.ts'
 import { formatReplicas, formatSourceStats, formatUntrustedRecords } from '../format-status.ts'
 import { formatColumns } from '../output.ts'
 import { addDiffCommand } from './diff.ts'
@@ -36,11 +47,13 @@ export function addPointCommands(program: CliCommand): void {
     .option('--verified', 'only verified recovery points', false)
     .option('-t, --tag <tag>', 'only recovery points with this tag')
     .option('--signed-by <key>', 'only recovery points with a record that this key signed')
+    .option(...AS_OF_OPTION)
     .handle(listPoints)
   point
     .command('show <source> <recovery-point>')
     .description('show the contents, verifications and holds of a recovery point')
     .option('--repository <name>', 'show the replica in this repository')
+    .option(...AS_OF_OPTION)
     .handle(showPoint)
   point.command('stats <source>').description('show the number, size, age and verification of recovery points').handle(showStats)
   addDiffCommand(point)
@@ -97,10 +110,13 @@ async function listPoints(context: CommandContext, { source, kind, verified, tag
   const shown = points
     .filter((point) => !signedBy || point.signers?.includes(signedBy))
     .filter((point) => (!kind || point.kind === kind) && (!verified || point.verified) && (!tag || point.tags.includes(tag)))
-  context.output.result({ points: shown, total: shown.length, problems, replicas }, [
+  const isSuspect = points.length === 0 || problems.length > 0
+  const next = isSuspect ? await suggestUndelete((await loadCommandConfig(context)).repositories) : undefined
+  context.output.result({ points: shown, total: shown.length, problems, replicas, next }, [
     ...(shown.length === 0 ? ['no recovery points'] : formatPointTable(shown)),
     ...Object.entries(replicas).flatMap(([source, replicas]) => formatReplicas({ source, replicas })),
     ...formatUntrustedRecords(problems),
+    next,
   ])
   return problems.length > 0 ? EXIT.degraded : EXIT.ok
 }
@@ -241,14 +257,17 @@ function formatImportResult({ source, dryRun, imported, alreadyImported, remaini
 
 function formatReplicationReport({ replicas, warnings }: ReplicationReport): string[] {
   return [
-    ...replicas.flatMap(({ to, replicated, bytes: sent, verified, skipped, unlistedSkips = 0, walArchives = [], pruned }) => [
-      `${to}: ${replicated.length} replicated, ${formatBytes(sent)}, ${verified} verified there`,
-      ...replicated.map((id) => `  replicated ${id}`),
-      ...walArchives.map(({ archive, segments, bytes: size }) => `  WAL    ${archive}: ${segments} segments, ${formatBytes(size)}`),
-      ...skipped.map(({ id, reason }) => `  skipped ${id}  ${reason}`),
-      ...(unlistedSkips > 0 ? [`  skipped ${unlistedSkips} more`] : []),
-      ...formatPruned(pruned),
-    ]),
+    ...replicas.flatMap(
+      ({ to, replicated, returned = [], bytes: sent, verified, skipped, unlistedSkips = 0, walArchives = [], pruned }) => [
+        `${to}: ${replicated.length} replicated, ${formatBytes(sent)}, ${verified} verified there`,
+        ...replicated.map((id) => `  replicated ${id}`),
+        ...returned.map((id) => `  copied ${id} to the source's own repository`),
+        ...walArchives.map(({ archive, segments, bytes: size }) => `  WAL    ${archive}: ${segments} segments, ${formatBytes(size)}`),
+        ...skipped.map(({ id, reason }) => `  skipped ${id}  ${reason}`),
+        ...(unlistedSkips > 0 ? [`  skipped ${unlistedSkips} more`] : []),
+        ...formatPruned(pruned),
+      ],
+    ),
     ...formatWarnings(warnings),
   ]
 }

@@ -8,16 +8,18 @@ import { formatProgress } from '../../temporal/runs/describe.ts'
 import { formatCopyBackResult, formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import {
+  AS_OF_OPTION,
   byOption,
   collectRepeated,
   type CommandContext,
   DETACH_OPTION,
+  loadCommandConfig,
   REASON_OPTION,
   SCENARIO_OPTION,
   withInterruptSignal,
 } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
-import { restoreOffline } from '../offline/restore.ts'
+import { readOfflineDefaults, restoreOffline } from '../offline/restore.ts'
 import { addInstanceCommands, CREDENTIALS_OPTION } from './instances.ts'
 
 interface RestoreCommandOptions {
@@ -27,6 +29,7 @@ interface RestoreCommandOptions {
   reason?: string
   scenario?: string
   repository?: string
+  asOf?: string
   into?: string
   table?: string[]
   relatedTables: boolean
@@ -65,7 +68,8 @@ export function addRestoreCommands(program: CliCommand): void {
     .addOption(new Option('--mode <mode>', 'refuse existing data (empty), replace it, or add to it (upsert)').choices(MODES))
     .option('--to <time>', 'then replay the WAL up to this time, or "latest"; if the driver supports it')
     .option('--to-sequence <number>', 'omit the events after this one; if the driver supports it', Number)
-    .option('--repository <name>', 'read from this repository; with --offline, a URL such as s3://bucket/prefix')
+    .option('--repository <name>', 'read from this repository; with --offline, also a URL such as s3://bucket/prefix')
+    .option(...AS_OF_OPTION)
     .option(...CREDENTIALS_OPTION)
     .option(...SCENARIO_OPTION)
     .option(...REASON_OPTION)
@@ -83,7 +87,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--confirm <fingerprint>', 'do not ask: replace the live database if it has this fingerprint')
     .option('--no-safety-backup', 'do not back up the live database first')
     .optionsGroup('Offline restore:')
-    .option('--offline', 'restore with only a repository and keys, without Temporal or a configuration')
+    .option('--offline', 'restore with only a repository and keys, without Temporal')
     .option('--identity <file>', 'age identity to decrypt with')
     .option('--public-key <id=base64>', 'trust records that this key signed; repeatable', collectRepeated)
     .option('--engine-setting <name=value>', 'pgBackRest option, such as repo1-path=/mnt; repeatable', collectRepeated)
@@ -130,7 +134,7 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, { recoveryP
   const copyBackHint = ': the restore prints the command that copies the table into the live database'
   if (table) refuseCombination('--table', [...DRIVER_FLAGS, '--in-place'], copyBackHint)
   if (used.has('--offline'))
-    refuseCombination('--offline, which restores the whole recovery point', [...DRIVER_FLAGS, '--table', '--scenario', ...TARGET_FLAGS])
+    refuseCombination('--offline, which restores the whole recovery point', [...DRIVER_FLAGS, '--table', '--scenario', '--sequence'])
   else if (repository?.includes(':'))
     throw refuse(
       '--repository',
@@ -140,7 +144,7 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, { recoveryP
 
   if (target) {
     refuseCombination(target, ['--in-place'], '. To roll back in place, name an earlier recovery point and use --to or --to-sequence')
-    refuseCombination(target, table ? DRIVER_FLAGS : [...DRIVER_FLAGS, '--into'])
+    refuseCombination(target, table || used.has('--offline') ? DRIVER_FLAGS : [...DRIVER_FLAGS, '--into'])
     if (recoveryPoint !== undefined) throw refuse(target, 'cannot be combined with a recovery point', `leave ${recoveryPoint} out`)
   } else if (used.has('--timeline')) throw refuse('--timeline', 'needs --time', 'add --time or another target, or leave --timeline out')
 
@@ -155,18 +159,26 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, { recoveryP
   if (used.has('--into') && table && table.length > 1) throw refuse('--into', 'takes the rows of one table only', 'name one --table')
 }
 
+/** Returns the target of a point-in-time recovery, or undefined if no option sets one. */
+function getRecoveryTarget({ time, lsn, xid, restorePoint: name, sequence, endOfLog: latest, timeline }: RestoreCommandOptions) {
+  const target = { time, lsn, xid, name, sequence, latest, timeline }
+  return Object.values(target).some((value) => value !== undefined) ? target : undefined
+}
+
 /** Returns the workflow that performs the restore, and its input. */
 function selectRestoreWorkflow(options: RestoreCommandOptions) {
-  const { source, repository, scenario, table: tables, time, lsn, xid, restorePoint: name, sequence, endOfLog: latest, timeline } = options
-  const recoveryTarget = { time, lsn, xid, name, sequence, latest, timeline }
-  if (Object.values(recoveryTarget).some((value) => value !== undefined))
-    return ['pointInTimeRecovery', { source, repository, scenario, tables, target: recoveryTarget }] as const
+  const { source, repository, asOf, scenario, table: tables } = options
+  const recoveryTarget = getRecoveryTarget(options)
+  if (recoveryTarget) return ['pointInTimeRecovery', { source, repository, asOf, scenario, tables, target: recoveryTarget }] as const
 
   const { recoveryPoint = 'latest', requestedBy, reason, confirm, safetyBackup, part: parts, mode, to, toSequence } = options
   const target = options.inPlace ? 'in-place' : 'new-instance'
   const relatedTables = options.relatedTables && options.into === undefined
   const scope = tables ? { tables, relatedTables } : { parts, into: options.into, mode, to, toSequence, credentials: options.credentials }
-  return ['restore', { source, repository, scenario, recoveryPoint, requestedBy, reason, target, confirm, safetyBackup, ...scope }] as const
+  return [
+    'restore',
+    { source, repository, asOf, scenario, recoveryPoint, requestedBy, reason, target, confirm, safetyBackup, ...scope },
+  ] as const
 }
 
 /**
@@ -195,16 +207,29 @@ async function runRestore(context: CommandContext, options: RestoreCommandOption
   context.output.result(result, formatCopyBackResult(result))
 }
 
-async function runOfflineRestore({ output }: CommandContext, options: RestoreCommandOptions): Promise<number> {
+async function runOfflineRestore(context: CommandContext, options: RestoreCommandOptions): Promise<number> {
+  const { output } = context
   const { source, recoveryPoint: point = 'latest', repository, into } = options
-  const { identity: identityFile, publicKey: publicKeys, engineSetting: engineSettings = [] } = options
+  const isName = source && repository && !/[:/]/.test(repository)
+  const configured = isName ? await readOfflineDefaults(await loadCommandConfig(context), source, repository) : undefined
+  const { identity: identityFile = configured?.identityFile, publicKey: publicKeys = configured?.publicKeys } = options
   if (!source || !repository || !identityFile || !publicKeys || !into) {
-    const next = `holdfast restore --offline --repository folder:/backups --identity identity.txt --public-key <id=base64> --into /srv/restored ${source ?? 'orders'}`
+    const next = `holdfast restore --offline --repository ${configured ? repository : 'folder:/backups'} --identity identity.txt --public-key <id=base64> --into /srv/restored ${source ?? 'orders'}`
     throw errors.inputInvalid('--offline needs a source, --repository, --identity, --public-key and --into', { object: '--offline', next })
+  }
+  const engineSettings = [...(configured?.engineSettings ?? []), ...(options.engineSetting ?? [])]
+  const request = {
+    source,
+    point,
+    target: getRecoveryTarget(options),
+    repository,
+    location: configured?.location,
+    into,
+    asOf: options.asOf,
   }
   const onProgress = (progress: Progress) => output.progress(output.live ? formatProgress(progress) : progress.phase)
   const result = await withInterruptSignal((signal) =>
-    restoreOffline({ source, point, repository, identityFile, into, publicKeys, engineSettings, signal, onProgress }),
+    restoreOffline({ ...request, identityFile, publicKeys, engineSettings, signal, onProgress }),
   )
   output.result(result, [
     `restored ${result.id}`,

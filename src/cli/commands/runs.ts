@@ -1,5 +1,6 @@
 /** Implements `run`, which shows and follows workflow runs, and sends operator actions such as approve or pause. */
 import type { OptionValues } from 'commander'
+import { listRunCommands } from '../../contract/run-commands.ts'
 import { type RunView, UPDATES, viewQuery } from '../../contract/updates-and-signals.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { printable } from '../../core/format.ts'
@@ -9,7 +10,7 @@ import { formatConfirmCommand, formatDecision } from '../../temporal/runs/format
 import { formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { byOption, type CommandContext, REASON_OPTION, withTemporalClient } from '../context.ts'
-import { followRun, formatRunPhase, formatStep } from '../follow.ts'
+import { followRun, formatRunCommands, formatRunPhase, formatStep } from '../follow.ts'
 
 /** Registers `run show`, `run follow`, `run confirm`, `run cancel`, and one subcommand per workflow update, such as `run approve`. */
 export function addRunCommands(program: CliCommand): void {
@@ -43,17 +44,18 @@ export function addRunCommands(program: CliCommand): void {
   addUpdate('skipStep', 'skip-step <run> <step>')
   addUpdate('completeStep', 'complete-step <run> <step>')
   addUpdate('attestFenced', 'attest-fenced <run>').requiredOption('--second <name>', 'name of the second person')
+  addUpdate('continueUnplanned', 'continue-unplanned <run>').option('--accept-loss', 'continue even if the standby may lack writes')
 }
 
 function sendUpdate(context: CommandContext, update: keyof typeof UPDATES, values: OptionValues): Promise<void> {
-  const { run, requestedBy: actor, reason, step, second: secondPerson, plan } = values
+  const { run, requestedBy: actor, reason, step, second: secondPerson, plan, acceptLoss } = values
   return withTemporalClient(context, async (client) => {
     let planHash: string | undefined
     if (update === 'approve') {
       planHash = plan ?? (await client.workflow.getHandle(run).query(viewQuery)).plan?.hash
       if (!planHash) throw errors.approvalRefused('Cannot approve this run: it has no plan', { next: `holdfast run show ${run}` })
     }
-    const response = await updateRun(client, run, update, { actor, reason, step, secondPerson, planHash })
+    const response = await updateRun(client, run, update, { actor, reason, step, secondPerson, planHash, acceptLoss })
     context.output.result(response, [`${update}: ${response.message}`])
   })
 }
@@ -94,7 +96,8 @@ async function showRun(context: CommandContext, { run }: OptionValues): Promise<
   const { startedAt, endedAt, view, result: _, ...description } = await withTemporalClient(context, (client) => describeRunNow(client, run))
   const { status, origin, failure, viewProblem, progress = [] } = description
   const decision = view?.decision
-  context.output.result({ ...description, started: startedAt, ended: endedAt, ...view }, [
+  const commands = view ? listRunCommands(run, view) : []
+  context.output.result({ ...description, started: startedAt, ended: endedAt, ...view, commands }, [
     `${run}: ${failure?.code === 'CONFIRM_EXPIRED' ? 'EXPIRED' : status}, ${endedAt === undefined ? `since ${startedAt}` : `ended ${endedAt}`}`,
     origin && formatOrigin(origin),
     ...(failure ? [`${failure.code}: ${failure.message}`, `next: ${failure.next}`] : []),
@@ -102,6 +105,7 @@ async function showRun(context: CommandContext, { run }: OptionValues): Promise<
     ...progress.map(formatProgress).filter(Boolean),
     ...(decision ? formatDecision(decision) : []),
     decision?.kind === 'confirmation' ? `To confirm: ${formatConfirmCommand(run, decision.preview.number)}` : undefined,
+    ...formatRunCommands(commands),
   ])
 }
 

@@ -9,6 +9,7 @@ import { resolveStateDir } from '../../process/state-lock.ts'
 import { takeReadinessNotifier } from '../../process/systemd.ts'
 import { createSignInLink, findPageUrl, SIGN_IN_LINK_TERMS } from '../../server/sessions.ts'
 import { DEFAULT_WEB_PORT, temporalUiUrl } from '../../server/urls.ts'
+import { NO_SANDBOX_RISK } from '../../status/task-queues.ts'
 import { planSchedules } from '../../temporal/schedules.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { byOption, type CommandContext, getCurrentUser, type ListenOptions, parsePort, withServices } from '../context.ts'
@@ -29,7 +30,7 @@ export const ADD_SERVER_OPTIONS = {
   up: (command: CliCommand) =>
     addListenOptions(command)
       .option('--state-dir <folder>', "folder for Temporal's state (default: state, next to the configuration)", toAbsolutePath)
-      .option('--ui-port <port>', 'also serve the Temporal UI, which has no sign-in, on this loopback port')
+      .option('--ui-port <port>', 'also serve the Temporal UI, for this user and root, on this loopback port')
       .option('--no-schedules', 'create no schedules and take no first backups, as after a total loss'),
   worker: (command: CliCommand) => command.option('--roles <list>', 'comma-separated roles: control, data, host:<name>', 'control,data'),
   serve: addListenOptions,
@@ -81,6 +82,7 @@ function runUp({ wiring, options, output }: CommandContext, values: OptionValues
       const { address, namespace } = config.temporal
       const sources = Object.keys(config.sources).length
       const schedules = values['schedules'] ? planSchedules(config).length : 0
+      const { sandboxProblem: problem } = info
       // More people can read a journal or a container's log than the configuration.
       const link = process.stdout.isTTY
         ? await createSignInLink(config.access, { name: getCurrentUser(), pageUrl: await findPageUrl(config) })
@@ -89,7 +91,8 @@ function runUp({ wiring, options, output }: CommandContext, values: OptionValues
         `Holdfast ${VERSION} is up with ${plural(sources, 'source')} and ${plural(schedules, 'schedule')}. It reloads ${options.config} when you save it.`,
         `Page:      ${info.pageUrl}`,
         `Sign in:   ${link ? `${link.url} (${SIGN_IN_LINK_TERMS})` : 'holdfast sign-in prints a link'}`,
-        `Temporal:  ${address}${info.uiUrl ? ` and ${temporalUiUrl(info.uiUrl, namespace)}` : ''}, open to all users of this machine; state in ${info.stateFile}`,
+        `Temporal:  ${address}${info.uiUrl ? ` and ${temporalUiUrl(info.uiUrl, namespace)}` : ''}, ${problem ? 'open to all users of this machine' : 'only for this user and root'}; state in ${info.stateFile}`,
+        problem && `Warning:   no sandbox (${problem.reason}). ${NO_SANDBOX_RISK}\n  next: ${problem.next}; then restart`,
         notifyReady ? undefined : 'Ctrl-C stops it. To keep it running, also after a reboot: holdfast service install',
       ])
       await notifyReady?.()

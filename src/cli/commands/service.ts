@@ -9,7 +9,13 @@ import { run } from '../../process/run.ts'
 import { resolveStateDir } from '../../process/state-lock.ts'
 import { findPageUrl } from '../../server/sessions.ts'
 import { installService, uninstallService } from '../../service/install.ts'
-import { ENVIRONMENT_FILE, findSandboxObstacle, type ServiceCommand, type ServiceDefinition, UNIT_NAMES } from '../../service/unit-file.ts'
+import {
+  ENVIRONMENT_FILE,
+  findHardeningObstacle,
+  type ServiceCommand,
+  type ServiceDefinition,
+  UNIT_NAMES,
+} from '../../service/unit-file.ts'
 import { listRequiredQueues } from '../../status/task-queues.ts'
 import type { CommandContext } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
@@ -86,11 +92,11 @@ async function runInstall({ output }: CommandContext, service: ServiceDefinition
   const unit = UNIT_NAMES[command]
   const unitFile = await installService(service, output.note)
   const pageUrl = command === 'worker' ? undefined : await findPageUrl(config)
-  const obstacle = findSandboxObstacle(service)
-  output.result({ unit, unitFile, user, pageUrl, isSandboxed: !obstacle }, [
+  const obstacle = findHardeningObstacle(service)
+  output.result({ unit, unitFile, user, pageUrl, isHardened: !obstacle }, [
     `The service ${unit} is ready. It runs as ${user}, and starts after every reboot.`,
     pageUrl && `Page:     ${pageUrl} (holdfast sign-in prints a link to sign in)`,
     `Log:      sudo journalctl --unit ${unit} --follow`,
-    `Unit:     ${unitFile}${obstacle ? `, without a sandbox because ${obstacle}` : ''}`,
+    `Unit:     ${unitFile}${obstacle ? `, without systemd's hardening because ${obstacle}` : ''}`,
   ])
 }

@@ -4,7 +4,7 @@ import type { BackupSetResult } from '../../contract/results.ts'
 import type { SetRecord } from '../../core/sets.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { byOption, type CommandContext, DETACH_OPTION, REASON_OPTION, SCENARIO_OPTION, withServices } from '../context.ts'
+import { AS_OF_OPTION, byOption, type CommandContext, DETACH_OPTION, REASON_OPTION, SCENARIO_OPTION, withServices } from '../context.ts'
 import { formatColumns } from '../output.ts'
 import { EXIT } from '../../core/errors.ts'
 
@@ -20,12 +20,17 @@ export function addSetCommands(program: CliCommand): void {
     .command('restore <set> [recovery-set]')
     .description('restore a set in place after a total loss; by default the newest complete one')
     .option('--confirm <fingerprint>', 'do not ask: overwrite the systems that a preview listed with this fingerprint')
+    .option(...AS_OF_OPTION)
     .option(...SCENARIO_OPTION)
     .option(...REASON_OPTION)
     .addOption(byOption())
     .option(...DETACH_OPTION)
     .startsWorkflow('recoverSite')
-  sets.command('list [set]').description('list recovery sets, newest first').handle(listRecoverySets)
+  sets
+    .command('list [set]')
+    .description('list recovery sets, newest first')
+    .option(...AS_OF_OPTION)
+    .handle(listRecoverySets)
 }
 
 function formatBackupSetResult({ id, members, warnings }: BackupSetResult): string[] {

@@ -6,14 +6,17 @@ import { formatProgress, readActivityProgress, type RunListing } from '../../tem
 import { createOverviewCollector } from '../../status/collect.ts'
 import { describeDrillState } from '../../status/drills.ts'
 import type { Overview } from '../../status/health.ts'
+import { describeMissingSandboxes } from '../../status/task-queues.ts'
 import { type CommandContext, type OpenedServices, withServices } from '../context.ts'
 import { isAwaitingConfirmation } from '../../status/failover-groups.ts'
 import { formatConfirmCommand } from '../../temporal/runs/format-decision.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import {
+  formatGroupAlarms,
   formatReplicas,
   formatRepositoryUsage,
   formatObjectives,
+  formatSiteLosses,
   formatSourceTable,
   formatVerdict,
   formatRecoveryWindows,
@@ -82,10 +85,13 @@ export function showStatus({ output }: Pick<CommandContext, 'output'>, overview:
     return endedAt ? [] : { workflowId, type, since: startedAt, waiting }
   })
   const windows = window ? sources.flatMap(formatRecoveryWindows) : []
+  const exposure = describeMissingSandboxes(overview.queues)
   output.result({ ...shown, sources, repositories, running }, [
+    ...formatGroupAlarms(overview),
     ...formatSourceTable(overview.sources),
     ...sources.flatMap(formatObjectives),
     ...sources.flatMap(formatReplicas),
+    ...formatSiteLosses(overview.sources),
     ...repositories.map(formatRepositoryUsage),
     ...overview.drills.map((status) => `drill ${status.drill}: ${describeDrillState(status, Date.parse(overview.at))}`),
     ...(window && windows.length === 0 ? ['no recoverable window: no source archives its WAL'] : windows),
@@ -93,6 +99,7 @@ export function showStatus({ output }: Pick<CommandContext, 'output'>, overview:
       ({ type, workflowId, since, waiting }) => `running ${type} ${workflowId} since ${since}${waiting ? `: ${waiting}` : ''}`,
     ),
     '',
+    exposure && `WARNING ${exposure.detail}\n  next: ${exposure.next}`,
     ...formatVerdict(overview),
   ])
   return getStatusExitCode(overview)

@@ -17,7 +17,7 @@ import { fetchWal } from '../../repository/wal/fetch.ts'
 import type { ReadableWalArchive } from '../../repository/wal/layout.ts'
 import { pushWal } from '../../repository/wal/push.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import type { CommandContext } from '../context.ts'
+import { AS_OF_OPTION, type CommandContext } from '../context.ts'
 import { type CommandOutput, formatColumns } from '../output.ts'
 
 /** The exit code that PostgreSQL interprets as "the file is not in the archive". */
@@ -27,12 +27,17 @@ const EXIT_NOT_ARCHIVED = 1
 export function addWalCommands(program: CliCommand): void {
   const wal = program.command('wal').description('archive, fetch, list and prune WAL segments')
   wal.command('push <archive> <path>').description('archive one file; for archive_command').handle(withArchive(pushFile))
-  wal.command('fetch <archive> <name> <destination>').description('fetch one file; for restore_command').handle(withArchive(fetchFile))
+  wal
+    .command('fetch <archive> <name> <destination>')
+    .description('fetch one file; for restore_command')
+    .option(...AS_OF_OPTION)
+    .handle(withArchive(fetchFile))
   wal
     .command('list <archive>')
     .description('summarize an archive; exits with 3 if segments are missing')
     .option('--within <duration>', 'also exit with 3 if the newest file is older than this, such as 5m', parseDurationOption)
     .option('--records', 'read every record, and also exit with 3 if one is unreadable', false)
+    .option(...AS_OF_OPTION)
     .handle(withArchive(listArchive))
   wal
     .command('prune <archive> <oldest>')
@@ -168,7 +173,7 @@ function withArchive(use: (opened: OpenedArchive, values: OptionValues) => Promi
     for (const signal of STOP_SIGNALS) process.once(signal, onSignal)
     let store: Store | undefined
     try {
-      store = await openStore(name, repository)
+      store = await openStore(name, { ...repository, asOf: options.asOf })
       const wal = { archive, store, verifier: createVerifier(config.signing.publicKeys) }
       return await use({ wal, config, output, signal: controller.signal }, values)
     } catch (error) {

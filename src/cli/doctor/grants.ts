@@ -54,6 +54,8 @@ export async function fenceGrants(client: Client, { canary }: { canary: boolean 
   return [
     ...(role.replication ? [] : [`alter role ${role.name} replication;`]),
     ...(await functionGrants(client, role, ['pg_promote(boolean, integer)', 'pg_wal_replay_resume()', 'pg_read_file(text)'])),
+    ...(await functionGrants(client, role, ['pg_ls_dir(text, boolean, boolean)'])),
+    ...(await memberGrants(client, role, 'pg_read_server_files', 110_000)),
     ...(await memberGrants(client, role, 'pg_checkpoint', 150_000)),
     ...(await memberGrants(client, role, 'pg_monitor', 100_000)),
     ...(canary ? await canaryGrants(client, role) : []),

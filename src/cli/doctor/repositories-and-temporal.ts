@@ -2,11 +2,11 @@
 import type { Config } from '../../config/schema.ts'
 import { openStore } from '../../repository/stores/open.ts'
 import { probeStore } from '../../repository/stores/probe.ts'
-import type { Store } from '../../repository/stores/store.ts'
+import { type Store, tolerateDeniedCleanup } from '../../repository/stores/store.ts'
 import type { DoctorRecorder } from './report.ts'
 import { checkUrlTls, checkTemporalTls } from './tls.ts'
 import type { Client } from '@temporalio/client'
-import { countWorkers, type RequiredQueue, listRequiredQueues } from '../../status/task-queues.ts'
+import { describeMissingSandboxes, inspectQueues } from '../../status/task-queues.ts'
 import { connectClient, connectionSettings } from '../../temporal/connection.ts'
 import { reconcileSchedules } from '../../temporal/schedules.ts'
 import { listMissingSearchAttributes } from '../../temporal/runs/control.ts'
@@ -15,7 +15,7 @@ import { listMissingSearchAttributes } from '../../temporal/runs/control.ts'
 const RETRY_POLICY = { attempts: 2, firstPauseMs: 500 }
 
 /** Checks that each repository is reachable, uses TLS, and provides the storage guarantees that Holdfast relies on. */
-export async function checkRepositories({ repositories }: Config, recorder: DoctorRecorder): Promise<void> {
+export async function checkRepositories({ repositories, pruneHost }: Config, recorder: DoctorRecorder): Promise<void> {
   for (const [name, repository] of Object.entries(repositories)) {
     if (repository.type === 's3' && repository.endpoint) recorder.record(name, 'TLS', checkUrlTls(repository.endpoint))
     await recorder.guard(name, 'reachable', async () => {
@@ -23,7 +23,7 @@ export async function checkRepositories({ repositories }: Config, recorder: Doct
       const mayEmulate = repository.type === 's3' && repository.conditionalWrites === 'auto'
       const store = await openStore(name, mayEmulate ? { ...repository, conditionalWrites: 'native' } : repository, RETRY_POLICY)
       try {
-        await checkStore(name, store, recorder)
+        await checkStore(name, pruneHost ? tolerateDeniedCleanup(store) : store, recorder)
       } finally {
         store.close()
       }
@@ -41,6 +41,15 @@ async function checkStore(name: string, store: Store, recorder: DoctorRecorder):
     for (const probe of await probeStore(store))
       recorder.record(name, probe.name.replace(/^store: /, ''), { ...probe, next: probe.next ?? 'check the repository' })
   })
+  if (!store.locks) return
+  // The key may lack the permission to read this setting.
+  const lock = await store.locks.getDefault().catch(() => undefined)
+  recorder.record(name, 'object lock', {
+    ok: lock?.mode === 'COMPLIANCE',
+    detail: lock ? `new objects are locked for ${lock.days} days in ${lock.mode} mode` : 'no default retention was found',
+    next: 'to protect the backups from a thief of the storage key, see docs/ransomware.md#prepare',
+    isAdvice: true,
+  })
 }
 
 /** Checks that Temporal is reachable and has the search attributes, the schedules, and a worker on every task queue. */
@@ -54,8 +63,7 @@ export async function checkTemporal(config: Config, recorder: DoctorRecorder): P
       recorder.pass(address, 'reachable', `the namespace ${namespace} is available`)
       await recorder.guard(namespace, 'search attributes', () => checkSearchAttributes(client, namespace, recorder))
       await recorder.guard(namespace, 'schedules', () => checkSchedules(client, config, recorder))
-      for (const required of listRequiredQueues(config))
-        await recorder.guard(required.queue, 'worker', () => checkTaskQueue(client, namespace, required, recorder))
+      await recorder.guard(namespace, 'workers', () => checkWorkers(client, config, recorder))
     } finally {
       await client.connection.close()
     }
@@ -77,8 +85,11 @@ async function checkSchedules(client: Client, config: Config, recorder: DoctorRe
   else recorder.fail(namespace, 'schedules', `${differing.join(', ')} do not match the configuration`, next)
 }
 
-async function checkTaskQueue(client: Client, namespace: string, { queue, roles }: RequiredQueue, recorder: DoctorRecorder): Promise<void> {
-  const workers = await countWorkers(client, namespace, queue)
-  if (workers > 0) recorder.pass(queue, 'worker', `${workers} running`)
-  else recorder.fail(queue, 'worker', 'no worker polls this task queue', `start one: holdfast worker --roles ${roles}`)
+async function checkWorkers(client: Client, config: Config, recorder: DoctorRecorder): Promise<void> {
+  const queues = await inspectQueues(client, config, Date.now())
+  for (const { queue, roles, workers } of queues)
+    if (workers > 0) recorder.pass(queue, 'worker', `${workers} running`)
+    else recorder.fail(queue, 'worker', 'no worker polls this task queue', `start one: holdfast worker --roles ${roles}`)
+  const exposure = describeMissingSandboxes(queues)
+  if (exposure) recorder.record('workers', 'sandbox', exposure)
 }

@@ -1,7 +1,6 @@
 /** Checks the sources and their PostgreSQL servers. */
-import { constants } from 'node:fs/promises'
 import { join } from 'node:path'
-import { listArchiveOwners } from '../../config/lookup.ts'
+import { listArchiveOwners, listPgbackrestRepositories, type PgbackrestRepository } from '../../config/lookup.ts'
 import {
   type Config,
   type FailoverGroupConfig,
@@ -22,8 +21,12 @@ import { parseMajorVersion, findBinDir, readProgramVersion } from '../../postgre
 import { checkSlotWalLimit } from '../../failover/lag-and-slots.ts'
 import { checkServerHealth } from '../../failover/checks/archiver-and-slots.ts'
 import { findClusterManager } from '../../failover/checks/cluster-managers.ts'
+import { findSiteArchive } from '../../failover/checks/wal-commands.ts'
 import { siteConnectionString, resolveSiteBinDir, type Site } from '../../failover/site.ts'
-import { isAccessiblePath } from '../../repository/stores/missing-files.ts'
+import type { PgbackrestConfig } from '../../drivers/postgres-physical/config.ts'
+import { readStanzaSettings } from '../../drivers/postgres-physical/pgbackrest/config-file.ts'
+import { checkSiteLoss } from '../../status/site-loss.ts'
+import { createConnection } from '../../temporal/connection.ts'
 import type { OpenedServices } from '../context.ts'
 import { isPostgresDatabaseEmpty } from '../init/find-server-and-databases.ts'
 import type { DoctorRecorder } from './report.ts'
@@ -35,19 +38,29 @@ const PREFLIGHT_MS = 120_000
 /** Runs the preflight checks of each source, which detect problems that would fail or degrade its next backup. */
 export async function checkSources(config: Config, recorder: DoctorRecorder, services: OpenedServices): Promise<void> {
   checkArchiveOwners(config, recorder)
+  await checkSites(config, recorder, services)
   for (const [name, source] of Object.entries(config.sources)) {
-    if (usesPgbackrest(source) && !(await isReadable(source.pgbackrestConfig))) {
-      const detail = `${source.pgbackrestConfig} is not on this machine, so the host was not checked`
-      recorder.fail(name, 'preflight', detail, `also run holdfast doctor on the host ${source.host}`)
-      continue
+    const repositories: Partial<PgbackrestRepository>[] = usesPgbackrest(source) ? listPgbackrestRepositories(source) : [{}]
+    // The checks of the server are the same for every repository, and are reported once.
+    const reported = new Set<string>()
+    for (const { repository = source.repository, pgbackrestConfig } of repositories) {
+      const object = repository === source.repository ? name : `${name} in ${repository}`
+      if (pgbackrestConfig && usesPgbackrest(source) && !(await hasStanza({ ...source, pgbackrestConfig }))) {
+        const detail = `${pgbackrestConfig} is not on this machine or lacks the stanza ${source.stanza}, so the host was not checked`
+        recorder.fail(object, 'preflight', detail, `also run holdfast doctor on the host ${source.host}`)
+        continue
+      }
+      await recorder.guard(object, 'preflight', async () => {
+        const driver = await services.driver(name, undefined, undefined, repository)
+        const { versions, checks } = await driver.preflight(createSilentContext(AbortSignal.timeout(PREFLIGHT_MS)))
+        const versionTexts = Object.entries(versions).map(([component, version]) => `${component} ${version}`)
+        if (reported.size === 0) recorder.pass(object, 'versions', versionTexts.join(', '))
+        for (const check of checks.filter((check) => check.name === 'stanza' || !reported.has(`${check.name} ${check.ok}`))) {
+          reported.add(`${check.name} ${check.ok}`)
+          recorder.record(object, check.name, { ...check, next: check.next ?? `correct ${check.name} of the source` })
+        }
+      })
     }
-    await recorder.guard(name, 'preflight', async () => {
-      const driver = await services.driver(name)
-      const { versions, checks } = await driver.preflight(createSilentContext(AbortSignal.timeout(PREFLIGHT_MS)))
-      const versionTexts = Object.entries(versions).map(([component, version]) => `${component} ${version}`)
-      recorder.pass(name, 'versions', versionTexts.join(', '))
-      for (const check of checks) recorder.record(name, check.name, { ...check, next: check.next ?? `correct ${check.name} of the source` })
-    })
   }
 }
 
@@ -66,7 +79,21 @@ function checkArchiveOwners(config: Config, recorder: DoctorRecorder): void {
   }
 }
 
-const isReadable = (file: string): Promise<boolean> => isAccessiblePath(file, constants.R_OK)
+/** Returns false for a missing file, and for an unrelated one such as Debian's default pgbackrest.conf. */
+const hasStanza = ({ pgbackrestConfig, stanza }: PgbackrestConfig): Promise<boolean> =>
+  readStanzaSettings(pgbackrestConfig, stanza).then(
+    (settings) => 'pg1-path' in settings,
+    () => false,
+  )
+
+/** Checks that each source could be restored after the loss of any one site. */
+async function checkSites(config: Config, recorder: DoctorRecorder, services: OpenedServices): Promise<void> {
+  const connection = createConnection(config.temporal)
+  const options = { config, services, client: connection.connected }
+  const next = 'set the site of each repository, and replicate the source to a repository in another site: see docs/two-regions.md'
+  for (const check of await checkSiteLoss(options, Object.keys(config.sources)).finally(() => connection.close()))
+    recorder.record('sites', check.name, { ...check, next })
+}
 
 const findFailoverGroup = ({ failoverGroups }: Config, name: string, source: PostgresSourceConfig): FailoverGroupConfig | undefined =>
   Object.entries(failoverGroups).find(([groupName, group]) => groupName === source.group || group.source === name)?.[1]
@@ -148,7 +175,9 @@ export async function checkServers(config: Config, recorder: DoctorRecorder): Pr
   await checkDatabaseCoverage(config, recorder)
   for (const [name, group] of Object.entries(config.failoverGroups)) {
     for (const site of Object.keys(group.sites)) {
-      await recorder.guard(`${name}/${site}`, 'connection', async () => checkServer(await resolveSiteServer(name, group, site), recorder))
+      await recorder.guard(`${name}/${site}`, 'connection', async () =>
+        checkServer(await resolveSiteServer(config, name, group, site), recorder),
+      )
     }
   }
 }
@@ -184,20 +213,25 @@ async function listSourceServers(config: Config, name: string, source: PostgresS
   }))
 }
 
-async function resolveSiteServer(groupName: string, group: FailoverGroupConfig, name: string): Promise<ServerTarget> {
+async function resolveSiteServer(config: Config, groupName: string, group: FailoverGroupConfig, name: string): Promise<ServerTarget> {
   const { password, replicationPassword: _, ...database } = group.database
-  const config = group.sites[name] as FailoverGroupConfig['sites'][string]
-  const binDir = await resolveSiteBinDir(config)
-  const site: Site = { ...config, name, binDir, database: { ...database, ...(password && { password: await resolveSecret(password) }) } }
+  const siteConfig = group.sites[name] as FailoverGroupConfig['sites'][string]
+  const binDir = await resolveSiteBinDir(siteConfig)
+  const site: Site = {
+    ...siteConfig,
+    name,
+    binDir,
+    database: { ...database, ...(password && { password: await resolveSecret(password) }) },
+  }
   return {
     object: `${groupName}/${name}`,
     connection: siteConnectionString(site),
-    binDir: config.binDir,
+    binDir: siteConfig.binDir,
     sameVersion: true,
     async state() {
       const manager = await findClusterManager(site, true)
       return [
-        ...(await checkServerHealth(site)),
+        ...(await checkServerHealth(site, findSiteArchive(config, group, site))),
         { name: 'cluster manager', ok: !manager, detail: 'no other cluster manager found', ...manager },
       ]
     },

@@ -4,12 +4,14 @@ import { type Config, isPostgres, type SourceConfig } from '../../config/schema.
 import type { RequiredProgram } from '../../drivers/driver.ts'
 import { loadDriver } from '../../drivers/registry.ts'
 import { run } from '../../process/run.ts'
+import { findSandboxProblem } from '../../process/sandbox.ts'
+import { NO_SANDBOX_RISK } from '../../status/task-queues.ts'
 import type { DoctorRecorder } from './report.ts'
 
 const TIMEOUT_MS = 30_000
 const SITE_PROGRAMS = ['psql', 'initdb', 'pg_rewind', 'pg_basebackup', 'pg_controldata', 'pg_waldump']
 
-/** Runs each required program to read its version. */
+/** Runs each required program to read its version, and tests the sandbox. */
 export async function checkTools(config: Config, recorder: DoctorRecorder): Promise<void> {
   const checks = (await listRequiredTools(config)).map((tool) =>
     recorder.guard(tool.program, 'version', async () =>
@@ -17,6 +19,9 @@ export async function checkTools(config: Config, recorder: DoctorRecorder): Prom
     ),
   )
   await Promise.all(checks)
+  const problem = await findSandboxProblem()
+  if (problem) recorder.fail('bwrap', 'sandbox', `${problem.reason}. ${NO_SANDBOX_RISK}`, problem.next)
+  else recorder.pass('bwrap', 'sandbox', 'this user can create a sandbox for restored data')
   recorder.all.sort((a, b) => (a.object < b.object ? -1 : 1))
 }
 

@@ -14,6 +14,7 @@ import {
   queryRows,
   withClient,
 } from '../../postgres/client.ts'
+import { addEnvironmentParameters } from '../../postgres/connection-parameters.ts'
 import { isPortOpen } from '../../process/wait.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
 
@@ -26,22 +27,18 @@ export interface FindServerOptions {
 }
 
 const SOCKET_FOLDERS = ['/var/run/postgresql', '/tmp']
-const LIBPQ_VARIABLES = {
-  ...{ host: 'PGHOST', hostaddr: 'PGHOSTADDR', port: 'PGPORT', user: 'PGUSER', password: 'PGPASSWORD', dbname: 'PGDATABASE' },
-  ...{ passfile: 'PGPASSFILE', sslmode: 'PGSSLMODE', sslrootcert: 'PGSSLROOTCERT', sslcert: 'PGSSLCERT', sslkey: 'PGSSLKEY' },
-}
 
 /**
  * Finds a PostgreSQL server and lists its databases. Uses the server named by `connection` or by the libpq environment variables, and
  * otherwise searches this machine.
  *
  * @returns Undefined if no server was named and none runs locally.
+ * @throws CONFIG_INVALID if a libpq environment variable is not supported.
  * @throws SOURCE_UNREACHABLE if the named server is unreachable, or if a server rejects the login and no other login succeeds.
  */
 export async function findServer(options: FindServerOptions): Promise<DiscoveredServer | undefined> {
   const { connection, env = process.env, socketFolders = SOCKET_FOLDERS } = options
-  const fromEnvironment = Object.entries(LIBPQ_VARIABLES).flatMap(([param, name]) => (env[name] ? [[param, env[name]]] : []))
-  const params: ConnectionParams = { ...Object.fromEntries(fromEnvironment), ...(connection !== undefined && parseConnection(connection)) }
+  const params = addEnvironmentParameters(connection === undefined ? {} : parseConnection(connection), env)
   const host = params['host'] ?? params['hostaddr']
   const endpoints = host === undefined ? await findLocalEndpoints(socketFolders, params['port']) : [{}]
   const users = params['user'] === undefined ? [...new Set([systemUser(), 'postgres'])] : [params['user']]

@@ -4,15 +4,22 @@
  */
 import { appendFile, mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import type { DriverContext } from '../../core/progress.ts'
 import type { EngineBackupReference, Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import type { ReplayStopTarget } from '../../drivers/job.ts'
+import type { InstanceDirs } from '../../drivers/postgres-physical/engine.ts'
+import { provideForkSegments } from '../../drivers/postgres-physical/fork-segments.ts'
 import { linkShortPath, shortPath } from '../../drivers/kit/scratch-dir.ts'
 import { installGuard } from '../../drivers/postgres-physical/install-wal-guard.ts'
 import { getBackupReference, writeRestoreConfig } from '../../drivers/postgres-physical/pgbackrest/config-file.ts'
-import { openStanza } from '../../drivers/postgres-physical/pgbackrest/stanza.ts'
-import { getRequiredSettings, readControlData, writeAutoConf } from '../../drivers/postgres-physical/recovery-settings.ts'
+import { planStanzaRecovery } from '../../drivers/postgres-physical/pgbackrest/engine.ts'
+import { openStanza, type Stanza } from '../../drivers/postgres-physical/pgbackrest/stanza.ts'
+import { pitrBaseFromManifest } from '../../drivers/postgres-physical/pitr-bases.ts'
+import { findStopLsn } from '../../drivers/postgres-physical/time-target.ts'
+import { getRequiredSettings, readControlData, recoverySettings, writeAutoConf } from '../../drivers/postgres-physical/recovery-settings.ts'
 import { formatSettings } from '../../postgres/server-settings.ts'
-import { createInstanceDirs } from '../../drivers/postgres-physical/restore.ts'
+import { createInstanceDirs, toTargetTimeline } from '../../drivers/postgres-physical/restore.ts'
 import { giveToPostgres, resolvePostgresUser, scratchSocketDir } from '../../postgres/isolated-instance.ts'
 import { findBinDir } from '../../postgres/programs.ts'
 import { pathExists } from '../../repository/stores/missing-files.ts'
@@ -21,24 +28,35 @@ import type { OfflineTarget } from '../../download/plain-files.ts'
 
 export interface OfflineClusterOptions extends OfflineTarget {
   signal: AbortSignal
+  asOf?: string
   /** pgBackRest options that override those in the manifest. */
   settings: Record<string, string>
+  /** The target of a point-in-time recovery, and the recovery points from which to choose the base backup. */
+  recovery?: { target: ReplayStopTarget; manifests: Manifest[] }
 }
 
 /**
- * Restores a pgBackRest backup into a data directory, without starting the server. Once started, the server replays all archived WAL and
- * then accepts writes.
+ * Restores a pgBackRest backup into a data directory, without starting the server. Once started, the server replays the archived WAL, up to
+ * the target if there is one, and then accepts writes.
+ *
+ * @param selected - The recovery point to restore. With a target, it only locates the pgBackRest repository.
+ * @returns The manifest of the restored backup, the created files, and the commands to run next.
+ * @throws TARGET_OUT_OF_RANGE if no backup has contiguous WAL up to the target.
  */
-export async function restoreCluster(manifest: Manifest, source: ArtifactSource, options: OfflineClusterOptions) {
-  const reference = getBackupReference(manifest)
-  const { into } = options
+export async function restoreCluster(selected: Manifest, source: ArtifactSource, options: OfflineClusterOptions) {
+  const location = getBackupReference(selected)
+  const { into, recovery } = options
   await giveToPostgres(into)
   const dirs = await createInstanceDirs(into)
   const { dataDir, workDir } = dirs
-  const pgbackrestConfig = await writeRestoreConfig(manifest, source, workDir, { ...readS3SettingsFromEnv(reference), ...options.settings })
-  const stanza = openStanza({ pgbackrestConfig, stanza: reference.stanza })
+  const pgbackrestConfig = await writeRestoreConfig(selected, source, workDir, { ...readS3SettingsFromEnv(location), ...options.settings })
+  const stanza = openStanza({ pgbackrestConfig, stanza: location.stanza, asOf: options.asOf })
+  const plan = recovery && { ...recovery, ...(await planStanzaRecovery(stanza, recovery.target, recovery.manifests)) }
+  const manifest = plan?.manifests.find(({ reference }) => reference?.label === plan.label) ?? selected
+  const reference = getBackupReference(manifest)
   await stanza.requireUnchanged(reference)
   await stanza.restore(reference.label, dirs, options)
+  const targetSettings = plan && (await prepareTarget(stanza, manifest, { ...plan.target, timeline: plan.timeline }, dirs, options))
   await mkdir(join(into, 'socket'), { mode: 0o755 })
   await giveToPostgres(join(into, 'socket'))
   const guard = await installGuard(dirs)
@@ -46,6 +64,7 @@ export async function restoreCluster(manifest: Manifest, source: ArtifactSource,
     ...(await completeConfiguration(dataDir)),
     restore_command: guard(stanza.restoreCommand(dirs)),
     recovery_target_timeline: 'latest',
+    ...targetSettings,
     // The restored cluster must never write to the original stanza.
     archive_mode: 'off',
     ...ISOLATION_SETTINGS,
@@ -55,7 +74,25 @@ export async function restoreCluster(manifest: Manifest, source: ArtifactSource,
   }
   await writeAutoConf(dataDir, settings)
   await linkShortPath(into)
-  return { files: [dataDir, pgbackrestConfig], next: await listStartCommands(dataDir, into) }
+  return { manifest, files: [dataDir, pgbackrestConfig], next: await listStartCommands(dataDir, into, plan !== undefined) }
+}
+
+/** Prepares a restored data directory for replay up to a target, and returns the `recovery_target*` settings. */
+async function prepareTarget(
+  stanza: Stanza,
+  manifest: Manifest,
+  target: ReplayStopTarget & { timeline: number },
+  dirs: InstanceDirs,
+  context: DriverContext,
+) {
+  const { timeline, time } = target
+  const listing = await stanza.archive(manifest.consistency.systemId)
+  const binDir = await findBinDir({ version: await readMajorVersion(dirs.dataDir), server: true })
+  const fetch = (wal: string, to: string) => stanza.archiveGet(wal, to, dirs)
+  const wal = { ...context, listing, timeline, base: pitrBaseFromManifest(manifest), fetch, walDir: join(dirs.workDir, 'wal'), binDir }
+  const stop = time === undefined ? target : { lsn: await findStopLsn(wal, time) }
+  await provideForkSegments(wal, dirs.dataDir)
+  return { ...recoverySettings(stop, toTargetTimeline(timeline, listing)), recovery_target_action: 'promote' }
 }
 
 /** Overrides for the source's postgresql.conf, so that the restored cluster writes nothing outside its directory. */
@@ -86,7 +123,7 @@ function readS3SettingsFromEnv(reference: EngineBackupReference): Record<string,
 export const PORT = '5432'
 
 /** Returns the commands that start the cluster and connect to it, in order. */
-export async function listStartCommands(dataDir: string, into: string): Promise<string[]> {
+export async function listStartCommands(dataDir: string, into: string, hasTarget = false): Promise<string[]> {
   const user = resolvePostgresUser(undefined)
   const runAs = user ? `runuser -u ${user} -- ` : ''
   const major = await readMajorVersion(dataDir)
@@ -98,7 +135,7 @@ export async function listStartCommands(dataDir: string, into: string): Promise<
   return [
     `# PostgreSQL ${major}. It accepts only connections through the socket in ${socket}; to change that, set listen_addresses in ${join(dataDir, 'postgresql.auto.conf')}`,
     ...(link === into ? [] : [linkNote]),
-    `# To stop before a mistake, first add recovery_target_time = '2026-01-15 12:00:00+00' and recovery_target_action = 'promote' to that file`,
+    ...(hasTarget ? [] : ['# It replays all archived WAL. To stop before a mistake, restore again with --time']),
     ...(found ? [] : [`# PostgreSQL ${major} is not installed on this machine: install it, then restore again`]),
     `${runAs}${program('pg_ctl')} -D ${quoteShellArg(dataDir)} -l ${quoteShellArg(join(into, 'log'))} -t 3600 -w start`,
     `${runAs}${program('psql')} -h ${quoteShellArg(socket)} -p ${PORT} -U postgres -d postgres`,

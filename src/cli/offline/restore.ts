@@ -3,10 +3,17 @@ import { mkdir, rm } from 'node:fs/promises'
 import { resolve } from 'node:path'
 import { omissionWarnings } from '../../core/omissions.ts'
 import { type Catalog, createCatalog } from '../../repository/catalog/catalog.ts'
+import { describeMissingRecords } from '../../contract/expected-records.ts'
+import { pointPrefix, sourcePrefix } from '../../repository/catalog/layout.ts'
+import type { Store } from '../../repository/stores/store.ts'
 import { createVerifier } from '../../repository/catalog/signing.ts'
 import { readKeyFile } from '../../config/keys.ts'
-import type { RepositoryConfig } from '../../config/schema.ts'
-import { refuseOnlySafetyBackups } from '../../core/select-point.ts'
+import { getSourceConfig, listPgbackrestRepositories, selectRepositories } from '../../config/lookup.ts'
+import { type Config, type RepositoryConfig, usesPgbackrest } from '../../config/schema.ts'
+import { readStanzaSettings } from '../../drivers/postgres-physical/pgbackrest/config-file.ts'
+import type { ReplayStopTarget } from '../../drivers/job.ts'
+import { mapConcurrently } from '../../process/concurrency.ts'
+import { listPointWarnings, refuseOnlySafetyBackups } from '../../core/select-point.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -19,13 +26,41 @@ export interface OfflineRequest extends OfflineTarget {
   source: string
   /** A recovery point ID, or `latest`. */
   point: string
+  /** The target of a point-in-time recovery, which then determines the recovery point. */
+  target?: ReplayStopTarget
+  /** The URL of the repository, or its name if `location` is set. */
   repository: string
+  location?: RepositoryConfig
+  /** Reads the repository as it was at this time (ISO 8601). */
+  asOf?: string
   identityFile: string
   /** Trusted signing keys, each as `id=base64`. */
   publicKeys: string[]
   /** pgBackRest options, each as `name=value`, that override those stored with a physical recovery point. */
   engineSettings: string[]
   signal: AbortSignal
+}
+
+/**
+ * Reads the fields of an offline restore from the configuration, for a repository that is given by name. The pgBackRest options, which
+ * include the credentials, are empty if this host lacks the pgBackRest configuration of that repository.
+ *
+ * @throws NOT_FOUND if the source has no such repository.
+ */
+export async function readOfflineDefaults(config: Config, name: string, repository: string) {
+  const source = getSourceConfig(config, name)
+  selectRepositories(source, name, repository)
+  let settings = {}
+  if (usesPgbackrest(source))
+    for (const found of listPgbackrestRepositories(source))
+      if (found.repository === repository) settings = await readStanzaSettings(found.pgbackrestConfig, source.stanza).catch(() => ({}))
+  const toPairs = (values: object) => Object.entries(values).map((pair) => pair.join('='))
+  return {
+    location: config.repositories[repository],
+    identityFile: config.encryption.identityFile,
+    publicKeys: toPairs(config.signing.publicKeys),
+    engineSettings: toPairs(settings).filter((pair) => pair.startsWith('repo1-')),
+  }
 }
 
 /**
@@ -38,26 +73,38 @@ export interface OfflineRequest extends OfflineTarget {
  * @throws INTEGRITY if an artifact is missing or damaged.
  */
 export async function restoreOffline(request: OfflineRequest) {
-  const { source, repository, identityFile, signal } = request
+  const { source, target, repository, identityFile, signal } = request
   const into = resolve(request.into)
   const settings = parseNameValuePairs(request.engineSettings, '--engine-setting', 'repo1-path=/mnt/backups')
   const verifier = createVerifier(parsePublicKeys(request.publicKeys))
   await readKeyFile('identity', identityFile)
-  const store = await openStore(repository, parseRepository(repository))
+  const store = await openStore(repository, { ...(request.location ?? parseRepository(repository)), asOf: request.asOf })
   try {
     const catalog = createCatalog({ store, verifier })
-    const { manifest, warnings } = await selectManifest(catalog, request)
+    const { manifest, warnings } = await selectManifest(catalog, store, request)
+    if (target && !manifest.reference)
+      throw errors.inputInvalid(`Cannot recover ${source} to a point in time with --offline: it was not backed up with pgBackRest`, {
+        object: source,
+        next: 'leave the target out, and follow the commands that the restore prints',
+      })
+    const points = target ? await catalog.listPoints(source) : []
+    const manifests = await mapConcurrently(points, async ({ id }) => (await catalog.readManifest(source, id)).manifest)
     const artifacts = createArtifactSource({ store, identityFile, findHeaders: catalog.headers(), signal })
     await mkdir(into, { mode: 0o700 }).catch((cause: NodeJS.ErrnoException) => {
       const reason = cause.code === 'EEXIST' ? 'it already exists' : cause.message
       throw errors.inputInvalid(`Cannot create ${into}: ${reason}`, { object: into, next: 'name a new folder with --into', cause })
     })
     try {
-      const restored = manifest.reference
-        ? await restoreCluster(manifest, artifacts, { ...request, into, settings })
-        : await restoreFiles(manifest, artifacts, { ...request, into })
-      const recorded = [...manifest.warnings, ...omissionWarnings(manifest.omissions)]
-      return { id: manifest.id, warnings: [...warnings, ...recorded.map((warning) => `from the backup: ${warning}`)], ...restored }
+      const { manifest: used, ...restored } = manifest.reference
+        ? await restoreCluster(manifest, artifacts, { ...request, into, settings, recovery: target && { target, manifests } })
+        : { manifest, ...(await restoreFiles(manifest, artifacts, { ...request, into })) }
+      const base = points.find(({ id }) => id === used.id)
+      const recorded = [...used.warnings, ...omissionWarnings(used.omissions)]
+      return {
+        id: used.id,
+        warnings: [...(base ? listPointWarnings(base, points) : warnings), ...recorded.map((warning) => `from the backup: ${warning}`)],
+        ...restored,
+      }
     } catch (error) {
       await rm(into, { recursive: true, force: true, maxRetries: 5 })
       if (!hasErrorCode(error, 'NOT_FOUND')) throw error
@@ -120,13 +167,22 @@ const MAX_SUGGESTED_IDS = 5
  * Reads the manifest of the requested recovery point, given as an ID or as `latest`. `latest` considers only recovery points that are
  * signed with a trusted key, and `chooseForRestore` picks among them.
  */
-async function selectManifest(catalog: Catalog, request: OfflineRequest): Promise<{ manifest: Manifest; warnings: string[] }> {
+async function selectManifest(
+  catalog: Catalog,
+  store: Store,
+  request: OfflineRequest,
+): Promise<{ manifest: Manifest; warnings: string[] }> {
   const { source, point, repository } = request
   if (point !== 'latest') return { manifest: await readManifestById(catalog, request), warnings: [] }
   const { points, problems } = await catalog.scan(source)
   refuseOnlySafetyBackups(points)
   const found = chooseForRestore(points, Date.now())
-  if (found) return { manifest: (await catalog.readManifest(source, found.id)).manifest, warnings: found.warnings }
+  if (found) {
+    const keys = [...problems.map(({ key }) => key), ...(request.asOf ? [] : await listHiddenKeys(store, source))]
+    const later = keys.filter((key) => key > pointPrefix(source, found.id) && key.startsWith(sourcePrefix(source)))
+    const warnings = later.length > 0 ? [describeMissingRecords(repository, found.id, later), ...found.warnings] : found.warnings
+    return { manifest: (await catalog.readManifest(source, found.id)).manifest, warnings }
+  }
   const problem = problems[0]
   if (problem) {
     throw errors.signatureInvalid(`${repository} has no recovery point of ${source} that these keys signed: ${problem.message}`, {
@@ -135,6 +191,12 @@ async function selectManifest(catalog: Catalog, request: OfflineRequest): Promis
     })
   }
   throw errors.notFound(`${repository} has no recovery point of ${source}`, { object: source, next: CHECK_ADDRESS_HINT })
+}
+
+/** Lists the records of a source that have a delete marker. Empty if the store has no versions, or the key may not list them. */
+async function listHiddenKeys({ versions }: Store, source: string): Promise<string[]> {
+  const histories = await Array.fromAsync(versions?.list(sourcePrefix(source)) ?? []).catch(() => [])
+  return histories.flatMap(({ key, markers }) => (markers.some(({ isCurrent }) => isCurrent) && key.endsWith('.json') ? key : []))
 }
 
 /**

@@ -1,4 +1,4 @@
-/** The schema of `access`: authentication and roles for the web UI and the API. */
+/** The schema of `access`: authentication and roles for the web UI and the API, and the folders that requests may name. */
 import { z } from 'zod'
 import { ROLES } from '../../contract/queues-and-roles.ts'
 import { duration, secret } from './values.ts'
@@ -36,6 +36,11 @@ export const accessSchema = z.strictObject({
   sessionsDir: z.string().default('sessions').describe('folder for the hashes of sessions and sign-in links; the server writes to it'),
   sessionLifetime: duration.default('12h').describe('how long a sign-in by link or OIDC lasts'),
   credentialsDir: z.string().default('credentials').describe('folder on the workers with the files that a restore may name as credentials'),
+  importDirs: z.array(z.string().min(1)).default(['to-import']).describe('folders on the workers from which backups may be imported'),
+  restoreDirs: z
+    .array(z.string().min(1))
+    .default(['restored-data'])
+    .describe('folders on the workers below which a restore with --into may write; the offline restore is not restricted'),
   oidc: oidcSchema.optional().describe('sign-in by OpenID Connect; users who match no entry of groups or emails are refused'),
   proxy: proxySchema.optional().describe('a reverse proxy that authenticates users'),
 })

@@ -5,6 +5,7 @@ import { duration, name, taskHost } from './values.ts'
 /** An entry of `scenarios`: a kind of disaster, such as the loss of a region. */
 export const scenarioSchema = z.strictObject({
   description: z.string().optional().describe('what happens in this scenario; shown in notices and reports'),
+  lose: name.optional().describe('site that is lost, which a drill of this scenario may not use; `nothing` if no site is lost'),
   rto: duration.optional().describe('recovery time objective, like 1h'),
   rpo: duration.optional().describe('recovery point objective, like 15m; 0s allows no loss'),
   people: z
@@ -39,6 +40,7 @@ export const drillSchema = z.discriminatedUnion('scope', [
     source: name.optional().describe('source to restore; specify either source or set'),
     set: name.optional().describe('set to restore'),
     from: z.enum(['newest', 'random', 'random-time']).default('newest').describe('recovery point, or moment in the WAL, to restore'),
+    host: name.optional().describe('host that restores the sources whose own host is in the site that the scenario loses'),
     ...common,
   }),
   z.strictObject({ scope: z.literal('rehearsal'), group, host: taskHost.optional(), ...common }),

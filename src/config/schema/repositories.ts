@@ -46,7 +46,8 @@ const limit = z
     'warn must be less than max',
   )
   .optional()
-const limitFields = { limit, bandwidth: bandwidthSchema.optional(), concurrentBackups }
+const site = name.optional().describe('site or region whose loss would make this repository unavailable, like east')
+const commonFields = { site, limit, bandwidth: bandwidthSchema.optional(), concurrentBackups }
 
 /** A repository ID, which is a GUID. */
 export const repositoryId = z.guid()
@@ -73,13 +74,13 @@ const s3Repository = z.strictObject({
       'how overwriting is prevented: native sends If-None-Match, emulated checks before and after each write, auto tests the store',
     ),
   uploadConcurrency: z.number().int().min(1).max(16).default(4).describe('number of parts to upload concurrently'),
-  ...limitFields,
+  ...commonFields,
 })
 const folderRepository = z.strictObject({
   type: z.literal('folder'),
   id,
   path: z.string().describe('folder that all workers can reach'),
-  ...limitFields,
+  ...commonFields,
 })
 const sshRepository = z.strictObject({
   type: z.literal('ssh'),
@@ -90,10 +91,11 @@ const sshRepository = z.strictObject({
   path: z.string().regex(/^\//, 'must be an absolute path').describe('folder on that host, which must exist'),
   identityFile: z.string().optional().describe('private key without a passphrase; by default as in ssh_config'),
   knownHostsFile: z.string().optional().describe('known_hosts file with the host key; by default as in ssh_config'),
-  ...limitFields,
+  ...commonFields,
 })
 
 /** An entry of `repositories`: an S3 bucket, a local directory, or a directory on an SSH host. */
 export const repositorySchema = z.discriminatedUnion('type', [s3Repository, folderRepository, sshRepository])
-export type RepositoryConfig = z.infer<typeof repositorySchema>
+/** The settings of a repository. `asOf` is not in holdfast.yaml: see `viewConfigAsOf`. */
+export type RepositoryConfig = z.infer<typeof repositorySchema> & { asOf?: string }
 export type SshRepositoryConfig = z.infer<typeof sshRepository>

@@ -50,7 +50,7 @@ const keepLast = z
   .positive()
   .optional()
   .meta({ default: DEFAULT_KEEP_LAST })
-  .describe('number of newest recovery points to keep, in addition to the other rules')
+  .describe('number of newest recovery points to keep, and of days for which the newest is kept; in addition to the other rules')
 const rules = { keepLast, keepWithin, ...periods, kinds }
 
 /** The schema of a source's `retention` setting. The schema has no default value; callers add one with `.prefault({})`. */

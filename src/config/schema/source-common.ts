@@ -24,6 +24,10 @@ const replicaTarget = z.union([
     newest: z.number().int().positive().optional().describe('replicate only this number of the newest recovery points'),
     schedule: replicaSchedule.optional().describe('when to replicate; by default after each backup'),
     wal: z.boolean().default(true).describe('also replicate the WAL archived with holdfast wal push, for point-in-time recovery'),
+    pgbackrestConfig: z
+      .string()
+      .optional()
+      .describe('for a source that uses pgBackRest: path of a second configuration file, whose repo1 is in the site of this replica'),
     verify: z.enum(['list', 'read']).default('read').describe('verification depth for each replica'),
   }),
 ])

@@ -165,7 +165,7 @@ function toSourceError(error: unknown, bucket: string): unknown {
   const sourceCode = SOURCE_ERROR_CODES[code]
   if (!sourceCode) return error
   const generic = sourceCode === 'SOURCE_UNFIT' ? 'grant the permissions listed in src/drivers/bucket/README.md' : ERRORS[sourceCode].next
-  const next = error.next === ERRORS[code].next ? generic : error.next
+  const next = error.next === ERRORS[code].next || getS3ErrorName(error) === 'AccessDenied' ? generic : error.next
   return new HoldfastError(sourceCode, message, { object: bucket, cause: error, retryable, next })
 }
 

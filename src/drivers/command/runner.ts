@@ -2,6 +2,7 @@
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
 import type { VerificationCheck } from '../../core/records.ts'
+import { maskSecrets } from '../../observability/redaction.ts'
 import type { Command } from '../../process/command.ts'
 import { run, type RunResult } from '../../process/run.ts'
 import type { Job } from '../job.ts'
@@ -66,13 +67,13 @@ async function prepareCommand(
 ) {
   const env: Record<string, string> = {}
   for (const [name, reference] of Object.entries(config.env)) env[name] = await secret(reference)
-  // Commands may echo a secret, for example in an error about a wrong password. Very short values would match unrelated text.
-  const secrets = Object.values(env).filter((value) => value.length > 3)
+  // Commands may echo a secret, for example in an error about a wrong password.
+  const secrets = Object.values(env)
   for (const [name, value] of Object.entries({ source, ...variables })) env[`HOLDFAST_${name.toUpperCase()}`] = value
   return {
     command: { program, args, env, user: config.osUser },
     timeoutMs: parseDurationSeconds(config.timeout) * 1000,
-    redact: (text: string) => secrets.reduce((rest, value) => rest.replaceAll(value, '***'), text),
+    redact: (text: string) => maskSecrets(text, secrets),
   }
 }
 

@@ -33,9 +33,12 @@ export async function createMarkedDir(dir: string, osUser?: string): Promise<voi
   if (user) await chown(dir, user.uid, user.gid)
 }
 
+/** Returns true if the path is a scratch directory with a marker file. */
+export const isMarkedDir = (dir: string): Promise<boolean> => pathExists(join(dir, MARKER_FILE))
+
 /** Creates a scratch directory with a marker file if the directory is missing. An existing scratch directory keeps its contents. */
 export async function ensureMarkedDir(dir: string): Promise<void> {
-  if (!(await pathExists(join(dir, MARKER_FILE)))) await createMarkedDir(dir)
+  if (!(await isMarkedDir(dir))) await createMarkedDir(dir)
 }
 
 /**
@@ -50,7 +53,12 @@ export async function removeMarkedDir(dir: string): Promise<void> {
   // The record and the marker are removed last, so that a retry after a kill still recognizes the directory.
   // Node's `rm` would list all files in memory.
   const contents = [resolve(dir), '-mindepth', '1', '-maxdepth', '1', '!', '-name', MARKER_FILE, '!', '-name', INSTANCE_RECORD_FILE]
-  await run({ program: 'find', args: [...contents, '-exec', 'rm', '-rf', '--', '{}', '+'] })
+  const runOnContents = (...command: string[]) => run({ program: 'find', args: [...contents, '-exec', ...command, '--', '{}', '+'] })
+  await runOnContents('rm', '-rf').catch(async () => {
+    // A scratch server may have removed the permissions of its folders.
+    await runOnContents('chmod', '-R', 'u+rwX')
+    await runOnContents('rm', '-rf')
+  })
   await rm(join(dir, INSTANCE_RECORD_FILE), { force: true })
   await rm(dir, { recursive: true, force: true })
 }

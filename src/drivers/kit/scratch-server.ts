@@ -1,14 +1,20 @@
 /**
- * Starts temporary database servers on restored data, and waits until they are ready. A driver that uses this module must set
- * `startsServers: true`, so that Holdfast stops the servers before it deletes their directories.
+ * Starts temporary database servers on restored data in the sandbox, and waits until they are ready. A driver that uses this module must
+ * set `startsServers: true`, so that Holdfast stops the servers before it deletes their directories.
+ *
+ * A server can write only to `serverDir`, so the worker must not trust the files in it. The rest of the scratch directory, with the
+ * instance record and the server's address, is out of the server's reach.
  */
 import { once } from 'node:events'
-import { readFile } from 'node:fs/promises'
+import { chmod, chown, mkdir, readFile } from 'node:fs/promises'
 import { type AddressInfo, createServer } from 'node:net'
 import { join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
+import type { Command } from '../../process/command.ts'
 import { listMarkedPids, markerEnv, processesIn, stopMarked, stopProcessesIn } from '../../process/find-processes.ts'
-import { run } from '../../process/run.ts'
+import { resolveRunAsUser, SCRATCH_USER } from '../../process/launch.ts'
+import { run, startDaemon } from '../../process/run.ts'
+import { type Sandbox, sandboxed } from '../../process/sandbox.ts'
 import { until } from '../../process/wait.ts'
 import { createMarkedDir, removeMarkedDir, requireMarkedDir } from './scratch-dir.ts'
 
@@ -18,12 +24,22 @@ export interface ServerJob {
   signal?: AbortSignal
 }
 
+/** The command of a server, which must stay in the foreground, and the resources that it needs besides `serverDir`. */
+export interface ServerCommand extends Pick<Command, 'program' | 'args'>, Pick<Sandbox, 'readable' | 'writable' | 'listens'> {
+  /** Files that the worker wrote for the server. They are mounted read-only, and a root worker makes `SCRATCH_USER` their owner. */
+  inputs?: readonly string[]
+}
+
 /** How to start the server of one engine. */
 export interface ScratchServer {
   /** The engine's name, for messages. */
   engine: string
-  /** Starts the server, usually with `startDetached`. The server must run in `job.dir` and log to `serverLogPath`. */
-  start(): Promise<unknown>
+  /** Writes the files that the server needs, and returns its command. Called before each start. */
+  prepare(): Promise<ServerCommand>
+  /** If true, the server stops when the worker exits. */
+  isTied?: boolean
+  /** Only for a server that loads no restored data: runs it in `job.dir` as `user`, without the sandbox. */
+  trusted?: Pick<Command, 'user'>
   /** Returns true if the server is ready, false if it is still loading, and undefined if it does not respond. */
   probe(): Promise<boolean | undefined>
   /** How long to wait for the server to become ready. Defaults to two minutes. */
@@ -32,8 +48,11 @@ export interface ScratchServer {
   attempts?: number
 }
 
-/** Returns the path of the server's log. */
-export const serverLogPath = (dir: string): string => join(dir, 'server.log')
+/** Returns the working directory of the server. Its contents belong to `SCRATCH_USER` if the worker is root. */
+export const serverDir = (dir: string): string => join(dir, 'server')
+
+/** Returns the path of the log that has the server's standard output and standard error. */
+const serverLogPath = (dir: string): string => join(dir, 'server.log')
 
 /**
  * Starts the server unless a process is already running in `job.dir`, and waits until it is ready.
@@ -51,7 +70,7 @@ export async function ensureServer({ dir, signal }: ServerJob, server: ScratchSe
     return !(await isRunning()) && 'exited'
   }
   for (let attempt = 1; attempt <= attempts; attempt += 1) {
-    if (!(await isRunning())) await server.start()
+    if (!(await isRunning())) await startServer({ dir, signal }, server)
     if ((await until(readOutcome, { timeoutMs, label: `the ${engine} server in ${dir}`, signal })) === 'ready') return
   }
   const log = await readFile(serverLogPath(dir), 'utf8').catch(messageOf)
@@ -59,12 +78,28 @@ export async function ensureServer({ dir, signal }: ServerJob, server: ScratchSe
   throw errors.processFailed(`Cannot start a ${engine} server in ${dir}: ${tail}`, { object: dir, next: `read ${serverLogPath(dir)}` })
 }
 
-/** Starts a program in `job.dir` and in its own session, so that it outlives the worker. Its output is appended to the server's log. */
-export async function startDetached({ dir, signal }: ServerJob, program: string, args: readonly string[], user?: string): Promise<void> {
-  const script = 'log=$1; shift; exec setsid --fork "$0" "$@" >>"$log" 2>&1 </dev/null'
+async function startServer({ dir, signal }: ServerJob, { prepare, isTied, trusted }: ScratchServer): Promise<void> {
+  const home = serverDir(dir)
+  await mkdir(home, { recursive: true, mode: 0o700 })
+  const { program, args, inputs = [], readable = [], writable = [], listens } = await prepare()
   // The marker identifies the server even if it changes its working directory.
-  const env = markerEnv(dir)
-  await run({ program: 'sh', args: ['-c', script, program, serverLogPath(dir), ...args], cwd: dir, env, user }, { signal })
+  let command: Command = { program, args, cwd: dir, env: { HOME: home, ...markerEnv(dir) }, ...trusted }
+  if (!trusted) {
+    await giveToScratchUser(dir, [home, ...writable, ...inputs])
+    command = await sandboxed(command, { dir: home, writable, readable: [...inputs, ...readable], listens, outlivesWorker: !isTied })
+  }
+  if (isTied) return void (await startDaemon(command, { logFile: serverLogPath(dir), signal }))
+  const detach = 'log=$1; shift; exec setsid --fork "$0" "$@" >>"$log" 2>&1 </dev/null'
+  await run({ ...command, program: 'sh', args: ['-c', detach, command.program, serverLogPath(dir), ...command.args] }, { signal })
+}
+
+/** Makes `SCRATCH_USER` the owner of `paths`, and lets it pass through `dir`. Does nothing unless the worker is root. */
+async function giveToScratchUser(dir: string, paths: string[]): Promise<void> {
+  const user = resolveRunAsUser(SCRATCH_USER)
+  if (!user) return
+  await run({ program: 'chown', args: ['-hR', `${user.uid}:${user.gid}`, '--', ...paths] })
+  await chown(dir, -1, user.gid)
+  await chmod(dir, 0o710)
 }
 
 /** Returns distinct TCP ports that are free now. Another process may take them before the server binds them. */
@@ -81,8 +116,8 @@ export async function findFreePorts(count: number, address = '127.0.0.1'): Promi
 /** Stops the processes that run in a scratch directory, and removes the directory. Idempotent. */
 export async function removeServerDir(dir: string): Promise<void> {
   await requireMarkedDir(dir)
-  await stopProcessesIn(dir)
-  await stopMarked(dir)
+  // Concurrently, because the first process of a sandbox ignores SIGTERM and waits for the server, which may have left the directory.
+  await Promise.all([stopProcessesIn(dir), stopMarked(dir)])
   await removeMarkedDir(dir)
 }
 

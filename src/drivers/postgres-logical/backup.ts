@@ -68,7 +68,7 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
 
   const root = config.scratchDir ?? tmpdir()
   await removeAbandonedDirs(root, 'holdfast-dump-')
-  const folder = join(root, `holdfast-dump-${runName}`)
+  const folder = join(root, `holdfast-dump-${job.source}-${runName}`)
   const stopKeepAlive = keepDirAlive(folder)
   try {
     for (let snapshots = 1, jobs = config.jobs; ; snapshots += 1) {

@@ -6,6 +6,7 @@ import type { Readable } from 'node:stream'
 import { buffer } from 'node:stream/consumers'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, hasErrorCode, type HoldfastError, messageOf } from '../../core/errors.ts'
+import { IMPORTED_TAG } from '../../core/ids.ts'
 import { parseConnection } from '../../postgres/client.ts'
 import { findBinDir } from '../../postgres/programs.ts'
 import { startChain } from '../../process/pipeline.ts'
@@ -78,7 +79,7 @@ async function describeDump(job: ImportJob, rules: DumpImportRules, file: string
     createdAt,
     completedAt: createdAt,
     description: `imported from ${file}`,
-    tags: ['imported'],
+    tags: [IMPORTED_TAG],
     sizeBytes: script.bytes,
     warnings: [
       'the dump has no recorded row counts or digests, so a verification can check only that all data is readable',

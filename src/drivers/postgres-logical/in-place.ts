@@ -13,11 +13,12 @@ import { estimateLoss } from '../../postgres/estimate-loss.ts'
 import { requireServerSpace } from '../../postgres/server-space.ts'
 import { appendIdentifierSuffix, quoteIdentifier } from '../../postgres/sql.ts'
 import { listUsedSettings } from '../../postgres/table-selection.ts'
+import { createLogin, dropLogin, formatLoginName, requireLoginAllowed } from '../../postgres/temporary-login.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult, LiveTarget, StageResult } from '../driver.ts'
 import type { RestoreJob } from '../job.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
 import type { LogicalSourceConfig } from './config.ts'
-import { findLoadBinDir, readRecordedSource } from './database-info.ts'
+import { findLoadBinDir, readDatabaseInfo, readRecordedSource } from './database-info.ts'
 import {
   copyDatabaseProperties,
   copyDatabaseSettings,
@@ -35,6 +36,7 @@ import type { LoadJob } from './load/load-job.ts'
 import { loadDatabase, loadRoles } from './load/roles-and-database.ts'
 import { listIncompleteObjects } from './load/materialized-views.ts'
 import { MISSING_WARNING, NOT_VALID_WARNING } from './load/retry-failed.ts'
+import { handOver } from './load/unprivileged-load.ts'
 import { checkContent, checkExtensionsWork } from './verify.ts'
 
 type InPlaceJob = RestoreJob<LogicalSourceConfig>
@@ -54,6 +56,8 @@ export const databaseInPlace = {
       await requirePreloadedLibraries(client, job)
       await requireServerSpace(client, readRecordedSource(manifest).database.bytes)
     })
+    const { staging, role } = await readDatabaseNames(job)
+    await requireLoginAllowed(withDatabase(connection, staging), role)
     await requireFreeSpace(config.scratchDir ?? tmpdir(), manifest.sizeBytes, 'download the dump to the worker')
     // Check the confirmation last. Its error prints the command to run, which must not then fail another check.
     await requireConfirmedReplacement(job)
@@ -62,8 +66,9 @@ export const databaseInPlace = {
   stage: stageDatabase,
   commit: commitStagingDatabase,
   async rollback(job) {
-    const { server, staging } = await readDatabaseNames(job)
+    const { server, staging, role } = await readDatabaseNames(job)
     await dropDatabase(server, staging)
+    await dropLogin(server, role)
   },
 } satisfies InPlace<LogicalSourceConfig, string>
 
@@ -90,6 +95,7 @@ async function requireConfirmedReplacement(job: CheckJob): Promise<void> {
   effects.push(...(await withClient(job.connection, {}, describeReplicationEffects)))
   effects.push(...listOmittedExtensions(job.manifest).map(({ effect }) => effect))
   effects.push(...describeOmittedData(job.manifest))
+  if (job.manifest.imported) effects.push('the imported dump can assign its functions and tables to any role, including a superuser')
   const target = await identifyDatabase(job.connection)
   await job.requireConfirmed({ ...target, condition: `${target.condition} (${effects.join('; ')})` })
 }
@@ -144,11 +150,15 @@ async function requirePrimarySuperuser(client: Client, { connection, manifest: {
 /**
  * Loads and verifies the staging database.
  *
- * @param finish - Callback that may modify the verified staging database. Receives the connection string of that database.
+ * @param finish - Callback that may modify the verified staging database. Receives a superuser's connection string for that database,
+ *   and the name for a temporary login.
  */
-export async function stageDatabase(job: InPlaceJob, finish?: (connection: string) => Promise<void>): Promise<StageResult<string>> {
+export async function stageDatabase(
+  job: InPlaceJob,
+  finish?: (connection: string, role: string) => Promise<void>,
+): Promise<StageResult<string>> {
   const { config, manifest } = job
-  const { server, live, staging } = await readDatabaseNames(job)
+  const { server, live, staging, role } = await readDatabaseNames(job)
   const omitted = listOmittedExtensions(manifest)
   const settings = await selectSessionSettings(job)
   const load: LoadJob = {
@@ -172,15 +182,21 @@ export async function stageDatabase(job: InPlaceJob, finish?: (connection: strin
   try {
     await dropDatabase(server, staging)
     const warnings = [...settings.warnings, ...(await loadRoles(load))]
+    const remaining = { prepare: [], handOver: [], eventTriggers: [], views: [] }
+    const login = { ...(await createLogin(load.connection, role)), ...remaining, isImported: manifest.imported !== undefined }
+    load.login = login
     const loadWarnings = [...warnings, ...(await loadDatabase(load, onCreated))]
+    const probed = await checkExtensionsWork({ ...job, connection: withDatabase(login.connection, staging) })
+    const handedOver = await handOver({ ...load, login }, (await readDatabaseInfo(job.connection)).owner)
+    await login.drop()
     await copyDatabaseProperties(server, live, staging)
     const connection = withDatabase(load.connection, staging)
     const compared = await checkContent({ ...job, binDir: load.binDir, connection, depth: 'full' })
-    requireCompleteLoad(manifest, loadWarnings, [...compared, ...(await checkExtensionsWork({ ...job, connection }))])
-    await finish?.(connection)
+    requireCompleteLoad(manifest, [...loadWarnings, ...handedOver.missing], [...compared, ...probed])
+    await finish?.(connection, role)
     if (oid === undefined || oid !== (await findDatabaseOid(server, staging))) throw stagingReplacedError(staging)
 
-    warnings.push(...omitted.map(({ warning }) => warning))
+    warnings.push(...handedOver.warnings, ...omitted.map(({ warning }) => warning))
     const losses = [...describeOmittedData(manifest), ...(await describeLostExtensionTables(job, connection))]
     warnings.push(...losses.map((loss) => `${loss}. Copy what you need from the old database, which is kept`))
     warnings.push(...(await settings.describeDifferences(withDatabase(server, staging))))
@@ -189,6 +205,7 @@ export async function stageDatabase(job: InPlaceJob, finish?: (connection: strin
   } catch (error) {
     // The live database is unchanged. Drop the staging database, unless a later attempt has recreated it under the same name.
     if (oid !== undefined && oid === (await findDatabaseOid(server, staging))) await dropDatabase(server, staging)
+    await load.login?.drop()
     throw error
   } finally {
     // The commit may run on another worker, which could not remove the decrypted dump.
@@ -271,10 +288,11 @@ const findKeptDatabase = (server: string, confirm: string, live: string) =>
 
 /**
  * Returns the names of the live database (`live`) and of the temporary database that the backup is loaded into (`staging`). `server` is a
- * connection string to `postgres` or `template1`, because a session cannot rename or drop its own database.
+ * connection string to `postgres` or `template1`, because a session cannot rename or drop its own database. `role` names the temporary
+ * login.
  */
-async function readDatabaseNames({ connection, manifest }: InPlaceJob) {
+async function readDatabaseNames({ connection, manifest }: CheckJob | InPlaceJob) {
   const live = await queryValue(connection, 'select current_database()::text')
   const server = withDatabase(connection, live === 'postgres' ? 'template1' : 'postgres')
-  return { server, live, staging: appendIdentifierSuffix(live, `_restore_${manifest.id}`) }
+  return { server, live, staging: appendIdentifierSuffix(live, `_restore_${manifest.id}`), role: formatLoginName(live) }
 }

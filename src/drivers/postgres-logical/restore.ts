@@ -1,22 +1,17 @@
 /** Restores a logical recovery point to a new, isolated PostgreSQL instance. */
-import { readFile } from 'node:fs/promises'
+import { mkdir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import { formatConnection, queryRows, queryValue, withClient } from '../../postgres/client.ts'
 import { databaseArgument } from '../../postgres/conninfo.ts'
-import {
-  makePostgresFolder,
-  makeScratchFolder,
-  resolvePostgresUser,
-  scratchSocketDir,
-  startInstance,
-} from '../../postgres/isolated-instance.ts'
+import { initScratchCluster, makeScratchFolder, scratchSocketDir, startInstance } from '../../postgres/isolated-instance.ts'
 import { configureScratchInstance, type ScratchSetup } from '../../postgres/scratch-settings.ts'
 import type { ServerSettings } from '../../postgres/server-settings.ts'
 import { longRunningEnvironment } from '../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
 import { run } from '../../process/run.ts'
+import { SCRATCH_USER } from '../../process/launch.ts'
 import type { RestoredInstance, RestoreJob, RestoreOutput, ScratchJob } from '../job.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
 import type { LogicalSourceConfig } from './config.ts'
@@ -58,7 +53,7 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   const { tables } = job.options
   const { name: database, bootstrapRole } = readRecordedSource(manifest).database
   const binDir = await findRestoreBinDir(job)
-  await makeScratchFolder(dir, config.osUser)
+  await makeScratchFolder(dir, SCRATCH_USER)
   await requireSpace(job, tables ? await estimateDumpFraction(job, tables) : 1)
   const setup = await initScratchInstance(job, binDir)
 
@@ -70,7 +65,7 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   const load: LoadJob = { ...job, binDir, connection, database, dir: join(dir, 'dump'), jobs: config.jobs, isIsolated: true, tables }
   load.indexMemory = setup.settings['maintenance_work_mem']
   await setCustomParameters(connection, setup.remaining)
-  await makePostgresFolder(load.dir, config.osUser)
+  await mkdir(load.dir, { mode: 0o700 })
   job.onProgress({ phase: 'roles' })
   const loadAll = async () => [...setup.warnings, ...(await loadRoles(load)), ...(await loadDatabase(load, () => restoreSearchPath(load)))]
   const warnings = await loadAll().catch((error: unknown) => throwLoadFailure(job, error, setup.notes))
@@ -151,17 +146,17 @@ async function analyze({ binDir, jobs, signal }: LoadJob, { connection, database
 }
 
 /** Starts the temporary PostgreSQL server whose data directory is `<dir>/data`, unless it is already running. */
-export const startScratchInstance = ({ config, dir, signal }: ScratchJob<LogicalSourceConfig>, binDir: string) =>
-  startInstance({ dataDir: join(dir, 'data'), binDir, osUser: config.osUser, settings: SCRATCH_SETTINGS, signal })
+export const startScratchInstance = ({ dir, signal }: ScratchJob<LogicalSourceConfig>, binDir: string) =>
+  startInstance({ dataDir: join(dir, 'data'), binDir, settings: SCRATCH_SETTINGS, signal })
 
 async function initScratchInstance(job: RestoreJob<LogicalSourceConfig>, binDir: string): Promise<ScratchSetup> {
-  const { config, manifest, dir, signal } = job
+  const { manifest, dir, signal } = job
   const { bootstrapRole, name } = readRecordedSource(manifest).database
   const dataDir = join(dir, 'data')
   job.onProgress({ phase: 'instance' })
   // Use the source's bootstrap superuser, so that system objects have the same owner.
-  const args = ['-D', dataDir, '-U', bootstrapRole, '-A', 'trust', '-N', '-E', 'UTF8', '--locale=C', '--no-instructions']
-  await run({ program: join(binDir, 'initdb'), args, user: resolvePostgresUser(config.osUser), cwd: dir }, { signal })
+  const args = ['-U', bootstrapRole, '-A', 'trust', '-N', '-E', 'UTF8', '--locale=C', '--no-instructions']
+  await initScratchCluster(dir, binDir, args, signal)
   const setup = await configureScratchInstance(job, { dataDir, binDir, database: name, connections: CONNECTIONS })
   await startScratchInstance(job, binDir)
   return setup

@@ -5,7 +5,7 @@ import { type Client, queryRow, queryValue, withClient } from '../../postgres/cl
 import { becomesTrue } from '../../process/wait.ts'
 import type { SourcePreflightCheck } from '../job.ts'
 import { noteCheck, requiredCheck } from '../kit/checks.ts'
-import type { WalArchive } from './engine.ts'
+import type { ArchiverDescription, WalArchive } from './engine.ts'
 
 export interface ArchiveHealth {
   walLevel: string
@@ -52,13 +52,8 @@ async function readPendingWalBytes(client: Client, wal: string | undefined): Pro
 
 /**
  * Returns one preflight check per WAL archiving setting. Each failed check says how to correct the setting.
- *
- * @param expected - `program` must appear in the server's `archive_command`. `command` is the value to recommend if that check fails.
  */
-export function checkArchiveHealth(
-  health: ArchiveHealth,
-  expected: { command: string; program: string; rpoSeconds?: number },
-): SourcePreflightCheck[] {
+export function checkArchiveHealth(health: ArchiveHealth, expected: ArchiverDescription & { rpoSeconds?: number }): SourcePreflightCheck[] {
   const { walLevel, archiveMode, archiveCommand } = health
   const isReplayable = ['replica', 'logical'].includes(walLevel)
   const isOn = archiveMode !== 'off'
@@ -68,6 +63,7 @@ export function checkArchiveHealth(
     requiredCheck('wal_level', isReplayable, `wal_level is ${walLevel}`, 'set wal_level = replica and restart, to allow WAL replay'),
     requiredCheck('archive_mode', isOn, `archive_mode is ${archiveMode}`, 'set archive_mode = on and restart, to enable WAL archiving'),
     requiredCheck('archive_command', problem === undefined, command, `set archive_command = '${expected.command}' and reload`),
+    ...(expected.checkCommand && problem === undefined ? [expected.checkCommand(archiveCommand)] : []),
     checkArchiveTimeout(health.archiveTimeoutSeconds, expected.rpoSeconds),
     ...(isOn ? [checkArchiverStatus(health)] : []),
   ]
@@ -119,7 +115,10 @@ const MAX_ARCHIVE_FAILURES = 3
  * @returns The name of the finished segment.
  * @throws ARCHIVE_UNHEALTHY if `archive_command` keeps failing or `ARCHIVE_TIMEOUT_MS` passes.
  */
-export function switchWalAndAwaitArchive(job: DriverContext & { connection: string }, archive: WalArchive): Promise<string> {
+export function switchWalAndAwaitArchive(
+  job: DriverContext & { connection: string },
+  archive: Pick<WalArchive, 'hasWal'>,
+): Promise<string> {
   return withClient(job.connection, {}, async (client) => {
     const before = await readArchiverStats(client)
     // The segment must be archived especially when a synchronous standby is down.

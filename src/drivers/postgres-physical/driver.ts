@@ -59,8 +59,8 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
     inPlace: inPlaceHint === undefined ? createInPlace(engine) : undefined,
     inPlaceHint,
     pointInTime: {
-      ...engine.pointInTime,
       switchWal: (source) => switchWalAndAwaitArchive({ ...source, ...createSilentContext() }, engine.openArchive(source)),
+      ...engine.pointInTime,
     },
   }
 }

@@ -5,7 +5,7 @@ import type { WalArchiveListing } from '../../core/wal-lsns.ts'
 import type { Client } from '../../postgres/client.ts'
 import type { PointInTime } from '../capabilities.ts'
 import type { Driver, RequiredProgram } from '../driver.ts'
-import type { BackupJob, BackupOutput, Job, PreflightResult, RestoreJob, SourceContext } from '../job.ts'
+import type { BackupJob, BackupOutput, Job, PreflightResult, RestoreJob, SourceContext, SourcePreflightCheck } from '../job.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 
 /** The parts of the driver that differ between pgBackRest and pg_basebackup. */
@@ -16,8 +16,7 @@ export interface PhysicalEngine<C = PhysicalSourceConfig> {
   programs: RequiredProgram[]
   /** The programs that the engine needs in PostgreSQL's `binDir`. */
   serverPrograms: string[]
-  /** Returns the `archive_command` to recommend, and the name of the program that it must run. */
-  describeArchiver(config: C): { command: string; program: string }
+  describeArchiver(config: C): ArchiverDescription
   /** Runs the preflight checks that are specific to the backup engine, and returns them with the versions of its programs. */
   preflight(job: Job<C>, client: Client, server: ClusterSummary): Promise<Omit<PreflightResult, 'estimateBytes'>>
   backup(job: PhysicalBackupJob<C>): Promise<BackupOutput>
@@ -34,6 +33,16 @@ export interface PhysicalEngine<C = PhysicalSourceConfig> {
   describeRestore?(manifest: Manifest): string[]
   /** Returns a hint that names the settings to add before the source can be restored in place, or undefined if it has them all. */
   explainNoInPlace(config: C): string | undefined
+}
+
+/** The `archive_command` that an engine expects. */
+export interface ArchiverDescription {
+  /** The value to recommend. */
+  command: string
+  /** The name of the program that the command must run. */
+  program: string
+  /** An additional check of the server's value. */
+  checkCommand?(value: string): SourcePreflightCheck
 }
 
 /** The context of a physical backup attempt. Its `binDir` is resolved to PostgreSQL programs that support the server's version. */
@@ -67,16 +76,12 @@ export interface WalArchive {
   archive(systemId?: string): Promise<WalArchiveListing>
   /**
    * Calls `use`, and meanwhile serves archived WAL to the `restore_command` of a recovering server. If the archive becomes unreadable,
-   * aborts the signal passed to `use`. An engine omits this method if its `restore_command` reads the archive directly.
+   * aborts the signal passed to `use`. If the `restore_command` reads the archive directly, only watches the archive.
    */
-  serveWal?<T>(workDir: string, signal: AbortSignal, use: (signal: AbortSignal) => Promise<T>): Promise<T>
+  serveWal<T>(workDir: string, signal: AbortSignal, use: (signal: AbortSignal) => Promise<T>): Promise<T>
 }
 
-/** Runs `use` while delivering WAL to a recovering server. If the server can read the archive directly, only runs `use`. */
-export const withWalDelivery = <T>(archive: WalArchive, workDir: string, signal: AbortSignal, use: (signal: AbortSignal) => Promise<T>) =>
-  archive.serveWal ? archive.serveWal(workDir, signal, use) : use(signal)
-
-/** The directories of a restored cluster. Both belong to the operating system user of PostgreSQL. */
+/** The directories of a restored cluster. */
 export interface InstanceDirs {
   dataDir: string
   /** Directory for the backup engine's locks, logs and scripts, so that a restore does not interfere with the live cluster. */
@@ -91,6 +96,6 @@ export interface RestorableBackup {
   database: string
   /** Restores the files of the backup into the data directory, which must be missing or empty. The caller writes the recovery settings. */
   restoreFiles(dirs: InstanceDirs, context: DriverContext): Promise<void>
-  /** Returns the `restore_command`, which contains no secrets. */
+  /** Returns the `restore_command` of a server that is restored in place. It contains no secrets. */
   restoreCommand(dirs: InstanceDirs): string
 }

@@ -13,7 +13,7 @@ import { parseLsn, segmentName, segmentNumberAt } from '../../core/wal-lsns.ts'
 import { queryValue } from '../../postgres/client.ts'
 import { editConfigFile, reloadConfigFiles } from '../../postgres/config-files.ts'
 import { estimateLoss } from '../../postgres/estimate-loss.ts'
-import { stopInstance } from '../../postgres/isolated-instance.ts'
+import { giveTreeToPostgres, stopInstance } from '../../postgres/isolated-instance.ts'
 import { readLastReplayedCommit } from '../../postgres/last-replayed-commit.ts'
 import { parseMajorVersion, readDataDirVersion } from '../../postgres/programs.ts'
 import { addLiftLines } from '../../postgres/standby-names.ts'
@@ -32,8 +32,9 @@ import {
 } from '../kit/directory-swap.ts'
 import { unlinkShortPath } from '../kit/scratch-dir.ts'
 import { switchWalAndAwaitArchive } from './archiver-health.ts'
+import { openPresentArchive, requireContinuableArchive } from './as-of.ts'
 import type { PhysicalSourceConfig } from './config.ts'
-import { type PhysicalEngine, type WalArchive, withWalDelivery } from './engine.ts'
+import type { PhysicalEngine, WalArchive } from './engine.ts'
 import {
   getLiveCluster,
   isInOtherContainer,
@@ -113,6 +114,7 @@ async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Prom
       object: `tablespace ${basename(tablespace)}`,
       next: 'restore to a new instance, or stop the server and restore by hand with pgbackrest restore --tablespace-map-all',
     })
+  await requireContinuableArchive(engine, job)
   await planInPlaceRecovery(engine.openArchive(job), job)
 }
 
@@ -139,6 +141,7 @@ async function stage(engine: PhysicalEngine, job: InPlaceJob) {
     await requireVerified(job, restored.target)
     const needsHold = await inspectSubscriptions({ ...restored.target, dataDir: path }, target.liveRecovery && job.connection)
     await stopInstance({ dataDir: path })
+    await giveTreeToPostgres(dir, osUser)
 
     const restoreCommand = (dataDir: string) =>
       restored.guard(buildStrictRestoreCommand(backup.restoreCommand({ dataDir, workDir }), restored.bundledWalDir), { mayLackNode: true })
@@ -151,7 +154,7 @@ async function stage(engine: PhysicalEngine, job: InPlaceJob) {
       job.onProgress({ phase: 'trial start' })
       return requireStartable({ cluster, target, signal }, dir, { restoreCommand, isSiteVisible: !(await isInOtherContainer(cluster)) })
     }
-    const warnings = job.config.trialStart ? await withWalDelivery(backup.archive, workDir, job.signal, runTrial) : []
+    const warnings = job.config.trialStart ? await backup.archive.serveWal(workDir, job.signal, runTrial) : []
     const holdsSubscriptions = await needsHold()
     if (holdsSubscriptions) await addSubscriptionHold(path, osUser)
     const { links, notes } = await stageLinks(cluster.dataDir, path, job.signal)
@@ -176,7 +179,7 @@ async function commit(
   const { dataDir } = cluster
   const stagingDir = dirname(staged.path)
   const archive = engine.openArchive(job)
-  const { keptAs, started } = await withWalDelivery(archive, join(stagingDir, 'engine'), job.signal, async (signal) => {
+  const { keptAs, started } = await archive.serveWal(join(stagingDir, 'engine'), job.signal, async (signal) => {
     const swap = {
       ...toSwapTarget(cluster, job.manifest.id),
       keepSiteFiles: (path: string) => keepSiteFiles(dataDir, path, cluster.osUser),
@@ -189,7 +192,7 @@ async function commit(
     }
   })
   const warnings = started
-    ? await finishRecovery(job, archive, staged.target, started)
+    ? await finishRecovery(job, openPresentArchive(engine, job), staged.target, started)
     : [`start the server on ${dataDir}: it finishes its recovery, and then accepts writes`]
   const subscriptionNote =
     staged.holdsSubscriptions &&

@@ -3,6 +3,7 @@
  *
  * The script is copied next to the restored instance, so that its `restore_command` does not depend on the Holdfast installation.
  */
+import { existsSync } from 'node:fs'
 import { copyFile, readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../process/run.ts'
@@ -38,6 +39,9 @@ export async function installGuard({ dataDir, workDir }: InstanceDirs, osUser?: 
   return (restoreCommand, { mayLackNode } = { mayLackNode: false }) =>
     `(${restoreCommand}) && { ${mayLackNode ? `[ ! -x ${interpreter} ] || ` : ''}NODE_OPTIONS= ${interpreter} ${script} "%p" || exit 255; }`
 }
+
+/** Returns the paths that the script needs in a sandbox, after `installGuard`. */
+export const listGuardPaths = (workDir: string): string[] => (existsSync(join(workDir, 'node')) ? [workDir] : [workDir, process.execPath])
 
 /**
  * Returns the path of a Node.js binary that `user` can execute. Copies the worker's binary if that is inaccessible, for example in root's

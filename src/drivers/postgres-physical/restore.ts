@@ -1,24 +1,35 @@
 /** Restores a physical backup to an isolated instance and replays WAL up to the target. */
-import { copyFile, stat, writeFile } from 'node:fs/promises'
-import { join } from 'node:path'
+import { chmod, copyFile, rename, stat, writeFile } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { omittedNames } from '../../core/omissions.ts'
 import { choosePitrBase, describeTarget, parseRecoveryTarget } from '../../core/pitr-plan.ts'
 import type { Manifest, Omission } from '../../core/records.ts'
 import { newestSegment, parseLsn, segmentName, segmentNumberBefore, timelineAt, type WalArchiveListing } from '../../core/wal-lsns.ts'
 import { formatConnection, withClient } from '../../postgres/client.ts'
-import { makePostgresFolder, makeScratchFolder, scratchSocketDir, startInstance, stopInstance } from '../../postgres/isolated-instance.ts'
+import {
+  giveToPostgres,
+  giveToScratchUser,
+  giveTreeToPostgres,
+  makePostgresFolder,
+  makeScratchFolder,
+  scratchSocketDir,
+  startInstance,
+  stopInstance,
+} from '../../postgres/isolated-instance.ts'
 import { listCollationWarnings } from '../../postgres/collations-and-extensions.ts'
 import { findBinDir, parseMajorVersion, readProgramVersion } from '../../postgres/programs.ts'
 import { configureScratchInstance } from '../../postgres/scratch-settings.ts'
 import { listPhysicalOmissions } from '../../postgres/table-selection.ts'
+import { SCRATCH_USER } from '../../process/launch.ts'
 import type { DriverRestoreOptions, ReplayStopTarget, RestoredInstance, RestoreJob, RestoreOutput } from '../job.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
+import { installWalRequestScript, serveWal, walRequestCommand, walRequestDir } from './basebackup/serve-wal.ts'
 import { downloadBundledWal, hasBundledWal, preferBundledWal } from './bundled-wal.ts'
 import type { PhysicalSourceConfig } from './config.ts'
-import { type InstanceDirs, type PhysicalEngine, type RestorableBackup, withWalDelivery } from './engine.ts'
+import type { InstanceDirs, PhysicalEngine, RestorableBackup, WalArchive } from './engine.ts'
 import { provideForkSegments } from './fork-segments.ts'
-import { installGuard } from './install-wal-guard.ts'
+import { installGuard, listGuardPaths } from './install-wal-guard.ts'
 import { listInvalidDatabaseWarnings } from './invalid-databases.ts'
 import { pitrBaseFromManifest } from './pitr-bases.ts'
 import {
@@ -117,6 +128,34 @@ export async function createInstanceDirs(dir: string, osUser?: string): Promise<
   return { dataDir: join(dir, 'data'), workDir }
 }
 
+/** Returns the paths that the sandbox of the instance in `dir` needs. The scripts are read-only, because a live server may run them later. */
+export function listInstanceMounts(dir: string) {
+  const workDir = join(dir, 'engine')
+  return { readable: listGuardPaths(workDir), writable: [join(workDir, 'tablespaces'), walRequestDir(workDir)] }
+}
+
+/**
+ * Makes `SCRATCH_USER` the owner of a restored cluster, and returns a function that fetches a WAL file for it. The engine still
+ * runs as `osUser`, so it downloads to a separate directory. pgBackRest selects the archive by the control files in that directory.
+ */
+async function isolateCluster({ dataDir, workDir }: InstanceDirs, archive: WalArchive, osUser: string | undefined) {
+  const dir = dirname(dataDir)
+  const downloads = join(dir, 'downloads')
+  await makePostgresFolder(join(downloads, 'global'), osUser)
+  for (const name of ['global/pg_control', 'backup_label']) await copyFile(join(dataDir, name), join(downloads, name))
+  await giveTreeToPostgres(downloads, osUser)
+  await installWalRequestScript(workDir, osUser)
+  // The directory keeps the group of `osUser`.
+  await chmod(dir, 0o710)
+  await giveToPostgres(dir, SCRATCH_USER)
+  for (const folder of [dataDir, workDir]) await giveToScratchUser(folder)
+  return async (wal: string, to: string): Promise<boolean> => {
+    const isFound = await archive.archiveGet(wal, join(downloads, wal), { dataDir: downloads, workDir: downloads })
+    if (isFound) await rename(join(downloads, wal), to)
+    return isFound
+  }
+}
+
 /**
  * Restores a physical backup into `job.dir`, starts PostgreSQL on it and replays the WAL. Returns the instance and the position where
  * replay stopped, plus the directories and recovery settings that are needed to replace the live cluster with this copy.
@@ -140,17 +179,21 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
   await provideForkSegments(wal, dirs.dataDir)
   await copyFile(join(dirs.dataDir, 'postgresql.auto.conf'), join(dir, RESTORED_SETTINGS))
   const guard = await installGuard(dirs, osUser)
+  const limits = getRequiredSettings(await readControlData(dirs.dataDir, binDir, osUser))
+  const archiveGet = await isolateCluster(dirs, backup.archive, osUser)
   const setup = await configureScratchInstance(job, { dataDir: dirs.dataDir, binDir, database: backup.database })
 
   const { role, database } = backup
   const connection = formatConnection({ host: scratchSocketDir(dir), port: '5432', user: role, dbname: database, sslmode: 'disable' })
   const recovery = { stop: plan.stop, timeline: toTargetTimeline(plan.timeline, listing) }
   const settings = {
-    restore_command: guard(preferBundledWal(backup.restoreCommand(dirs), bundledWalDir)),
+    ...limits,
+    restore_command: guard(preferBundledWal(walRequestCommand(dirs.workDir), bundledWalDir)),
     ...recoverySettings(recovery.stop, recovery.timeline),
     ...getTablespaceSettings(manifest.versions['postgresql']),
   }
-  const stoppedAt = await withWalDelivery(backup.archive, dirs.workDir, job.signal, async (signal) => {
+  const served = { archive: async () => listing, archiveGet, osUser: SCRATCH_USER }
+  const stoppedAt = await serveWal(served, dirs.workDir, job.signal, async (signal) => {
     const stopped = await replay({ ...job, signal }, { dataDir: dirs.dataDir, binDir, connection }, settings)
     if (stopAt) requireTargetReached(stopped, stopAt, newestSegment(listing, plan.timeline))
     const position = { ...stopped, timeline: timelineAt(stopped.lsn, plan.timeline, listing.histories) }
@@ -202,13 +245,13 @@ async function replay(
   { dataDir, binDir, connection }: { dataDir: string; binDir: string; connection: string },
   recovery: Record<string, string>,
 ): Promise<ReplayStopPosition> {
-  const { osUser } = job.config
+  const mounts = listInstanceMounts(job.dir)
   const logFile = `${dataDir}.log`
-  const limits = getRequiredSettings(await readControlData(dataDir, binDir, osUser))
+  const raised: Record<string, string> = {}
   for (let restarts = 0; restarts <= MAX_SETTING_RESTARTS; restarts++) {
-    await writeAutoConf(dataDir, { ...RESTORED_INSTANCE_SETTINGS, ...limits, ...recovery }, osUser)
+    await writeAutoConf(dataDir, { ...RESTORED_INSTANCE_SETTINGS, ...recovery, ...raised }, SCRATCH_USER)
     const readLog = followLog(logFile, restarts === 0 ? 0 : (await stat(logFile)).size)
-    const outcome = await startInstance({ dataDir, binDir, osUser, logFile, timeoutMs: REPLAY_TIMEOUT_MS, signal: job.signal }).then(
+    const outcome = await startInstance({ dataDir, binDir, mounts, logFile, timeoutMs: REPLAY_TIMEOUT_MS, signal: job.signal }).then(
       () => awaitReplayStop({ dataDir, connection, readLog, isUnbounded: job.stopAt?.latest === true }, job),
       async (error: unknown) => {
         const log = await readLog()
@@ -217,12 +260,12 @@ async function replay(
       },
     )
     if (!('raised' in outcome)) return outcome
-    Object.assign(limits, outcome.raised)
+    Object.assign(raised, outcome.raised)
     await stopInstance({ dataDir })
   }
   throw errors.sourceUnfit(`the source raised limits such as max_connections more than ${MAX_SETTING_RESTARTS} times before the target`, {
     object: dataDir,
-    details: limits,
+    details: raised,
     next: 'start from a later recovery point',
   })
 }

@@ -7,7 +7,7 @@ import { compareContent, runUserChecks } from '../../postgres/verification-check
 import { formatConnection, parseConnection, queryColumn, queryRow, queryValue, withClient } from '../../postgres/client.ts'
 import { readSequences } from '../../postgres/content-digests.ts'
 import { probeClusterExtensions } from '../../postgres/extension-checks.ts'
-import { resolvePostgresUser, startInstance, stopInstance } from '../../postgres/isolated-instance.ts'
+import { sandboxPostgres, startInstance, stopInstance } from '../../postgres/isolated-instance.ts'
 import { checkCollations } from '../../postgres/collations-and-extensions.ts'
 import { longRunningEnvironment } from '../../postgres/session-settings.ts'
 import { withReaders } from '../../postgres/snapshot-readers.ts'
@@ -20,10 +20,9 @@ import { equalCheck } from '../kit/checks.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import { checkInvalidDatabases } from './invalid-databases.ts'
 import { getPhysicalBackup } from './pitr-bases.ts'
-import { readControlData } from './recovery-settings.ts'
 import { promoteRestoredInstance, type ReplayStopPosition } from './replay.ts'
 import { readPhysicalContent } from './backup-end-barrier.ts'
-import { resolveServerBinDir, STOP_FILE } from './restore.ts'
+import { listInstanceMounts, resolveServerBinDir, STOP_FILE } from './restore.ts'
 import { checkVisibilityMaps } from './visibility-maps.ts'
 
 type PhysicalVerifyJob = VerifyJob<PhysicalSourceConfig>
@@ -152,15 +151,15 @@ async function runAmcheck(
   return check.ok || collations.ok ? check : { ...check, actual: `${check.actual}. ${collations.detail}` }
 }
 
-async function checkPageChecksums({ dir, config, signal, onProgress }: PhysicalVerifyJob, binDir: string): Promise<VerificationCheck[]> {
-  const { osUser } = config
+async function checkPageChecksums({ dir, instance, signal, onProgress }: PhysicalVerifyJob, binDir: string): Promise<VerificationCheck[]> {
   const dataDir = join(dir, 'data')
-  if ((await readControlData(dataDir, binDir, osUser))['Data page checksum version'] === '0') return []
+  if ((await queryValue(instance.connection, 'show data_checksums')) === 'off') return []
   onProgress({ phase: 'page checksums' })
   await stopInstance({ dataDir })
+  const mounts = listInstanceMounts(dir)
   const command = { program: join(binDir, 'pg_checksums'), args: ['--check', '-D', dataDir], env: { LC_ALL: 'C' } }
-  const result = await run({ ...command, user: resolvePostgresUser(osUser), cwd: '/' }, { accept: [0, 1], signal })
-  await startInstance({ dataDir, binDir, osUser, signal })
+  const result = await run(await sandboxPostgres(command, { ...mounts, dir: dataDir }), { accept: [0, 1], signal })
+  await startInstance({ dataDir, binDir, mounts, signal })
   return [toProgramCheck('page checksums', 'no bad page', result)]
 }
 

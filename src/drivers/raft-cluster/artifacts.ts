@@ -5,6 +5,7 @@ import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { RestoreJob } from '../job.ts'
 import { requireManifestPart } from '../kit/manifest.ts'
+import { serverDir } from '../kit/scratch-server.ts'
 import { buildNodeCommand, existsOnNode, listNodes, type RaftNode, runLongOnNode, runOnNode, sh } from './client.ts'
 import type { RaftClusterConfig } from './config.ts'
 
@@ -110,7 +111,7 @@ export function diffListings(expected: readonly ListedNodeFile[], found: readonl
 /** Returns the path of the restored data inside the scratch directory `dir`. Callers must not modify the data after the restore. */
 export const restoredDataDir = (dir: string): string => join(dir, 'data')
 /** Returns the directory for a writable copy of the restored data. A temporary node or a WAL replay works on this copy. */
-export const scratchNodeDir = (dir: string): string => join(dir, 'node')
+export const scratchNodeDir = (dir: string): string => join(serverDir(dir), 'node')
 
 /** Returns the first node's `configDir` relative to its `dataDir`, or undefined if the configuration is outside the data directory. */
 export function relativeConfigDir(config: RaftClusterConfig): string | undefined {

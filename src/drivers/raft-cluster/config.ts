@@ -83,6 +83,7 @@ export const raftClusterSource = z.strictObject({
   scratch: z
     .strictObject({
       start: command.describe('command that runs one node with {dataDir} and {configDir} in the foreground'),
+      readable: z.array(folder).default([]).describe('files and folders that the command needs in the sandbox, besides its program'),
       config: z
         .record(z.string().regex(/^[\w.-]+$/), z.string())
         .default({})

@@ -6,7 +6,7 @@ import { cp, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { allowSilence, LOCAL_IO_MS } from '../../process/watchdog.ts'
 import type { ScratchJob } from '../job.ts'
-import { ensureServer, findFreePorts, startDetached } from '../kit/scratch-server.ts'
+import { ensureServer, findFreePorts } from '../kit/scratch-server.ts'
 import { relativeConfigDir, restoredDataDir, scratchNodeDir } from './artifacts.ts'
 import { fillPlaceholders, listNodes, type RaftNode, readMetrics, runAdminCommand, waitForLeader } from './client.ts'
 import type { RaftClusterConfig } from './config.ts'
@@ -59,7 +59,9 @@ export async function startScratchNode(job: RaftScratchJob, command: readonly st
   const probe = async () => ((await readMetrics(node)) ? true : undefined)
   if (await probe()) return node
   const [program = '', ...args] = command.map((word) => fillForNode(word, node))
-  await ensureServer(job, { engine: 'Raft', start: () => startDetached(job, program, args), probe, timeoutMs: START_MS })
+  const listens = [{ port: Number(node.addr.split(':')[1]) }]
+  const prepare = async () => ({ program, args, listens, readable: job.config.scratch?.readable })
+  await ensureServer(job, { engine: 'Raft', prepare, probe, timeoutMs: START_MS })
   await runAdminCommand(node, 'init-cluster', '--bootstrap')
   await waitForLeader(node)
   return node

@@ -237,7 +237,7 @@ function requireTimeOrLatest(to: ReplayStopTarget): void {
  * recovery point from the same range.
  */
 export async function listRecoveryWindows(source: RaftSource): Promise<RecoveryWindows> {
-  const { segments } = await openArchive(source, requireCurrentArchive(source.config))
+  const { segments, replicaRepository, times } = await openArchive(source, requireCurrentArchive(source.config))
   const windows: RecoveryWindows['windows'] = []
   const gaps: RecoveryWindows['gaps'] = []
   let through = 0
@@ -251,6 +251,10 @@ export async function listRecoveryWindows(source: RaftSource): Promise<RecoveryW
     through = Math.max(through, last)
     Object.assign(windows.at(-1)?.to ?? {}, { lsn: `entry ${through}`, time, wal: name })
   }
+  // In a replica repository, the listing has the time of the replication, which would overstate the window.
+  for (const segment of replicaRepository === undefined ? [] : segments)
+    for (const end of windows.flatMap(({ from, to }) => [from, to]))
+      if (segment.name === ('wal' in end ? end.wal : end.label)) end.time = (await times(segment)).archivedAt.toISOString()
   return { windows, gaps }
 }
 

@@ -10,7 +10,7 @@ import { Readable } from 'node:stream'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { createOmissions, excludedBy, type OmissionCollector } from '../../core/omissions.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
-import { readChunks } from '../../process/watchdog.ts'
+import { copyLargeFile, readChunks } from '../../process/watchdog.ts'
 import type { Snapshots } from '../capabilities.ts'
 import type { BackupJob, BackupOutput, SnapshotHandle } from '../job.ts'
 import { sumFacts } from '../kit/manifest.ts'
@@ -69,8 +69,10 @@ export async function backup(job: RedisBackupJob): Promise<BackupOutput> {
 async function backUpInDirectory(job: RedisBackupJob, dir: string): Promise<BackupOutput> {
   const { config, request, sink } = job
   const snapshot = request.snapshot ?? (await snapshots.create(job, request))
+  // A root worker changes the owner of a file that it loads, which must not affect the live server's file through a hard link.
+  const clone = config.load && process.getuid?.() === 0 ? copyLargeFile : linkOrCopy
   if (snapshot['file'] === undefined) await fetchByReplication(job, rdbPath(dir))
-  else await linkOrCopy(String(snapshot['file']), rdbPath(dir))
+  else await clone(String(snapshot['file']), rdbPath(dir))
   job.onProgress({ phase: 'check' })
   const { savedAt, usedMemory, expired: _, ...rdb } = await checkRdb(config.programs.checkRdb, rdbPath(dir), job.signal)
   const before = JSON.parse(String(snapshot['before'])) as ServerCounters

@@ -17,6 +17,7 @@ export const driver: Driver<RedisSourceConfig> = {
   snapshots,
   inPlace,
   restoreOptions: ['parts', 'into'],
+  isIntoName: true,
   partsHint: 'graphs',
   startsServers: true,
   programs: ({ programs }) =>

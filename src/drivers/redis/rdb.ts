@@ -3,6 +3,7 @@ import { link, rename, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
+import { sandboxedReader } from '../../process/sandbox.ts'
 import { until } from '../../process/wait.ts'
 import { copyLargeFile, watchRequest } from '../../process/watchdog.ts'
 import {
@@ -147,7 +148,7 @@ async function tryStartSave(client: RedisClient): Promise<boolean> {
  * @throws VERSION_UNFIT if the program is too old for the file's format.
  */
 export async function checkRdb(program: string, file: string, signal?: AbortSignal) {
-  const { stdout, exitCode } = await run({ program, args: [file] }, { accept: [0, 1], signal })
+  const { stdout, exitCode } = await run(await sandboxedReader({ program, args: [file] }, file), { accept: [0, 1], signal })
   const tooNew = /Can't handle RDB format version (\d+)/.exec(stdout)
   if (tooNew)
     throw errors.versionUnfit(`${program} is older than the server: it does not support RDB format ${tooNew[1]}`, {

@@ -32,7 +32,15 @@ import {
 } from './client.ts'
 import type { RedisSourceConfig } from './config.ts'
 import { fetchByReplication } from './rdb.ts'
-import { downloadRdb, getDatabaseCount, type RedisRestoreJob, type ReplicationLink, startScratch, withScratch } from './restore.ts'
+import {
+  downloadRdb,
+  getDatabaseCount,
+  openLinkFile,
+  type RedisRestoreJob,
+  type ReplicationLink,
+  startScratch,
+  withScratch,
+} from './restore.ts'
 import { buildSentinelReminders, requireNoFailover } from './sentinel.ts'
 import { compareWithManifest, inspectRdb, verify } from './verify.ts'
 
@@ -226,14 +234,14 @@ export function commitServer(job: ConfirmedJob<RedisSourceConfig>, replicationId
   })
 }
 
-/** Returns the connection settings and the replication state of the running scratch server. */
-const readScratchMaster = (dir: string): Promise<ReplicationLink & { info: RedisInfo }> =>
-  withScratch(dir, async (client) => ({
-    info: await readInfo(client, 'replication', 'stats'),
-    address: (await readSetting(client, 'bind')) ?? '',
-    port: Number(await readSetting(client, 'port')),
-    password: (await readSetting(client, 'requirepass')) ?? '',
-  }))
+/**
+ * Returns the connection settings and the replication state of the running scratch server. The settings come from the worker's own file,
+ * because the scratch server must not choose the address to which the live server connects.
+ */
+async function readScratchMaster(dir: string): Promise<ReplicationLink & { info: RedisInfo }> {
+  const info = await withScratch(dir, (client) => readInfo(client, 'replication', 'stats'))
+  return { address: '', port: 0, password: '', ...(await openLinkFile(dir).read()), info }
+}
 
 const isReplicaOf = (info: RedisInfo, { address, port }: ReplicationLink): boolean =>
   info['role'] === 'slave' && info['master_host'] === address && info['master_port'] === String(port)

@@ -1,14 +1,16 @@
 /** Restores an RDB file or selected graphs to a scratch server, and starts and connects to scratch servers. */
-import { readFile, writeFile } from 'node:fs/promises'
+import { link, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, hasErrorCode, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { run, startDaemon } from '../../process/run.ts'
+import { findSandboxProblem } from '../../process/sandbox.ts'
+import { openJournal } from '../../repository/stores/durable-files.ts'
+import { pathExists } from '../../repository/stores/missing-files.ts'
 import type { RestoreJob, RestoreOutput } from '../job.ts'
 import { requireManifestPart } from '../kit/manifest.ts'
 import { linkShortPath, shortPath } from '../kit/scratch-dir.ts'
-import { ensureServer, type ServerJob, serverLogPath } from '../kit/scratch-server.ts'
+import { ensureServer, type ServerJob, serverDir } from '../kit/scratch-server.ts'
 import { type RedisClient, readInfo, TRANSFER_TIMEOUT_MS, withClient } from './client.ts'
 import type { RedisSourceConfig } from './config.ts'
 import { importGraph } from './graph-export.ts'
@@ -93,8 +95,12 @@ interface ScratchOptions {
   listen?: ReplicationLink
 }
 
-const socketPath = (dir: string): string => join(shortPath(dir), 'redis.sock')
+const socketDir = (dir: string): string => join(shortPath(dir), 'socket')
+const socketPath = (dir: string): string => join(socketDir(dir), 'redis.sock')
 const configPath = (dir: string): string => join(dir, 'redis.conf')
+
+/** Opens the file that has the `ReplicationLink` of a scratch server, if the server has one. */
+export const openLinkFile = (dir: string) => openJournal<ReplicationLink>(join(dir, 'link.json'))
 
 /**
  * Starts a temporary Redis server on a Unix socket, without persistence, and waits until the server has loaded any RDB file in `job.dir`.
@@ -104,19 +110,35 @@ const configPath = (dir: string): string => join(dir, 'redis.conf')
  * @throws PROCESS_FAILED if the RDB file does not load. The error includes the end of the server log.
  */
 export async function startScratch(job: RedisServerJob, options: ScratchOptions): Promise<void> {
-  await writeFile(configPath(job.dir), buildServerConfig(job, options).join('\n'), { mode: 0o600 })
+  if (options.listen) await openLinkFile(job.dir).write(options.listen)
+  await writeFile(configPath(job.dir), (await buildServerConfig(job, options)).join('\n'), { mode: 0o600 })
   await ensureScratch(job, options.isTied)
 }
 
 /** Starts a scratch server with its existing configuration, unless it is running. */
 export async function ensureScratch(job: RedisServerJob, isTied = false): Promise<void> {
-  const { config, dir, signal } = job
-  const command = { program: config.programs.server, args: [configPath(dir), '--daemonize', isTied ? 'no' : 'yes'], cwd: dir }
+  const { config, dir } = job
+  const prepare = async () => {
+    const listen = await openLinkFile(dir).read()
+    await mkdir(socketDir(dir), { recursive: true, mode: 0o700 })
+    // The server gets the file read-only, because a backup uploads it afterwards, and it may be a hard link to the live server's file.
+    const rdb = rdbPath(serverDir(dir))
+    if ((await pathExists(rdbPath(dir))) && !(await pathExists(rdb))) await link(rdbPath(dir), rdb)
+    return {
+      program: config.programs.server,
+      args: [configPath(dir)],
+      inputs: [configPath(dir)],
+      readable: [rdb, ...config.modules],
+      writable: [socketDir(dir)],
+      listens: listen && [{ port: listen.port, publicAddress: listen.address }],
+    }
+  }
   await linkShortPath(dir)
   await ensureServer(job, {
     engine: 'Redis',
     timeoutMs: TRANSFER_TIMEOUT_MS,
-    start: () => (isTied ? startDaemon(command, { logFile: serverLogPath(dir), signal }) : run(command, { signal })),
+    prepare,
+    isTied,
     probe: () =>
       withScratch(dir, async (client) => (await readInfo(client, 'persistence'))['loading'] === '0').catch((error: unknown) => {
         if (error instanceof HoldfastError && error.retryable) return undefined
@@ -125,33 +147,31 @@ export async function ensureScratch(job: RedisServerJob, isTied = false): Promis
   })
 }
 
-/** Runs `use` with a connection to the scratch server, using the password from its configuration if it has one. */
+/** Runs `use` with a connection to the scratch server, using its password if it has one. */
 export async function withScratch<T>(dir: string, use: (client: RedisClient) => Promise<T>): Promise<T> {
-  const settings = await readFile(configPath(dir), 'utf8').catch(() => '')
-  const password = /^requirepass (.*)$/m.exec(settings)?.[1]
-  return withClient({ path: socketPath(dir), password: password && String(JSON.parse(password)) }, socketPath(dir), use)
+  return withClient({ path: socketPath(dir), password: (await openLinkFile(dir).read())?.password }, socketPath(dir), use)
 }
 
 /**
  * Builds redis.conf for a scratch server. The live server's settings are not reused, because they name production files, modules and
  * addresses.
  */
-function buildServerConfig({ config, dir }: RedisServerJob, { databases, listen, isWritable }: ScratchOptions): string[] {
+async function buildServerConfig({ config, dir }: RedisServerJob, { databases, listen, isWritable }: ScratchOptions): Promise<string[]> {
   const user = listen?.username ? [`user ${listen.username} on ${JSON.stringify(`>${listen.password}`)} ~* &* +@all`] : []
+  // The sandbox has only the loopback interface.
+  const address = listen && (await findSandboxProblem()) ? listen.address : '127.0.0.1'
   const network = listen
-    ? [`bind ${listen.address}`, `port ${listen.port}`, `requirepass ${JSON.stringify(listen.password)}`, ...user]
+    ? [`bind ${address}`, `port ${listen.port}`, `requirepass ${JSON.stringify(listen.password)}`, ...user]
     : ['port 0']
   return [
     ...network,
     `unixsocket ${JSON.stringify(socketPath(dir))}`,
     'unixsocketperm 700',
-    `dir ${JSON.stringify(dir)}`,
+    `dir ${JSON.stringify(serverDir(dir))}`,
     'dbfilename dump.rdb',
     `databases ${databases}`,
     'save ""',
     'appendonly no',
-    `pidfile ${JSON.stringify(join(dir, 'redis.pid'))}`,
-    `logfile ${JSON.stringify(serverLogPath(dir))}`,
     // Port 0 is unreachable, so the server stays a replica without a master.
     ...(isWritable ? [] : ['replicaof 127.0.0.1 0']),
     'maxmemory 0',

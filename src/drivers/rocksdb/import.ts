@@ -7,7 +7,7 @@ import { basename, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { z } from 'zod'
 import { errors, HoldfastError, hasErrorCode, messageOf } from '../../core/errors.ts'
-import { POINT_KINDS, type PointKind } from '../../core/ids.ts'
+import { IMPORTED_TAG, POINT_KINDS, type PointKind } from '../../core/ids.ts'
 import { readChunks } from '../../process/watchdog.ts'
 import { isSystemCallError, requireAbsolutePaths, statImportPath } from '../kit/import-files.ts'
 import type { ImportableBackup, Importer, ImportScanResult } from '../capabilities.ts'
@@ -82,7 +82,7 @@ async function inspectBackup(job: RocksdbJob, folder: string): Promise<Importabl
     createdAt,
     completedAt: createdAt,
     description: [description, `imported from ${folder}`].filter(Boolean).join('; '),
-    tags: [...new Set(['imported', ...(tags ?? [])])],
+    tags: [...new Set([IMPORTED_TAG, ...(tags ?? [])])],
     schemaVersion: schema_version ?? undefined,
     sizeBytes: sumFileSizes(files),
     warnings: compareWithMetadata(metadata, files, concatenated),

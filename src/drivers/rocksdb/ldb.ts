@@ -5,11 +5,18 @@
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { startChain } from '../../process/pipeline.ts'
 import { type RunResult, run } from '../../process/run.ts'
+import { sandboxedReader } from '../../process/sandbox.ts'
 import type { RocksdbJob } from './config.ts'
 
 /** Runs `ldb` on the directory `db`. Exit code 1 does not throw, because `ldb` uses it for many outcomes. The caller must interpret it. */
-export function runLdb({ config, signal }: RocksdbJob, db: string, args: readonly string[]): Promise<RunResult> {
-  return run({ program: config.programs.ldb, args: [`--db=${db}`, ...args] }, { accept: [0, 1], signal })
+export async function runLdb(job: RocksdbJob, db: string, args: readonly string[]): Promise<RunResult> {
+  return run(await buildLdbCommand(job, db, args), { accept: [0, 1], signal: job.signal })
+}
+
+/** A job that has a manifest opens a restored store, so its `ldb` runs in the sandbox. */
+function buildLdbCommand(job: RocksdbJob, db: string, args: readonly string[]) {
+  const command = { program: job.config.programs.ldb, args: [`--db=${db}`, ...args] }
+  return 'manifest' in job ? sandboxedReader(command, db) : command
 }
 
 /** Returns the RocksDB version that `ldb` was built with, such as `7.8.3`. */
@@ -49,8 +56,8 @@ export async function readNumericProperty(job: RocksdbJob, db: string, columnFam
  */
 export async function scanAllKeys(job: RocksdbJob, db: string, columnFamily: string): Promise<{ keys: number; problem?: string }> {
   // Print keys in hexadecimal, because lines are counted and a key may contain newlines.
-  const args = [`--db=${db}`, `--column_family=${columnFamily}`, '--key_hex', 'scan', '--no_value']
-  const chain = startChain([{ program: job.config.programs.ldb, args }], { accept: [0, 1], signal: job.signal })
+  const args = [`--column_family=${columnFamily}`, '--key_hex', 'scan', '--no_value']
+  const chain = startChain([await buildLdbCommand(job, db, args)], { accept: [0, 1], signal: job.signal })
   let keys = 0
   for await (const chunk of chain.stdout as AsyncIterable<Buffer>)
     for (let at = chunk.indexOf(10); at >= 0; at = chunk.indexOf(10, at + 1)) keys += 1

@@ -3,6 +3,7 @@ import { pathToFileURL } from 'node:url'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
 import { run } from '../../process/run.ts'
+import { sandboxedReader } from '../../process/sandbox.ts'
 import type { Job } from '../job.ts'
 import type { SqliteConfig } from './config.ts'
 
@@ -29,7 +30,8 @@ export async function runSqlite(
   // -init skips ~/.sqliterc. Commands are arguments, because sqlite3 converts CRLF on stdin, even inside a quoted name.
   const args = ['-batch', '-bail', '-init', '/dev/null', ...flags, uri, busyTimeout, ...commands]
   try {
-    return (await run({ program: 'sqlite3', args }, { signal, timeoutMs })).stdout.trimEnd()
+    const command = { program: 'sqlite3', args }
+    return (await run(isLive ? command : await sandboxedReader(command, path), { signal, timeoutMs })).stdout.trimEnd()
   } catch (cause) {
     if (!hasErrorCode(cause, 'PROCESS_FAILED') || !cause.details['stderr']) throw cause
     const message = `sqlite3 failed on ${path}: ${cause.details['stderr']}`

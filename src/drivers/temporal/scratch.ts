@@ -6,7 +6,7 @@ import { join } from 'node:path'
 import { blake3Hex } from '../../repository/catalog/signing.ts'
 import { type NamespaceSession, withNamespaceSession } from '../../temporal/source-namespace.ts'
 import type { ScratchJob } from '../job.ts'
-import { ensureServer, findFreePorts, startDetached } from '../kit/scratch-server.ts'
+import { ensureServer, findFreePorts, serverDir } from '../kit/scratch-server.ts'
 import type { TemporalSourceConfig } from './config.ts'
 import { readSearchAttributes } from './namespace.ts'
 
@@ -20,16 +20,17 @@ export function ensureScratch(job: TemporalScratchJob): Promise<void> {
   // Another process can take a port before the server binds it. The start is then repeated with other ports. That process may be a
   // Temporal server too, so the probe reads a namespace that only the server of this directory has.
   const namespace = `holdfast-${blake3Hex(Buffer.from(dir)).slice(0, 16)}`
-  const start = async () => {
-    const [port, httpPort, metricsPort] = await findFreePorts(3)
-    const options = { ip: '127.0.0.1', port, 'http-port': httpPort, 'metrics-port': metricsPort, 'db-filename': join(dir, 'temporal.db') }
+  const prepare = async () => {
+    const [port = 0, httpPort, metricsPort] = await findFreePorts(3)
+    const database = join(serverDir(dir), 'temporal.db')
+    const options = { ip: '127.0.0.1', port, 'http-port': httpPort, 'metrics-port': metricsPort, 'db-filename': database }
     const flags = Object.entries(options).flatMap(([name, value]) => [`--${name}`, String(value)])
     await writeFile(addressPath(dir), `127.0.0.1:${port}`)
     const args = ['server', 'start-dev', '--headless', '--log-level', 'error', '--namespace', namespace, ...flags]
-    await startDetached(job, config.programs.temporal, args)
+    return { program: config.programs.temporal, args, listens: [{ port }] }
   }
   const isReady = (session: NamespaceSession) => readSearchAttributes({ ...session, namespace }).then(() => true)
-  return ensureServer(job, { engine: 'Temporal', attempts: 3, start, probe: () => withScratch(job, isReady).catch(() => undefined) })
+  return ensureServer(job, { engine: 'Temporal', attempts: 3, prepare, probe: () => withScratch(job, isReady).catch(() => undefined) })
 }
 
 /**

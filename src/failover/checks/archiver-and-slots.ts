@@ -1,19 +1,28 @@
 /** Checks the WAL archiver and the replication slots of a running site. */
 import { messageOf } from '../../core/errors.ts'
 import type { HealthCheckResult } from '../../drivers/job.ts'
+import type { StanzaRepositories } from '../../drivers/postgres-physical/pgbackrest/wal-commands.ts'
 import { queryRow } from '../../postgres/client.ts'
 import { checkIdleSlots } from '../lag-and-slots.ts'
 import { type Site, siteConnectionString } from '../site.ts'
+import { checkProbePrivileges } from '../watch/probe.ts'
+import { checkWalCommands } from './wal-commands.ts'
 
-/** Returns one check for the archiver and one for idle replication slots. A failed query is reported as a failed check. */
-export async function checkServerHealth(site: Site): Promise<HealthCheckResult[]> {
+/** Checks the archiver, the commands that use `archive`, idle replication slots, and the privileges of the probes. A failed query is reported as a failed check. */
+export async function checkServerHealth(site: Site, archive?: StanzaRepositories): Promise<HealthCheckResult[]> {
   const asFailedCheck = (name: string) => (error: unknown) => ({
     name: `${name} of ${site.name}`,
     ok: false,
     detail: `does not answer: ${messageOf(error)}`,
     next: 'grant pg_monitor to the user of the failover group',
   })
-  return Promise.all([checkSiteArchiver(site).catch(asFailedCheck('archive')), checkIdleSlots(site).catch(asFailedCheck('slots'))])
+  const checks = await Promise.all([
+    checkSiteArchiver(site).catch(asFailedCheck('archive')),
+    checkWalCommands(site, archive).catch(asFailedCheck('WAL commands')),
+    checkIdleSlots(site).catch(asFailedCheck('slots')),
+    checkProbePrivileges(site).catch(asFailedCheck('probes')),
+  ])
+  return checks.flat()
 }
 
 interface ArchiverRow {

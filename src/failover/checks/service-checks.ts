@@ -70,7 +70,7 @@ async function checkHttp({ http, status }: { http: string; status: number }, sig
 
 /** Runs the query in a read-only session. The check passes if it returns a single value `true`. */
 async function checkSql(sql: string, connection: string, signal: AbortSignal, timeoutMs: number): Promise<ProbeOutcome> {
-  const rows = await runUserSql(connection, { sql, signal, timeoutMs, applicationName: 'holdfast check' })
+  const rows = await runUserSql(connection, { sql, signal, timeoutMs, isLive: true, applicationName: 'holdfast check' })
   const [row] = rows
   if (rows.length !== 1 || row?.length !== 1)
     return { ok: false, detail: `the query returned ${rows.length} rows with ${row?.length ?? 0} columns instead of one boolean` }

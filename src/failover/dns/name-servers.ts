@@ -18,6 +18,8 @@ import {
 
 /** Number of consecutive failed queries after which a server counts as down. */
 const MAX_QUERY_FAILURES = 3
+/** A failed query that took longer has had no answer to either of its two questions. The server then counts as down at once. */
+const SILENT_AFTER_MS = 3_500
 
 /** Returns the primary name server and every resolvable NS of the zone, as `address:port` without duplicates. */
 export async function listAuthoritativeServers(primary: string, zone: string, signal: AbortSignal): Promise<string[]> {
@@ -57,13 +59,15 @@ export async function confirmOnNameServers(
   // Holds the servers that have not confirmed yet, with their consecutive failures and their last answer or error.
   const pending = new Map(servers.map((server) => [server, { failures: 0, problem: `${server} does not answer` }]))
   const poll = async (server: string, failures: number) => {
+    const startedAt = performance.now()
     try {
-      const state = await queryRecordState(server, target.record, signal)
+      const state = await queryRecordState(server, target.record, signal, 1)
       if (isSameRecordState(state, target)) pending.delete(server)
       else pending.set(server, { failures: 0, problem: `${server} returns ${describeRecordState(state)}` })
     } catch (error) {
       if (signal.aborted) throw error
-      pending.set(server, { failures: failures + 1, problem: messageOf(error) })
+      const isSilent = performance.now() - startedAt > SILENT_AFTER_MS
+      pending.set(server, { failures: isSilent ? MAX_QUERY_FAILURES : failures + 1, problem: messageOf(error) })
     }
   }
   const pollAll = async () => {
@@ -86,8 +90,8 @@ const DIG_NO_REPLY = 9
  * Returns the A, AAAA and CNAME record sets of a name from one server.
  * @throws TRAFFIC_UNCONFIRMED if the server does not answer or returns an error.
  */
-export async function queryRecordState(server: string, record: string, signal: AbortSignal): Promise<DnsRecordState> {
-  const answers = await runDig(server, record, ['A', 'AAAA'], signal)
+export async function queryRecordState(server: string, record: string, signal: AbortSignal, tries?: number): Promise<DnsRecordState> {
+  const answers = await runDig(server, record, ['A', 'AAAA'], signal, tries)
   const sets = ADDRESS_RECORD_TYPES.flatMap((type) => {
     const own = answers.filter((answer) => answer.owner === normalizeDnsName(record) && answer.type === type)
     // A CNAME appears in the answers to both the A and the AAAA query.
@@ -113,11 +117,23 @@ export async function queryCnameConflicts(server: string, name: string, signal: 
 }
 
 /** Queries one server with dig, which shows the TTLs and the response status that the Node.js resolver hides. */
-async function runDig(server: string, name: string, types: readonly string[], signal: AbortSignal) {
+async function runDig(server: string, name: string, types: readonly string[], signal: AbortSignal, tries = 2) {
   const { host, port } = parseNameServer(server)
   const questions = types.flatMap((type) => [toAbsoluteName(name), type])
   // `-r` ignores the user's .digrc. `+norecurse` returns only the server's own data.
-  const args = ['-r', `@${host}`, '-p', String(port), '+time=2', '+tries=2', '+norecurse', '+noall', '+comments', '+answer', ...questions]
+  const args = [
+    '-r',
+    `@${host}`,
+    '-p',
+    String(port),
+    '+time=2',
+    `+tries=${tries}`,
+    '+norecurse',
+    '+noall',
+    '+comments',
+    '+answer',
+    ...questions,
+  ]
   const { stdout, exitCode } = await run({ program: 'dig', args }, { signal, timeoutMs: 20_000, accept: [0, DIG_NO_REPLY] })
   const statuses = [...stdout.matchAll(/status: ([A-Z]+)/g)].map(([, status]) => status)
   const refused = statuses.find((status) => status !== 'NOERROR' && status !== 'NXDOMAIN')

@@ -11,7 +11,8 @@ import { secondsSince } from '../../core/format.ts'
 import type { Command } from '../../process/command.ts'
 import { blockedControlFile, controlFile, isStartBlocked, readSiteControlData, type SiteControlData } from '../control-data.ts'
 import { raiseEpoch, runUnderEpoch } from '../epoch.ts'
-import { removePromotionIntents } from '../promote/promote.ts'
+import { removePromotionIntents } from '../promotion-records.ts'
+import { buildScratchSupervisorCommand } from '../rehearsal/supervisor.ts'
 import { listSitePids, type Site } from '../site.ts'
 import { ALL_EXIT_CODES } from './command-fence.ts'
 import { type ConnectionProbes, openConnectionProbes, probePort } from './connection-probes.ts'
@@ -149,7 +150,8 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
  */
 export async function runSupervisorCommand(site: Site, epoch: number, verb: 'start' | 'stop' | 'mask' | 'unmask', accept = [0]) {
   const [program, ...args] = site.supervisor[verb] as [string, ...string[]]
-  return runUnderEpoch(site, epoch, { program, args }, { accept, timeoutMs: 180_000, leavesServer: verb === 'start' })
+  const command = site.sandbox ? await buildScratchSupervisorCommand(site, site.sandbox.peer, verb) : { program, args }
+  return runUnderEpoch(site, epoch, command, { accept, timeoutMs: 180_000, leavesServer: verb === 'start' })
 }
 
 /**
@@ -211,7 +213,7 @@ async function verifyStartFails(site: Site, epoch: number): Promise<{ exitCode: 
 function fenceUnverifiedError(site: Site, reason: string): HoldfastError {
   return errors.fenceUnverified(`Cannot verify that site ${site.name} is fenced: ${reason}`, {
     object: site.dataDir,
-    next: 'fix the reported problem, then run: holdfast run retry-step <run> <step> --reason <text>; or stop the host by hand, and confirm that with a second person: holdfast run attest-fenced <run> --second <name> --reason <text>',
+    next: 'fix the reported problem, then run: holdfast run retry-step <run> <step> --reason <text>',
   })
 }
 
@@ -219,7 +221,7 @@ function uncleanShutdownError(site: Site, control: SiteControlData): HoldfastErr
   return errors.fenceUnverified(`site ${site.name} is fenced, but was not stopped cleanly (its control file says "${control.state}")`, {
     object: site.dataDir,
     details: { fenced: true, controlState: control.state, lsn: control.checkpointLsn },
-    next: 'abort the run, then fail over without --planned, which may lose writes',
+    next: 'holdfast run continue-unplanned <run> --reason <text>',
   })
 }
 

@@ -1,6 +1,7 @@
 /** Network probes that test whether the server of a site is still alive. */
 import { connect, type Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
+import type { PortState, SiteFacts } from '../../contract/failover.ts'
 import { type Client, closeSession, connect as openSession, queryColumn } from '../../postgres/client.ts'
 import { querySite, type Site, siteConnectionString } from '../site.ts'
 
@@ -132,6 +133,23 @@ export async function probePort(site: Site, timeoutMs = 3_000): Promise<'refused
   } finally {
     socket.destroy()
   }
+}
+
+/** Tells a server that answers from a closed port and from a silent host. Takes two seconds if the host is silent. */
+export async function probeServer(site: Site): Promise<PortState> {
+  const port = await probePort(site, CONNECT_TIMEOUT_MS)
+  if (port === 'open') return (await isListening(site)) ? 'answers' : 'refused'
+  return port === 'refused' ? port : 'no answer'
+}
+
+const LAST_CONTACT_SQL = `select (select to_json(last_msg_receipt_time) from pg_stat_wal_receiver where status = 'streaming') as message,
+  to_json(pg_last_xact_replay_timestamp()) as commit`
+
+/** Returns what a standby's host observes of its primary. */
+export async function probePrimary(primary: Site, standby: Site): Promise<SiteFacts['peer']> {
+  const contact = querySite<Record<'message' | 'commit', string | null>>(standby, LAST_CONTACT_SQL)
+  const [port, [row]] = await Promise.all([probeServer(primary), contact])
+  return { port, lastMessageAt: row?.message ?? undefined, lastCommitAt: row?.commit ?? undefined }
 }
 
 /**

@@ -9,7 +9,7 @@ import { type Client, queryRows } from '../../postgres/client.ts'
 import { processExists, sendSignal } from '../../process/procfs.ts'
 import { becomesTrue } from '../../process/wait.ts'
 import { listSitePids, querySite, type Site, withSite } from '../site.ts'
-import { refuseNewConnections } from './stop-server.ts'
+import { requestShutdown } from './stop-server.ts'
 
 /** A client of the replication protocol. `pid` identifies its WAL sender on the primary. */
 interface ReplicationClient {
@@ -48,7 +48,7 @@ export async function checkReplicationClients(primary: Site, standby: Site): Pro
 export function disconnectReplicationClients(primary: Site, standby: Site, epoch: number): Promise<string[]> {
   return withSite(primary, async (session) => {
     if ((await listOtherClients(session, standby)).length === 0) return []
-    await refuseNewConnections(primary, epoch)
+    if (!(await requestShutdown(primary, epoch, 'smart'))) return []
     // Lists the clients again, because only now can none connect or reconnect.
     const [clients, serverPids] = await Promise.all([listOtherClients(session, standby), listSitePids(primary)])
     let remaining = clients.map(({ pid }) => pid).filter((pid) => serverPids.includes(pid))

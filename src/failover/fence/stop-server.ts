@@ -6,6 +6,7 @@ import { readFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError } from '../../core/errors.ts'
+import { findRunningInstance } from '../../postgres/isolated-instance.ts'
 import { processesIn, signalAll } from '../../process/find-processes.ts'
 import { processExists } from '../../process/procfs.ts'
 import { run } from '../../process/run.ts'
@@ -62,24 +63,31 @@ export async function stopSite(site: Site, options: SiteStopOptions): Promise<Si
 }
 
 /**
- * Requests a shutdown with `pg_ctl stop`, and returns true if the postmaster ends within `timeoutMs`. Returns false if no
+ * Requests a shutdown, and returns true if the postmaster ends within `timeoutMs`. Returns false if no
  * postmaster is running. Callers must also check for processes, because parts of the server may still be up.
  */
 async function pgCtlStop(site: Site, epoch: number, mode: 'fast' | 'immediate', timeoutMs: number): Promise<boolean> {
-  const postmaster = await readPidFile(site)
-  if (!postmaster || !(await listSitePids(site)).includes(postmaster.pid)) return false
-  // pg_ctl would wait for the same condition, but it checks only every 100 ms, while clients cannot write.
-  const args = ['stop', '-D', site.dataDir, '-m', mode, '--no-wait']
-  const command = { program: join(site.binDir, 'pg_ctl'), args, cwd: '/', user: siteUser(site) }
-  if ((await runUnderEpoch(site, epoch, command, { accept: [0, 1], timeoutMs: 30_000 })).exitCode !== 0) return false
-  const hasEnded = async () => !processExists(postmaster.pid) || !(await readPidFile(site))
+  const pid = await requestShutdown(site, epoch, mode)
+  if (pid === undefined) return false
+  const hasEnded = async () => !processExists(pid) || !(await readPidFile(site))
   return becomesTrue(hasEnded, { timeoutMs, everyMs: 10, label: `site ${site.name} to stop`, signal: site.signal })
 }
 
-/** Begins a smart shutdown, in which the server refuses new connections and existing sessions continue. `stopSite` completes it. */
-export async function refuseNewConnections(site: Site, epoch: number): Promise<void> {
-  const args = ['stop', '-D', site.dataDir, '-m', 'smart', '--no-wait']
-  await runUnderEpoch(site, epoch, { program: join(site.binDir, 'pg_ctl'), args, cwd: '/', user: siteUser(site) }, { timeoutMs: 15_000 })
+/** @see https://www.postgresql.org/docs/current/server-shutdown.html */
+const SHUTDOWN_SIGNALS = { smart: 'TERM', fast: 'INT', immediate: 'QUIT' }
+
+/**
+ * Begins a shutdown without waiting for it. In a smart shutdown, the server refuses new connections and existing sessions continue.
+ *
+ * @returns The PID of the postmaster, or undefined if none is running.
+ */
+export async function requestShutdown(site: Site, epoch: number, mode: keyof typeof SHUTDOWN_SIGNALS): Promise<number | undefined> {
+  const pid = (await findRunningInstance(site.dataDir))?.pid
+  if (pid === undefined) return undefined
+  // `pg_ctl stop` would take the PID from postmaster.pid, which is wrong for a server in another PID namespace.
+  const args = ['kill', SHUTDOWN_SIGNALS[mode], String(pid)]
+  const command = { program: join(site.binDir, 'pg_ctl'), args, cwd: '/', user: siteUser(site) }
+  return (await runUnderEpoch(site, epoch, command, { accept: [0, 1], timeoutMs: 30_000 })).exitCode === 0 ? pid : undefined
 }
 
 /** Sends SIGKILL to every process whose working directory is the data directory, until none is left. Returns their PIDs. */
@@ -116,7 +124,7 @@ async function stopTimeoutError(site: Site, timeoutMs: number): Promise<Holdfast
   return errors.fenceUnverified(`site ${site.name} did not stop within ${timeoutMs / 1000} s: these processes still run: ${names}`, {
     object: site.dataDir,
     details: { pids: remaining.map(({ pid }) => pid) },
-    next: 'find out what blocks the shutdown (often a hung standby): the run continues when the server has stopped. Or abort, and fail over without --planned, which kills the server and may lose writes',
+    next: 'find out what blocks the shutdown (often a hung standby): the run continues when the server has stopped. To kill the server of a planned switch, which may lose writes: holdfast run continue-unplanned <run> --reason <text>',
   })
 }
 
@@ -128,7 +136,7 @@ const ARCHIVER_TITLE = /^postgres: (.*: )?archiver\b/
 const SELF_TERMINATING_TITLE = /^postgres: (.*: )?(archiver|checkpointer|background writer|walwriter|logger|stats collector|io worker)\b/
 
 /** Lists the site's processes with their titles, such as `postgres: east: archiver archiving 00000001…`. */
-async function listServerProcesses(site: Site): Promise<{ pid: number; title: string }[]> {
+export async function listServerProcesses(site: Site): Promise<{ pid: number; title: string }[]> {
   const titles = (await listSitePids(site)).map(async (pid) => {
     const line = await readFile(`/proc/${pid}/cmdline`, 'utf8').catch(() => '')
     return { pid, title: line.replaceAll('\0', ' ').trim() }

@@ -9,7 +9,7 @@ import { join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { parseLsn } from '../../core/wal-lsns.ts'
 import { formatConnection, queryRows, queryValue, withClient, withDatabase } from '../../postgres/client.ts'
-import { startInstance, stopInstance } from '../../postgres/isolated-instance.ts'
+import { giveToScratchUser, giveTreeToPostgres, ISOLATION_SETTINGS, startInstance, stopInstance } from '../../postgres/isolated-instance.ts'
 import { pathExists } from '../../repository/stores/missing-files.ts'
 import { readSiteControlData } from '../control-data.ts'
 import { type DivergencePoint, ensureOldDataCopy, hasOldDataCopy, isDivergenceKnown, writeOldDataRecord } from '../rebuild/old-data-dir.ts'
@@ -142,11 +142,11 @@ async function withIsolatedCluster<T>(site: Site, dataDir: string, use: (connect
   const socketDir = await mkdtemp(join(tmpdir(), 'holdfast-old-'))
   try {
     const settings = await readOnlySettings({ ...site, dataDir })
-    const { port } = await startInstance({
+    await giveToScratchUser(dataDir)
+    await startInstance({
       dataDir,
       socketDir,
       binDir: site.binDir,
-      osUser: site.osUser,
       settings,
       logFile: join(dataDir, 'holdfast.log'),
       timeoutMs: RECOVERY_TIMEOUT_MS,
@@ -157,12 +157,13 @@ async function withIsolatedCluster<T>(site: Site, dataDir: string, use: (connect
       throw errors.sourceUnfit(`Cannot start a copy of the old data: ${cause.message}`, { object, cause, details })
     })
     const { user } = site.database
-    const login = { host: socketDir, port: String(port), user, dbname: 'postgres' }
+    const login = { host: socketDir, port: ISOLATION_SETTINGS.port, user, dbname: 'postgres' }
     const superuser = await queryValue<string | undefined>(formatConnection(login), SUPERUSER_SQL, user)
     return await use(formatConnection(login, { user: superuser ?? user }))
   } finally {
     await stopInstance({ dataDir })
     await rm(socketDir, { recursive: true, force: true })
+    await giveTreeToPostgres(dataDir, site.osUser)
   }
 }
 

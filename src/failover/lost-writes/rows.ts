@@ -6,6 +6,7 @@ import { join } from 'node:path'
 import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/client.ts'
 import { longRunningEnvironment } from '../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
+import { HIDE_USER_CODE_SQL, IS_SAFE_TO_QUERY_SQL } from '../../postgres/user-code.ts'
 import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
 import type { RowChangeCounts } from './wal-scan.ts'
 
@@ -34,6 +35,7 @@ interface Relation {
   name: string
   file: string | null
   user: boolean
+  isSafe: boolean
 }
 
 export interface LossQuery {
@@ -51,7 +53,7 @@ export interface LossQuery {
 }
 
 const RELATIONS_SQL = `
-  select n.nspname as schema, c.relname as name, pg_relation_filenode(c.oid)::text as file,
+  select n.nspname as schema, c.relname as name, pg_relation_filenode(c.oid)::text as file, ${IS_SAFE_TO_QUERY_SQL} as "isSafe",
     (c.relkind = 'r' and c.relpersistence = 'p' and n.nspname !~ '^pg_' and n.nspname <> 'information_schema') or c.oid in ('pg_largeobject'::regclass, 'pg_largeobject_metadata'::regclass) as "user"
   from pg_class c join pg_namespace n on n.oid = c.relnamespace`
 
@@ -81,13 +83,16 @@ export function selectDatabaseChanges(changes: LossQuery['changes'], database: n
 
 async function exportTable(query: LossQuery, relation: Relation, deletes: number, loss: LostRows): Promise<void> {
   const selection = `from only ${quoteIdentifier(relation.schema)}.${quoteIdentifier(relation.name)} where xmin = any('${query.xids}'::xid[])`
+  const begin = relation.isSafe ? 'begin' : `begin read write; ${HIDE_USER_CODE_SQL}`
+  await query.client.query(begin)
   const rows = Number(await queryValue(query.client, `select count(*) ${selection}`))
+  await query.client.query('rollback')
   if (rows === 0 && deletes === 0) return
   loss.tables.push({ database: query.database.name, name: `${relation.schema}.${relation.name}`, rows, deletes })
   if (rows === 0) return
   const part = `lost.${[query.database.name, relation.schema, relation.name].map(encodeURIComponent).join('.')}.csv`
   // Pass the query on stdin, because the transaction list may exceed the length limit of an argument.
-  const stdin = `copy (select * ${selection}) to stdout with (format csv, header)\n;\n`
+  const stdin = `${begin};\ncopy (select * ${selection}) to stdout with (format csv, header)\n;\nrollback;\n`
   const psql = {
     program: join(query.binDir, 'psql'),
     args: ['-X', '-q', '-v', 'ON_ERROR_STOP=1'],

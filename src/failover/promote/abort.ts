@@ -7,7 +7,9 @@ import { raiseEpoch } from '../epoch.ts'
 import { runSupervisorCommand, unblockStart } from '../fence/block-restart.ts'
 import { awaitNoProcesses, killSiteProcesses } from '../fence/stop-server.ts'
 import { inspectSite, listSitePids, querySite, type Site, type SiteState } from '../site.ts'
-import { isPromoted, listPromotionIntents, removePromotionIntents } from './promote.ts'
+import { isPromoted } from './promote.ts'
+import { listPromotionIntents, removePromotionIntents } from '../promotion-records.ts'
+import { resumeRestoreCommand } from './stalled-restore-command.ts'
 
 export interface RevokeResult {
   epoch: number
@@ -26,6 +28,7 @@ export interface RevokeResult {
  */
 export async function revokePromotion(site: Site, to: number, { patienceMs }: { patienceMs?: number } = {}): Promise<RevokeResult> {
   const { killed } = await raiseEpoch(site, to, { patienceMs })
+  await resumeRestoreCommand(site)
   if (await isPromoted(site)) return { epoch: to, killed, restarted: false, promoted: true }
   const pending = killed.length > 0 || (await isPromotionPending(site))
   if (pending) await restart(site, to)

@@ -11,7 +11,7 @@ import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 import { type ArchivePush, listUnarchivedWal, markArchived } from '../archive-status.ts'
 import { adviseOnPausedReplay } from '../checks/standby-settings.ts'
 import { readSiteControlData, type SiteControlData, withControlFileDir } from '../control-data.ts'
-import { listSitePids, querySite, readPosition, type Site, siteUser, withSite } from '../site.ts'
+import { listSitePids, querySite, readPosition, type Site, withSite } from '../site.ts'
 import {
   type ArchiveGet,
   collectSegments,
@@ -22,7 +22,7 @@ import {
   segmentNameAt,
   segmentStart,
 } from '../wal-files.ts'
-import { readTimelineBranchPoint } from './promote.ts'
+import { endRecoveryConflicts, readTimelineBranchPoint } from './promote.ts'
 
 export interface DrainResult {
   /**
@@ -122,8 +122,7 @@ async function archiveFiles(site: Site, names: string[], push: ArchivePush): Pro
 
 async function archiveFile(site: Site, name: string, pgPath: string, push: ArchivePush): Promise<void> {
   const walDir = join(site.dataDir, 'pg_wal')
-  const command = { user: siteUser(site), cwd: '/', ...push({ name, path: join(walDir, name), pgPath }) }
-  await run(command, { signal: site.signal, timeoutMs: 120_000 })
+  await push({ name, path: join(walDir, name), pgPath })
   await markArchived(walDir, name)
 }
 
@@ -183,6 +182,7 @@ export async function awaitReplayEnd(
     const now = await readReplayPosition(standby)
     if (mustPass !== undefined && parseLsn(now.replayedLsn) > parseLsn(mustPass)) return { ...now, reached: true }
     if (last?.replayedLsn !== now.replayedLsn || last.receivedLsn !== now.receivedLsn) since = Date.now()
+    else await endRecoveryConflicts(standby)
     last = now
     return mustPass === undefined && Date.now() - since >= quietMs && { ...now, reached: true }
   }

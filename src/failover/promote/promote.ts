@@ -4,17 +4,20 @@
  * Each failover run has an increasing number, its epoch, and each site stores the highest epoch it has seen. The epoch check and the
  * promotion request happen under one lock, so an older run cannot promote the site after a newer run has taken over.
  */
-import { readdir, readFile, rm } from 'node:fs/promises'
+import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import type { PendingFence } from '../../contract/group-watch.ts'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { secondsSince } from '../../core/format.ts'
 import { parseHistory, parseLsn } from '../../core/wal-lsns.ts'
 import { until } from '../../process/wait.ts'
 import { pathExists } from '../../repository/stores/missing-files.ts'
 import { writeCanary } from '../checks/canary.ts'
-import { epochFolder, raiseEpoch, readEpochFolderFile, runUnderEpoch, writeEpochFolderFile } from '../epoch.ts'
-import { listSitePids, readPosition, type Site, sitePsqlEnvironment, withSite } from '../site.ts'
+import { raiseEpoch, readEpochFolderFile, runUnderEpoch, writeEpochFolderFile } from '../epoch.ts'
+import { removePromotionIntents, writePendingFence } from '../promotion-records.ts'
+import { listSitePids, querySite, readPosition, type Site, sitePsqlEnvironment, withSite } from '../site.ts'
 import { historyFileName } from '../wal-files.ts'
+import { bypassStalledRestoreCommand, resumeRestoreCommand } from './stalled-restore-command.ts'
 
 export interface PromoteOptions {
   epoch: number
@@ -22,6 +25,8 @@ export interface PromoteOptions {
   recordNoReturn(): Promise<void>
   /** In a planned switchover, the WAL position of the old primary's shutdown checkpoint. The promotion waits until it is replayed. */
   mustReach?: { lsn: string; timeline: number }
+  /** Set if the old primary was not fenced on its host. The worker there then completes the fence when it returns. */
+  pendingFence?: PendingFence['method']
   timeoutMs?: number
   canary?: boolean
 }
@@ -32,6 +37,8 @@ export interface PromoteReport {
   /** Position at which the new timeline branches off. Later writes on the old primary are lost unless they are exported and reapplied. */
   forkLsn: string
   alreadyPromoted: boolean
+  /** True if `restore_command` stalled, so that the standby was restarted and promoted without it. */
+  isArchiveSkipped: boolean
   replayedLsn?: string
   canary?: { at: string; lsn: string }
   seconds: number
@@ -45,20 +52,6 @@ const POLL_MS = 10
  * promotion.
  */
 const intentFileName = (epoch: number) => `promote-${epoch}.json`
-
-/** Lists the marker files that runs wrote on this site just before they requested a promotion. */
-export async function listPromotionIntents(site: Site): Promise<string[]> {
-  return (await readdir(epochFolder(site))).filter((name) => /^promote-\d+\.json$/.test(name))
-}
-
-/**
- * Removes the files that record promotion attempts, for all epochs (failover sequence numbers) lower than `before`. Call this function only
- * once the outcome of those attempts is known.
- */
-export async function removePromotionIntents(site: Site, before: number): Promise<void> {
-  for (const name of await listPromotionIntents(site))
-    if (Number(/\d+/.exec(name)) < before) await rm(join(epochFolder(site), name), { force: true })
-}
 
 interface PromotionIntent {
   fromTimeline: number
@@ -92,7 +85,8 @@ export async function promoteStandby(site: Site, options: PromoteOptions): Promi
     await options.recordNoReturn()
     intent = { fromTimeline: before.timeline, replayedLsn }
     await writeEpochFolderFile(site, intentFileName(epoch), JSON.stringify(intent))
-    await sendPromotion(site, epoch, timeoutMs)
+    if (options.pendingFence) await writePendingFence(site, { epoch, method: options.pendingFence })
+    await bypassStalledRestoreCommand(site, epoch, (watched) => sendPromotion(watched, epoch, timeoutMs))
   }
   const after = await until(
     async () => {
@@ -101,6 +95,7 @@ export async function promoteStandby(site: Site, options: PromoteOptions): Promi
     },
     { timeoutMs, label: `site ${site.name} to leave recovery`, signal: site.signal },
   )
+  const isArchiveSkipped = await resumeRestoreCommand(site)
   const { fromTimeline, replayedLsn } = intent as PromotionIntent
   if (after.timeline <= fromTimeline)
     throw standbyUnhealthyError(
@@ -116,6 +111,7 @@ export async function promoteStandby(site: Site, options: PromoteOptions): Promi
     previousTimeline: fork.timeline,
     forkLsn: fork.lsn,
     alreadyPromoted,
+    isArchiveSkipped,
     replayedLsn,
     canary: canary && { at: canary.at, lsn: canary.lsn },
     seconds: secondsSince(startedAt),
@@ -179,6 +175,7 @@ export async function awaitReplayPast(
   if (isPast()) return latest.lsn as string
   const hasPassed = async () => {
     latest = await withSite(site, readPosition)
+    if (!isPast()) await endRecoveryConflicts(site)
     return isPast()
   }
   await until(hasPassed, { timeoutMs, label: `site ${site.name} to replay past ${lsn}`, signal: site.signal }).catch((error: unknown) => {
@@ -187,10 +184,24 @@ export async function awaitReplayPast(
       object: site.name,
       cause: error,
       details: { replayed: latest.lsn, mustReach: lsn },
-      next: 'wait for the standby, then run: holdfast run retry-step <run> <step> --reason <text>; or abort, and fail over again with --accept-loss',
+      next: 'wait for the standby, then run: holdfast run retry-step <run> <step> --reason <text>',
     })
   })
   return latest.lsn as string
+}
+
+/** Selects the transactions that have been open for a second while the replay waits for a lock, a snapshot or a buffer. */
+const CONFLICTING_SESSIONS_SQL = `from pg_stat_activity
+  where backend_type = 'client backend' and xact_start < now() - interval '1 second' and exists (
+    select from pg_stat_activity where backend_type = 'startup' and (wait_event_type = 'Lock' or wait_event ~ '^(RecoveryConflict|Buffer(Pin|Cleanup))'))`
+
+/**
+ * Terminates the sessions of a standby that may block its replay, such as a dump. Call it only while clients wait for the promotion.
+ * PostgreSQL would wait for `max_standby_streaming_delay` and then `max_standby_archive_delay`, which may be unlimited. It still does if
+ * the role may not terminate the sessions.
+ */
+export async function endRecoveryConflicts(standby: Site): Promise<void> {
+  await querySite(standby, `select pg_terminate_backend(pid) ${CONFLICTING_SESSIONS_SQL}`).catch(() => standby.signal?.throwIfAborted())
 }
 
 async function readIntent(site: Site, epoch: number): Promise<PromotionIntent | undefined> {

@@ -34,7 +34,8 @@ const closurePath = (site: Site) => join(epochFolder(site), 'closed.json')
 /** Makes a stopped site reject clients from its next start on. The roles are read from `primary`. Idempotent. */
 export async function closeToClients(site: Site, primary: Site, epoch: number): Promise<void> {
   const [hbaFile, roles] = await Promise.all([
-    readSiteSetting(site, 'hba_file'),
+    // The server of a rehearsal must not choose the file that the worker edits.
+    site.sandbox ? join(site.dataDir, 'pg_hba.conf') : readSiteSetting(site, 'hba_file'),
     queryColumn(siteConnectionString(primary), CLIENT_ROLES_SQL),
     ensureEpochFolder(site),
   ])

@@ -86,7 +86,7 @@ export async function hasDiverged(site: Site, primary: Site): Promise<boolean> {
  * Returns the site's newest timeline, from its control file and history files. After a promotion the history file exists immediately, but
  * only the first checkpoint updates the control file.
  */
-async function readLatestTimeline(site: Site): Promise<number> {
+export async function readLatestTimeline(site: Site): Promise<number> {
   const control = await readSiteControlData(site)
   const names = await readdir(join(site.dataDir, 'pg_wal')).catch(ifMissing<string[]>([]))
   const histories = names.filter((name) => /^[0-9A-F]{8}\.history$/.test(name)).map(parseSegmentTimeline)

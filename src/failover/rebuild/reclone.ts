@@ -9,7 +9,7 @@ import { renameDurably } from '../../repository/stores/durable-files.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
 import { runUnderEpoch } from '../epoch.ts'
 import { awaitSlotFree } from '../lag-and-slots.ts'
-import { formatSiteConnection, listSitePids, querySite, type Site, siteUser } from '../site.ts'
+import { formatSiteConnection, listSitePids, querySite, type Site, toSiteCommand } from '../site.ts'
 import { hasOldDataCopy, removeFolder, writeOldDataRecord } from './old-data-dir.ts'
 import { markRebuildBegun, type RebuildPaths } from './progress-file.ts'
 import { ensurePlaceholderDir, type RebuildRequest, type RebuildResult, runRebuild } from './shared-steps.ts'
@@ -80,8 +80,8 @@ async function runBaseBackup({ site, primary, epoch }: RebuildRequest, target: s
   const args = ['-D', target, '-X', 'stream', '-c', 'fast', '-S', slot, '--no-password', '-d', connection]
   const env = { ...UNSET_LIBPQ_VARIABLES, LC_ALL: 'C', ...(replicationPassword ? { PGPASSWORD: replicationPassword } : {}) }
   // Run in the target directory, so that `removeFolder` finds and stops a pg_basebackup that outlived its worker.
-  const command = { program: join(site.binDir, 'pg_basebackup'), args, env, user: siteUser(site), cwd: target }
-  await runUnderEpoch(site, epoch, command, { waitMs: 30_000 })
+  const command = { program: join(site.binDir, 'pg_basebackup'), args, env, cwd: target }
+  await runUnderEpoch(site, epoch, await toSiteCommand(site, command, { dataDir: target, needsPeer: true }), { waitMs: 30_000 })
 }
 
 /**

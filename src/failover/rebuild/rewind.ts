@@ -15,15 +15,16 @@ import { renameDurably } from '../../repository/stores/durable-files.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
 import { isShutDownBefore, readSiteControlData } from '../control-data.ts'
 import { runUnderEpoch } from '../epoch.ts'
-import { formatSiteConnection, type Site, siteConnectionString, siteUser } from '../site.ts'
+import { formatSiteConnection, type Site, siteConnectionString, toSiteCommand } from '../site.ts'
 import { copyDataDirectory, type DivergencePoint, ensureOldDataCopy, removeFolder } from './old-data-dir.ts'
-import { formatSetting } from './standby.ts'
+import { giveTreeToPostgres } from '../../postgres/isolated-instance.ts'
+import { formatSettings } from '../../postgres/server-settings.ts'
 import { makeStartableAsPrimary, markRebuildBegun, type RebuildPaths } from './progress-file.ts'
 import { ensurePlaceholderDir, type RebuildRequest, type RebuildResult, runRebuild } from './shared-steps.ts'
 
 export interface RewindRequest extends RebuildRequest {
-  /** Command that fetches WAL that the site has recycled. Defaults to the site's own `restore_command`. */
-  restoreCommand?: string
+  /** Provides the command that fetches WAL that the site has recycled. Defaults to the site's own `restore_command`. */
+  withRestoreCommand?(use: (restoreCommand: string, signal?: AbortSignal) => Promise<unknown>): Promise<unknown>
 }
 
 /**
@@ -41,7 +42,9 @@ export async function rewind(request: RewindRequest): Promise<RebuildResult> {
     const progress = await markRebuildBegun(paths, 'rewind')
     await prepareTarget(site, paths)
     request.onProgress?.('rewinding')
-    await runRewind(request, fork, paths.rebuild)
+    const start = (restoreCommand?: string, signal = site.signal) =>
+      runRewind({ ...request, site: { ...site, signal } }, fork, paths.rebuild, restoreCommand)
+    await (request.withRestoreCommand?.(start) ?? start())
     return progress
   })
 }
@@ -62,23 +65,29 @@ async function prepareTarget(site: Site, paths: RebuildPaths): Promise<void> {
     const spaces = await readdir(join(paths.kept, 'pg_tblspc')).catch(ifMissing<string[]>([]))
     if (spaces.length > 0) throw rewindError(site, `an earlier attempt was interrupted, and the tablespaces are outside ${paths.kept}`)
     await copyDataDirectory(paths.kept, paths.rebuild, site.signal)
+    // An export of lost writes that was killed leaves the copy with another owner.
+    await giveTreeToPostgres(paths.rebuild, site.osUser)
   }
   await ensurePlaceholderDir(paths)
   await makeStartableAsPrimary({ dataDir: paths.rebuild })
 }
 
-async function runRewind(request: RewindRequest, fork: DivergencePoint, target: string): Promise<void> {
+async function runRewind(request: RewindRequest, fork: DivergencePoint, target: string, restoreCommand?: string): Promise<void> {
   const { site, primary, epoch } = request
   const control = await readSiteControlData({ ...site, dataDir: target })
   if (control.raw['wal_log_hints setting'] !== 'on' && control.raw['Data page checksum version'] === '0')
     throw rewindError(site, 'it has neither data checksums nor wal_log_hints')
   const config = await writeTargetConfig(site, target)
-  const restores = await setRestoreCommand(request, target, config)
+  const restores = await setRestoreCommand(site, target, config, restoreCommand)
   const { connection, env: login } = await selectSourceConnection(primary)
   const env = { ...UNSET_LIBPQ_VARIABLES, ...login, LC_ALL: 'C' }
   const options = [...(restores ? ['-c'] : []), ...config.map((file) => `--config-file=${file}`)]
   const args = ['-R', '-D', target, `--source-server=${connection}`, ...options]
-  const command = { program: join(site.binDir, 'pg_rewind'), args, env, user: siteUser(site), cwd: target }
+  const command = await toSiteCommand(
+    site,
+    { program: join(site.binDir, 'pg_rewind'), args, env, cwd: target },
+    { dataDir: target, needsPeer: true },
+  )
   const { stdout, stderr } = await runUnderEpoch(site, epoch, command, { waitMs: 30_000 }).catch(throwAsRewindFailure)
   if (/no rewind required/.test(stdout + stderr)) await requireAncestor(site, fork, target)
 }
@@ -103,17 +112,17 @@ async function requireAncestor(site: Site, fork: DivergencePoint, target: string
 async function writeTargetConfig(site: Site, target: string): Promise<string[]> {
   if (!site.configDir) return []
   const file = join(target, 'holdfast.conf')
-  await writeFile(file, `include '${join(site.configDir, 'postgresql.conf')}'\ndata_directory = '${target}'\n`)
+  await writeFile(file, formatSettings({ include: join(site.configDir, 'postgresql.conf'), data_directory: target }))
   return [file]
 }
 
-async function setRestoreCommand({ site, restoreCommand }: RewindRequest, target: string, config: string[]): Promise<boolean> {
+async function setRestoreCommand(site: Site, target: string, config: string[], restoreCommand?: string): Promise<boolean> {
   if (restoreCommand) {
-    await appendFile(join(target, 'postgresql.auto.conf'), `${formatSetting('restore_command', restoreCommand)}\n`)
+    await appendFile(join(target, 'postgresql.auto.conf'), formatSettings({ restore_command: restoreCommand }))
     return true
   }
   const args = ['-D', target, ...config.flatMap((file) => ['-c', `config_file=${file}`]), '-C', 'restore_command']
-  const command = { program: join(site.binDir, 'postgres'), args, user: siteUser(site), cwd: target }
+  const command = await toSiteCommand(site, { program: join(site.binDir, 'postgres'), args, cwd: target }, { dataDir: target })
   const { stdout } = await run(command).catch(throwAsRewindFailure)
   return stdout.trim() !== ''
 }

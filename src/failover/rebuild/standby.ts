@@ -3,21 +3,23 @@ import { appendFile, readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { secondsSince } from '../../core/format.ts'
+import { formatConnection, parseAnyConnection } from '../../postgres/conninfo.ts'
 import { giveToPostgres, makePostgresFolder } from '../../postgres/isolated-instance.ts'
+import { formatSettings } from '../../postgres/server-settings.ts'
 import { listsStandby, removeLiftLines } from '../../postgres/standby-names.ts'
 import { run } from '../../process/run.ts'
 import { becomesTrue } from '../../process/wait.ts'
 import { syncFolder, writeDurably } from '../../repository/stores/durable-files.ts'
-import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
+import { ifMissing, isAccessiblePath, pathExists } from '../../repository/stores/missing-files.ts'
 import { expandCommandTemplate, markInheritedWalArchived, readSiteSetting } from '../archive-status.ts'
 import { hasCanary, writeCanary } from '../checks/canary.ts'
 import { raiseStandbySettings } from '../checks/standby-settings.ts'
 import { controlFile, isShutDownBefore, isStartBlocked, readSiteControlData, withControlFileDir } from '../control-data.ts'
 import { raiseEpoch } from '../epoch.ts'
 import { runSupervisorCommand, unblockStart } from '../fence/block-restart.ts'
-import { removePromotionIntents } from '../promote/promote.ts'
+import { removePromotionIntents } from '../promotion-records.ts'
 import { ensureSlot, removeObsoleteSlots } from '../lag-and-slots.ts'
-import { formatSiteConnection, listSitePids, querySite, readPosition, type Site, siteUser, withSite } from '../site.ts'
+import { listSitePids, querySite, readPosition, type Site, toSiteCommand, withSite } from '../site.ts'
 import { listOwnNames, readSynchronousState } from '../synchronous/state.ts'
 import { historyFileName } from '../wal-files.ts'
 import { closeToClients } from './close-to-clients.ts'
@@ -142,19 +144,16 @@ export async function configureStandby(site: Site, primary: Site, dir: string, c
   const passfile = await writePassfile(site, primary)
   const own = configFrom ? await readAutoConf(configFrom) : await buildAutoConf(site, dir)
   const retainedLines = own.split('\n').filter((line) => line !== '' && !OBSOLETE_SETTING.test(line))
-  const { replicationUser, dbname, slot } = primary.database
-  // Streaming replication ignores `dbname`, but PostgreSQL 17 needs it to synchronize slots.
-  const applicationName = await selectApplicationName({ ...site, dataDir: dir }, primary, own)
-  const conninfo = formatSiteConnection(primary, { user: replicationUser, dbname, application_name: applicationName, passfile })
-  const lines = [...retainedLines, formatSetting('primary_conninfo', conninfo), formatSetting('primary_slot_name', slot)]
+  const conninfo = await buildConninfo({ ...site, dataDir: dir }, primary, own, passfile)
+  const lines = [...retainedLines, formatSettings({ primary_conninfo: conninfo, primary_slot_name: primary.database.slot })]
   const settings = join(dir, 'postgresql.auto.conf')
-  await writeDurably(settings, `${lines.join('\n')}\n`)
+  await writeDurably(settings, lines.join('\n'))
   for (const name of ['recovery.signal', 'postmaster.pid', 'postmaster.opts', 'backup_manifest']) await rm(join(dir, name), { force: true })
   await writeDurably(join(dir, 'standby.signal'), '')
   for (const name of ['postgresql.auto.conf', 'standby.signal']) await giveToPostgres(join(dir, name), site.osUser)
   const { timeline } = await withSite(primary, readPosition)
   const [hasStray] = await Promise.all([hasStrayTimeline({ ...site, dataDir: dir }, timeline), ensureSlot(primary)])
-  if (hasStray) await appendFile(settings, `${formatSetting('recovery_target_timeline', String(timeline))}\n`)
+  if (hasStray) await appendFile(settings, formatSettings({ recovery_target_timeline: String(timeline) }))
   await markInheritedWalArchived(dir, timeline, configFrom)
   await removeObsoleteSlots(dir, site.database.slot)
   const changed = ['postgresql.auto.conf', 'standby.signal', 'pg_wal/archive_status', 'pg_replslot', '.']
@@ -167,15 +166,39 @@ const readAutoConf = async (dir: string) => removeLiftLines(await readFile(join(
 /** Builds postgresql.auto.conf for a site that has lost its own. Of the primary's settings in `dir`, only the synchronous ones are kept. */
 async function buildAutoConf(site: Site, dir: string): Promise<string> {
   const inherited = (await readAutoConf(dir)).split('\n').filter((line) => /^\s*synchronous_/.test(line))
-  return [formatSetting('listen_addresses', site.address), formatSetting('port', String(site.port)), ...inherited].join('\n')
+  return formatSettings({ listen_addresses: site.address, port: String(site.port) }) + inherited.join('\n')
+}
+
+/**
+ * Builds the `primary_conninfo` of a site. Keeps the other parameters of its previous value, such as `sslrootcert`. A site that never was a
+ * standby takes them from the value that `primary` used as a standby. Parameters that name a missing file are dropped.
+ */
+async function buildConninfo(site: Site, primary: Site, autoConf: string, passfile: string | undefined): Promise<string> {
+  const quoted = [...autoConf.matchAll(/^\s*primary_conninfo\s*=?\s*'((?:[^'\\]|''|\\.)*)'/gm)].at(-1)?.[1]
+  const own = quoted?.replace(/['\\](.)/g, '$1') ?? (await readSiteSetting(site, 'primary_conninfo'))
+  const previous = own || (await querySite<{ primary_conninfo: string }>(primary, 'show primary_conninfo'))[0]?.primary_conninfo
+  const kept = parseAnyConnection(previous ?? '')
+  for (const [name, value] of Object.entries(kept))
+    if (name !== 'password' && value.startsWith('/') && !(await isAccessiblePath(value))) delete kept[name]
+  const { replicationUser: user, dbname, sslmode } = primary.database
+  return formatConnection(kept, {
+    host: primary.address,
+    hostaddr: undefined,
+    port: String(primary.port),
+    // The group's default must not weaken the site's own mode.
+    sslmode: sslmode === 'prefer' ? (kept['sslmode'] ?? sslmode) : sslmode,
+    user,
+    // Streaming replication ignores `dbname`, but PostgreSQL 17 needs it to synchronize slots.
+    dbname,
+    application_name: await selectApplicationName(site, primary, own),
+    ...(passfile && { passfile, password: undefined }),
+  })
 }
 
 /** Returns the name under which the site streams: its site name, unless the primary's `synchronous_standby_names` lists another of its names. */
-async function selectApplicationName(site: Site, primary: Site, autoConf: string): Promise<string> {
+async function selectApplicationName(site: Site, primary: Site, conninfo: string): Promise<string> {
   const { names } = await readSynchronousState(primary)
   if (names === '' || listsStandby(names, site.name)) return site.name
-  const inAutoConf = [...autoConf.matchAll(/^\s*primary_conninfo\s*=?\s*'(.*)'/gm)].at(-1)?.[1]?.replaceAll("''", "'")
-  const conninfo = inAutoConf ?? (await readSiteSetting(site, 'primary_conninfo'))
   const ownNames = listOwnNames(site.name, conninfo, await readSiteSetting(site, 'cluster_name'))
   return ownNames.find((name) => listsStandby(names, name)) ?? site.name
 }
@@ -202,12 +225,9 @@ async function writePassfile(site: Site, primary: Site): Promise<string | undefi
   return passfile
 }
 
-/** Formats a line for postgresql.auto.conf. */
-export function formatSetting(name: string, value: string): string {
-  return `${name} = '${value.replaceAll("'", "''")}'`
-}
-
 const HISTORY_PROBE_FILE = 'holdfast.history'
+/** Long enough for `holdfast pgbackrest archive-get` to give up on a silent repository and ask the next one. */
+const HISTORY_PROBE_TIMEOUT_MS = 15_000
 
 /**
  * Returns true if the WAL archive contains a newer timeline than the primary's. A server that was promoted manually and then abandoned can
@@ -220,11 +240,11 @@ async function hasStrayTimeline(site: Site, timeline: number): Promise<boolean> 
   if (template === '') return false
   const into = join(site.dataDir, HISTORY_PROBE_FILE)
   const command = expandCommandTemplate(template, { f: historyFileName(timeline + 1), p: HISTORY_PROBE_FILE })
-  await withControlFileDir(site, (pgPath) =>
-    run(
-      { program: 'sh', args: ['-c', command], user: siteUser(site), cwd: site.dataDir, env: { PGBACKREST_PG1_PATH: pgPath } },
-      { signal: site.signal, timeoutMs: 60_000 },
-    ),
+  await withControlFileDir(site, async (pgPath) =>
+    run(await toSiteCommand(site, { program: 'sh', args: ['-c', command], cwd: site.dataDir, env: { PGBACKREST_PG1_PATH: pgPath } }), {
+      signal: site.signal,
+      timeoutMs: HISTORY_PROBE_TIMEOUT_MS,
+    }),
   ).catch(() => site.signal?.throwIfAborted())
   const found = await pathExists(into)
   await rm(into, { force: true })

@@ -4,9 +4,10 @@ import { readFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import type { Rfc2136Config } from '../../config/schema.ts'
 import { amendError, hasErrorCode } from '../../core/errors.ts'
-import { ensureServer, findFreePorts, startDetached } from '../../drivers/kit/scratch-server.ts'
-import { giveToPostgres, makePostgresFolder, resolvePostgresUser } from '../../postgres/isolated-instance.ts'
+import { ensureServer, findFreePorts } from '../../drivers/kit/scratch-server.ts'
+import { giveToPostgres, makePostgresFolder } from '../../postgres/isolated-instance.ts'
 import { findProgram } from '../../process/command.ts'
+import { SCRATCH_USER } from '../../process/launch.ts'
 import { isServingZone, writeNamedConfig } from '../dns/named-config.ts'
 
 /** The top-level domain `test` is reserved (RFC 6761), so this zone cannot shadow a real one. */
@@ -16,9 +17,8 @@ const ZONE = 'rehearsal.test'
 export const locateNamed = (): string => findProgram({ program: 'named' }) ?? findProgram({ program: '/usr/sbin/named' }) ?? 'named'
 
 interface NameServerRequest {
-  /** The scratch directory. The server runs in a subdirectory, as the owner of the scratch directory, until that is destroyed. */
+  /** The scratch directory. The server runs in a subdirectory until the directory is destroyed. */
   dir: string
-  osUser: string | undefined
   /** The address to which the record points at first. */
   primaryAddress: string
   /** The TTL of the record, in seconds. */
@@ -31,19 +31,21 @@ interface NameServerRequest {
  *
  * @throws PROCESS_FAILED if the server does not start.
  */
-export async function startNameServer({ dir: root, osUser, primaryAddress, ttl, signal }: NameServerRequest): Promise<Rfc2136Config> {
+export async function startNameServer({ dir: root, primaryAddress, ttl, signal }: NameServerRequest): Promise<Rfc2136Config> {
   const job = { dir: join(root, 'dns'), signal }
   const named = locateNamed()
   const [port = 0] = await findFreePorts(1)
   const server = `127.0.0.1:${port}`
   const key = { name: 'rehearsal', algorithm: 'hmac-sha256', secret: randomBytes(32).toString('base64') }
   const records = [{ name: 'db', type: 'A', ttl, value: primaryAddress }]
-  await makePostgresFolder(job.dir, osUser)
+  await makePostgresFolder(job.dir, SCRATCH_USER)
   const args = await writeNamedConfig(named, { dir: job.dir, zone: ZONE, records, address: '127.0.0.1', port, key })
-  for (const file of ['named.conf', 'zone.db']) await giveToPostgres(join(job.dir, file), osUser)
+  for (const file of ['named.conf', 'zone.db']) await giveToPostgres(join(job.dir, file), SCRATCH_USER)
   await ensureServer(job, {
     engine: 'DNS',
-    start: () => startDetached(job, named, args, resolvePostgresUser(osUser)),
+    prepare: async () => ({ program: named, args }),
+    // The sandbox does not forward UDP.
+    trusted: { user: SCRATCH_USER },
     probe: async () => (await isServingZone(server, ZONE)) || undefined,
   }).catch(async (error: unknown) => {
     throw await explainAppArmor(error, dirname(root))

@@ -8,7 +8,7 @@ import { randomBytes, randomInt } from 'node:crypto'
 import { rename, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { failoverGroup } from '../../config/schema/failover-groups.ts'
-import type { FailoverGroupConfig, SiteConfig } from '../../config/schema.ts'
+import type { FailoverGroupConfig } from '../../config/schema.ts'
 import { findFreePorts } from '../../drivers/kit/scratch-server.ts'
 import { STAGING_CONFIG_FILES } from '../../drivers/postgres-physical/in-place-recovery.ts'
 import { getRequiredSettings, readControlData } from '../../drivers/postgres-physical/recovery-settings.ts'
@@ -16,14 +16,14 @@ import { queryColumn, withClient } from '../../postgres/client.ts'
 import {
   giveToPostgres,
   ISOLATION_SETTINGS,
-  resolvePostgresUser,
+  makePostgresFolder,
   stopInstance,
   readScratchSettings,
   selectPreloadSettings,
 } from '../../postgres/isolated-instance.ts'
 import { formatSettings } from '../../postgres/server-settings.ts'
 import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
-import { resolveRunAsUser } from '../../process/launch.ts'
+import { SCRATCH_USER } from '../../process/launch.ts'
 import { writeDurably } from '../../repository/stores/durable-files.ts'
 import { toSuperuserConnection } from '../../table-restore/sessions.ts'
 import { raiseEpoch } from '../epoch.ts'
@@ -39,25 +39,29 @@ export interface ScratchLocation {
   dir: string
   host: string
   binDir: string
-  osUser: string | undefined
   signal: AbortSignal
 }
 
 /** Starts the name server of a rehearsal, and returns the definition of the scratch group. The definition contains generated passwords. */
 export async function defineScratchGroup(production: FailoverGroupConfig, location: ScratchLocation): Promise<FailoverGroupConfig> {
-  const { dir, host, binDir, osUser } = location
+  const { dir, host, binDir } = location
+  const toolsDir = join(dir, 'tools')
+  await makePostgresFolder(toolsDir, SCRATCH_USER)
   // A DNS record has no port, so the sites share a port and differ by address.
   const network = `127.${randomInt(1, 255)}.${randomInt(256)}`
   const addressOf = (site: string) => `${network}.${site === production.primary ? 1 : 2}`
-  const [port] = await findFreePorts(1, addressOf(production.primary))
-  const sites = Object.keys(production.sites).map((name) => {
+  const [port = 0] = await findFreePorts(1, addressOf(production.primary))
+  // supervisor.ts has the real commands.
+  const supervisor = { start: ['false'], stop: ['false'], mask: ['false'], unmask: ['false'] }
+  // During a simulated outage, `sites` lacks the primary.
+  const sites = [...new Set([...Object.keys(production.sites), production.primary])].map((name) => {
     const dataDir = join(dir, `site-${name}`)
-    return [name, { host, address: addressOf(name), port, dataDir, binDir, osUser, supervisor: buildSupervisor(dataDir, location) }]
+    return [name, { host, address: addressOf(name), port, dataDir, binDir, osUser: SCRATCH_USER, supervisor }]
   })
   const ttl = Math.max(1, ...production.traffic.map(({ ttl }) => ttl))
   const { user, replicationUser, dbname, slot, canary } = production.database
   const password = randomBytes(24).toString('hex')
-  return failoverGroup.parse({
+  const group = failoverGroup.parse({
     database: { user, replicationUser, dbname, slot, canary, password, replicationPassword: password, sslmode: 'disable' },
     primary: production.primary,
     sites: Object.fromEntries(sites),
@@ -67,30 +71,11 @@ export async function defineScratchGroup(production: FailoverGroupConfig, locati
     maxLag: production.maxLag,
     approvals: { count: 0 },
   })
-}
-
-// `$0` is pg_ctl and `$1` the data directory. The unset variables would override the host in `primary_conninfo`.
-const SUPERVISOR_SCRIPTS = {
-  start: `cd / && unset PGHOSTADDR PGSERVICE
-if [ -e "$1.masked" ]; then echo 'the service is masked' >&2; exit 1; fi
-"$0" status -D "$1" >/dev/null || "$0" start -D "$1" -l "$1.log" -w -t 170 -s || { tail -n 3 "$1.log" >&2; exit 1; }`,
-  stop: 'cd / && ! "$0" status -D "$1" >/dev/null || "$0" stop -D "$1" -m fast -s',
-  mask: 'touch "$1.masked"',
-  unmask: 'rm -f "$1.masked"',
-}
-
-function buildSupervisor(dataDir: string, { binDir, osUser }: ScratchLocation): SiteConfig['supervisor'] {
-  const user = resolveRunAsUser(resolvePostgresUser(osUser))
-  const asUser = user ? ['setpriv', `--reuid=${user.uid}`, `--regid=${user.gid}`, '--init-groups'] : []
-  const build = (verb: keyof typeof SUPERVISOR_SCRIPTS) => [
-    ...asUser,
-    'sh',
-    '-c',
-    SUPERVISOR_SCRIPTS[verb],
-    join(binDir, 'pg_ctl'),
-    dataDir,
-  ]
-  return { start: build('start'), stop: build('stop'), mask: build('mask'), unmask: build('unmask') }
+  for (const [name, site] of Object.entries(group.sites)) {
+    const peer = { address: `${network}.${name === production.primary ? 2 : 1}`, port }
+    Object.assign(site, { sandbox: { peer, toolsDir } } satisfies Partial<Site>)
+  }
+  return group
 }
 
 interface ScratchPair {

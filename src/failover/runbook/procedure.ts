@@ -4,6 +4,7 @@ import type { SiteConfig } from '../../config/schema.ts'
 import { doubleQuote, quoteShellArg } from '../../core/shell.ts'
 import { formatConnection } from '../../postgres/conninfo.ts'
 import { quoteLiteral } from '../../postgres/sql.ts'
+import { formatSettings } from '../../postgres/server-settings.ts'
 import { LIFTED_SETTING } from '../../postgres/standby-names.ts'
 import { blockedControlFile, controlFile } from '../control-data.ts'
 import { findFenceCommand } from '../fence/command-fence.ts'
@@ -172,7 +173,7 @@ function rejoin(context: SwitchContext): RunbookStep {
   const [site, { address, port }] = [getSite(context, from), getSite(context, to)]
   const passfile = password && getRebuildPaths(site.dataDir).passfile
   const conninfo = formatConnection({ host: address, port: String(port), user, dbname, sslmode, application_name: from }, { passfile })
-  const settings = [`primary_conninfo = '${conninfo.replaceAll("'", "''")}'`, `primary_slot_name = '${slot}'`].map(doubleQuote)
+  const settings = formatSettings({ primary_conninfo: conninfo, primary_slot_name: slot }).trimEnd().split('\n').map(doubleQuote)
   const createFile = (path: string) => formatCommand(['install', '-m', '600', '/dev/null', path])
   const giveAway = (path: string) => formatCommand(['chown', `--reference=${site.dataDir}`, path])
   const signalFile = join(site.dataDir, 'standby.signal')
@@ -204,7 +205,7 @@ function admitClients(context: SwitchContext): RunbookStep {
     `{ sed ${script} "$hba" | cmp -s - "$hba" || sed -i --follow-symlinks ${script} "$hba"; }`,
   ]
   // The same lines as those of `addLiftLines`, so that Holdfast restores the setting.
-  const liftLines = `select format(E'%s = %L\\n%s = %L', name, '', '${LIFTED_SETTING}', setting) from pg_settings where name = 'synchronous_standby_names' and setting <> ''`
+  const liftLines = `select format(E'%s = %L\\n%s = %s', name, '', '${LIFTED_SETTING}', ltrim(quote_literal(setting), 'E')) from pg_settings where name = 'synchronous_standby_names' and setting <> ''`
   const lift = `${query(context, to, liftLines)} >>${quoteShellArg(join(site.dataDir, 'postgresql.auto.conf'))}`
   const isPlanned = mode === 'planned'
   return {

@@ -3,13 +3,13 @@ import { join } from 'node:path'
 import type { SiteFacts, SynchronousEvidence, SynchronousState } from '../../contract/failover.ts'
 import { queryRow } from '../../postgres/client.ts'
 import { editConfigFile, reloadConfigFiles } from '../../postgres/config-files.ts'
-import { parseConnection } from '../../postgres/conninfo.ts'
+import { parseAnyConnection } from '../../postgres/conninfo.ts'
 import { addLiftLines, isSatisfiedBy, LIFTED_SETTING, listStreaming, removeLiftLines } from '../../postgres/standby-names.ts'
 import { until } from '../../process/wait.ts'
 import { readJson, writeDurably } from '../../repository/stores/durable-files.ts'
 import { readSiteSetting } from '../archive-status.ts'
 import { ensureEpochFolder, epochFolder } from '../epoch.ts'
-import { type Site, siteConnectionString } from '../site.ts'
+import { type Site, withSite } from '../site.ts'
 
 /** `remote_write` is not accepted, because it does not wait until the standby has flushed the commit. */
 const WAITING_LEVELS = `('on', 'true', 'yes', '1', 'remote_apply')`
@@ -42,13 +42,13 @@ type StateRow = Omit<SynchronousState, 'ownNames'> & { clusterName: string; conn
  * @throws SOURCE_UNREACHABLE if the site does not answer.
  */
 export async function readSynchronousState(site: Site): Promise<SynchronousState> {
-  const { clusterName, conninfo, ...state } = await queryRow<StateRow>(siteConnectionString(site), STATE_SQL, site.database.slot)
+  const { clusterName, conninfo, ...state } = await withSite(site, (client) => queryRow<StateRow>(client, STATE_SQL, site.database.slot))
   return { ...state, ownNames: listOwnNames(site.name, conninfo ?? '', clusterName) }
 }
 
 /** Lists the application names under which a site may stream, in order of preference. */
 export function listOwnNames(siteName: string, conninfo: string, clusterName: string): string[] {
-  const configured = /application_name/.test(conninfo) ? parseConnection(conninfo)['application_name'] : undefined
+  const configured = /application_name/.test(conninfo) ? parseAnyConnection(conninfo)['application_name'] : undefined
   return [...new Set([siteName, configured ?? '', clusterName])].filter((name) => name !== '')
 }
 

@@ -3,10 +3,11 @@
  * predecessor, which reveals edits and gaps.
  */
 import { hostname } from 'node:os'
+import { AUDIT_SCOPE } from '../../contract/expected-records.ts'
 import { REPORTED_WORKFLOWS } from '../../contract/run-trace.ts'
 import { errors, HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
 import { type AuditRecord, auditRecordSchema } from '../../core/records.ts'
-import { listObjects, readObject } from '../stores/store.ts'
+import { listObjects, readObject, type StoreReader } from '../stores/store.ts'
 import { canonicalBytes, blake3Hex } from './signing.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
 import { AUDIT_INDEX_ROOT, AUDIT_ROOT, auditLogPrefix, numberedKey, listKeyNumbers } from './layout.ts'
@@ -16,11 +17,20 @@ import { parseSignedRecord, signRecord, type CatalogReadContext } from './signed
 /** The fields of an audit record that the caller supplies. Appending adds the sequence number, previous digest and signature. */
 export type NewAuditRecord = Pick<AuditRecord, 'at' | 'workflow' | 'subject' | 'workflowId' | 'runId' | 'outcome' | 'report'>
 
-/** Returns the name under which this machine writes its chain of audit records. */
-export const getLocalAuditWriter = (): string =>
+const formatChainSuffix = (repositoryId = ''): string => `_${repositoryId.slice(0, 8).toLowerCase()}`
+
+/** Returns the name of the chain that this machine appends to in the repository with this ID, which is the home of that chain. */
+export const getLocalAuditWriter = (repositoryId: string | undefined): string =>
   hostname()
     .toLowerCase()
     .replace(/[^a-z0-9-]/g, '-')
+    .slice(0, 54) + formatChainSuffix(repositoryId)
+
+/** Returns true if the repository with this ID assigns the numbers of a chain. All other repositories only have copies. */
+export const isHomeOfChain = (repositoryId: string | undefined, writer: string): boolean => writer.endsWith(formatChainSuffix(repositoryId))
+
+/** The catalog of another repository, which may have a copy of a chain. */
+type ChainCopyReader = { readAuditTail(writer: string): Promise<AuditLink[]> }
 
 /** The number of recent audit records that are searched for a duplicate before an append, so that a retry adds no second record. */
 const DEDUPLICATION_WINDOW = 8
@@ -35,15 +45,42 @@ const MAX_CONFLICTS = 50
  * With a cache, an append is one request. If the cached end of the chain is outdated, the write conflicts and the newer records are read.
  *
  * @param isRetry - True if an earlier attempt may have stored the record. Many other runs may have appended theirs since then.
+ * @param copies - If one of them has newer records, the chain continues after those, so that a repository that lost data reuses no number.
  */
-export async function appendAuditRecord(context: CachingContext, writer: string, audit: NewAuditRecord, isRetry = false): Promise<number> {
-  const append = () => appendToChain(context, writer, audit)
+export async function appendAuditRecord(
+  context: CachingContext,
+  writer: string,
+  audit: NewAuditRecord,
+  isRetry = false,
+  copies: readonly ChainCopyReader[] = [],
+): Promise<number> {
+  const append = () => appendToChain(context, writer, audit, copies)
   const stored = isRetry ? await findRecentRecord(context, writer, audit) : undefined
   const number = stored ?? (await (context.cache?.auditLock.run(append) ?? append()))
-  const { workflow, runId } = audit
-  if (REPORTED_WORKFLOWS.includes(workflow))
-    await context.store.put(`${AUDIT_INDEX_ROOT}${workflow}/${writer}/${number}.${runId}`, Buffer.from('\n'), { ifAbsent: true })
+  await addToIndex(context, { ...audit, writer, number })
   return number
+}
+
+async function addToIndex({ store }: CachingContext, { workflow, writer, number, runId }: Omit<IndexedAuditKey, 'storedAt'>) {
+  if (REPORTED_WORKFLOWS.includes(workflow))
+    await store.put(`${AUDIT_INDEX_ROOT}${workflow}/${writer}/${number}.${runId}`, Buffer.from('\n'), { ifAbsent: true })
+}
+
+/** Copies a record from the store of another repository. Idempotent. Returns false, and copies nothing, if the record is invalid there. */
+export async function copyAuditRecord(context: CachingContext, from: StoreReader, writer: string, number: number): Promise<boolean> {
+  const bytes = await readObject(from, numberedKey(auditLogPrefix(writer), number))
+  const { key, record } = parseLink(context, writer, number, bytes)
+  if (!record) return false
+  // The record is written last, because only a missing record causes another attempt.
+  await addToIndex(context, record)
+  await context.store.put(key, bytes, { ifAbsent: true })
+  return true
+}
+
+/** Reads the newest records of a chain, oldest first. */
+export async function readAuditTail(context: CatalogReadContext, writer: string): Promise<AuditLink[]> {
+  const numbers = await listKeyNumbers(context.store, auditLogPrefix(writer))
+  return mapConcurrently(numbers.slice(-DEDUPLICATION_WINDOW), (number) => readLink(context, writer, number))
 }
 
 const isInRetryWindow = ({ record }: AuditLink, { at }: NewAuditRecord): boolean =>
@@ -61,12 +98,20 @@ async function findRecentRecord(context: CachingContext, writer: string, audit: 
   return undefined
 }
 
-async function appendToChain(context: CachingContext, writer: string, audit: NewAuditRecord): Promise<number> {
+async function appendToChain(context: CachingContext, writer: string, audit: NewAuditRecord, copies: readonly ChainCopyReader[]) {
   const prefix = auditLogPrefix(writer)
   // A damaged record must not block new ones. The chain continues after it, and `verifyAuditLog` reports the damage.
   const readTail = async () => {
-    const numbers = await listKeyNumbers(context.store, prefix)
-    return mapConcurrently(numbers.slice(-DEDUPLICATION_WINDOW), (number) => readLink(context, writer, number))
+    const readCopy = (copy: ChainCopyReader) => copy.readAuditTail(writer).catch(() => [])
+    const [own, ...others] = await Promise.all([readAuditTail(context, writer), ...copies.map(readCopy)])
+    const found = others.reduce(
+      (newest, other) => ((other.at(-1)?.record?.number ?? 0) > (newest.at(-1)?.number ?? 0) ? other : newest),
+      own,
+    )
+    // Reusing the numbers of hidden records would erase the evidence, and prevent their recovery.
+    const [last, digest = ''] = (await context.witness?.read(AUDIT_SCOPE))?.[writer]?.split(' ') ?? []
+    const number = Number(last)
+    return number > (found.at(-1)?.number ?? 0) ? [...found, { key: numberedKey(prefix, number), number, digest }] : found
   }
   let tail = context.cache?.auditTails.get(writer) ?? (await readTail())
   for (let conflicts = 0; conflicts < MAX_CONFLICTS; conflicts++) {
@@ -113,6 +158,22 @@ export async function listAuditKeys({ store }: CatalogReadContext): Promise<Audi
   return keys
 }
 
+/** The position of an audit record, and the repositories that have it. The repository that stored it first is listed first. */
+export type Located<Key extends AuditKey = AuditKey> = Key & { repositories: string[] }
+
+/** Merges the listings of several repositories into one key per record, newest first. `storedAt` is the time of the earliest copy. */
+export function mergeAuditKeys<Key extends AuditKey & { runId?: string }>(listings: (readonly [string, Key[]])[]): Located<Key>[] {
+  const all = listings.flatMap(([repository, keys]) => keys.map((key) => ({ key, repository })))
+  const merged = new Map<string, Located<Key>>()
+  for (const { key, repository } of all.sort((a, b) => a.key.storedAt - b.key.storedAt)) {
+    const id = `${key.writer}/${key.number}/${key.runId}`
+    const located = merged.get(id) ?? { ...key, repositories: [] as string[] }
+    located.repositories.push(repository)
+    merged.set(id, located)
+  }
+  return [...merged.values()].sort((a, b) => b.storedAt - a.storedAt || b.number - a.number)
+}
+
 /** An entry of the audit log's index. The index is not signed, so only the record itself is evidence. */
 export type IndexedAuditKey = AuditKey & Pick<AuditRecord, 'workflow' | 'runId'>
 
@@ -141,9 +202,12 @@ export async function readAuditEntry(context: CatalogReadContext, key: AuditKey)
 }
 
 /** Reads an audit record and checks its signature, but not its link to the previous record. */
-export async function readLink({ store, verifier }: CatalogReadContext, writer: string, number: number): Promise<AuditLink> {
+export async function readLink(context: CatalogReadContext, writer: string, number: number): Promise<AuditLink> {
+  return parseLink(context, writer, number, await readObject(context.store, numberedKey(auditLogPrefix(writer), number)))
+}
+
+function parseLink({ verifier }: CatalogReadContext, writer: string, number: number, bytes: Buffer): AuditLink {
   const key = numberedKey(auditLogPrefix(writer), number)
-  const bytes = await readObject(store, key)
   const link = { key, number, digest: blake3Hex(bytes) }
   try {
     const { record } = parseSignedRecord(verifier, auditRecordSchema, key, bytes)

@@ -1,13 +1,31 @@
 /** The catalog API, which reads and writes the metadata stored with the recovery points of a repository (specified in FORMAT.md). */
 import { hasErrorCode, ignoreErrorCodes } from '../../core/errors.ts'
+import { tolerateDeniedCleanup } from '../stores/store.ts'
 import { createRotatedHeaderLookup, findCommonRecipients, holdRecords, keyRotationRecords, verificationRecords } from './annotations.ts'
-import { appendAuditRecord, listAuditKeys, listIndexedAuditKeys, readAuditEntry, readLink } from './audit-log.ts'
-import { publishAuditHead, readAuditHeads, verifyAuditLog } from './audit-verification.ts'
+import {
+  appendAuditRecord,
+  copyAuditRecord,
+  listAuditKeys,
+  listIndexedAuditKeys,
+  readAuditEntry,
+  readAuditTail,
+  readLink,
+} from './audit-log.ts'
+import { verifyAuditLog } from './audit-verification.ts'
+import {
+  findMissingAuditRecords,
+  findMissingRecords,
+  findMissingSets,
+  omitDeleted,
+  recallRecordKeys,
+  requireComplete,
+  signDeletion,
+} from './completeness.ts'
 import { deletePoint, discardUnpublished } from './delete.ts'
 import { manifestKey } from './layout.ts'
 import { listCatalog, listEarlierPoints, listRecentPoints, rebuildIndex } from './list.ts'
 import { pointNotFoundError, publishManifest, readManifest } from './manifests.ts'
-import { deleteAttemptLeftovers, sweepOrphans } from './orphans.ts'
+import { deleteAttemptLeftovers, removeLeftovers, sweepOrphans } from './orphans.ts'
 import { reserveId } from './pending-backup.ts'
 import { listSets, publishSet } from './set-records.ts'
 import { compareReplicas, replicateAnnotations, replicatePoint } from './replicate.ts'
@@ -27,6 +45,10 @@ export function createCatalog(context: CachingContext) {
   function bind<Args extends unknown[], Result>(operation: (context: CachingContext, ...args: Args) => Result) {
     return (...args: Args) => operation(context, ...args)
   }
+  /** Like `bind`, for an operation that must also succeed with a storage key that cannot delete. */
+  function bindAdding<Args extends unknown[], Result>(operation: (context: CachingContext, ...args: Args) => Result) {
+    return (...args: Args) => operation({ ...context, store: tolerateDeniedCleanup(context.store) }, ...args)
+  }
   const hasManifest = async (source: string, id: string) => (await context.store.head(manifestKey(source, id))) !== undefined
 
   return {
@@ -40,9 +62,9 @@ export function createCatalog(context: CachingContext) {
     getSigningKeyId: () => context.signer?.keyId,
     /** Returns the secret of the chunk indexes. */
     getIndexSecret: () => requireSigner(context).deriveSecret('holdfast/v1 chunk index'),
-    reserveId: bind(reserveId),
-    publishManifest: bind(publishManifest),
-    publishBackup: bind(publishBackup),
+    reserveId: bindAdding(reserveId),
+    publishManifest: bindAdding(publishManifest),
+    publishBackup: bindAdding(publishBackup),
     hasManifest,
     /** Reads and validates a manifest. Throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY. */
     readManifest: (source: string, id: string) =>
@@ -77,9 +99,18 @@ export function createCatalog(context: CachingContext) {
     headers: bind(createRotatedHeaderLookup),
 
     deletePoint: bind(deletePoint),
-    discard: bind(discardUnpublished),
-    deleteAttemptLeftovers: bind(deleteAttemptLeftovers),
-    sweepOrphans: bind(sweepOrphans),
+    discard: bindAdding(discardUnpublished),
+    deleteAttemptLeftovers: bindAdding(deleteAttemptLeftovers),
+    sweepOrphans: bindAdding(sweepOrphans),
+    removeLeftovers: bind(removeLeftovers),
+
+    signDeletion: bind(signDeletion),
+    omitDeleted: bind(omitDeleted),
+    recallRecordKeys: bind(recallRecordKeys),
+    findMissingRecords: bind(findMissingRecords),
+    findMissingSets: bind(findMissingSets),
+    requireComplete: bind(requireComplete),
+    findMissingAuditRecords: bind(findMissingAuditRecords),
 
     replicatePoint: bind(replicatePoint),
     compareReplicas: bind(compareReplicas),
@@ -94,7 +125,7 @@ export function createCatalog(context: CachingContext) {
     readAuditLink: bind(readLink),
     readAuditEntry: bind(readAuditEntry),
     verifyAuditLog: bind(verifyAuditLog),
-    publishAuditHead: bind(publishAuditHead),
-    readAuditHeads: bind(readAuditHeads),
+    readAuditTail: bind(readAuditTail),
+    copyAuditRecord: bind(copyAuditRecord),
   }
 }

@@ -12,11 +12,15 @@ import {
   type PointKey,
   pointPrefix,
   isManifest,
+  isWitnessed,
+  sourcePrefix,
   listPointObjects,
   listSourceObjects,
   type PointObject,
 } from './layout.ts'
 import { hasManualHold, holdRecords } from './annotations.ts'
+import { requireComplete, signDeletion } from './completeness.ts'
+import { requireSigner, writeIfPossible } from './signed-records.ts'
 import type { CachingContext } from './memory-cache.ts'
 import { type CatalogListing, listCatalog, summarizeObjects } from './list.ts'
 
@@ -30,9 +34,9 @@ const DELETION_ORDER: PointKey['kind'][] = ['manifest', 'reservation', 'other', 
 
 /**
  * Deletes a recovery point. Idempotent. Objects under object lock are skipped. If the manifest is under object lock, nothing is deleted.
- * The checks use a new listing, never a cached one.
+ * The checks use a new listing, never a cached one. The deletion is signed first, so that no check takes it for a loss.
  *
- * @throws POINT_PROTECTED if the recovery point is on hold or another recovery point depends on it.
+ * @throws POINT_PROTECTED if the recovery point is on hold, another recovery point depends on it, or the source has missing records.
  * @throws NOT_FOUND if the backup was started but never published. Use `discardUnpublished` in that case.
  */
 export async function deletePoint(context: CachingContext, source: string, id: string): Promise<DeletionResult> {
@@ -53,9 +57,19 @@ export async function deletePoint(context: CachingContext, source: string, id: s
   const listing = await summarizeObjects(context, sourceObjects)
   // This includes the automatic hold after a shrink, which a backup may have detected since the deletion was planned.
   if (listing.points.some((point) => point.id === id && point.held)) throw pointHeldError(source, id)
+  await requireComplete(context, source)
   await requireNoDependents(context, source, id, listing)
   if (!published) return deletePointObjects(store, objects)
+  // A signed deletion of a recovery point that stays would later excuse its loss.
+  if (await store.locks?.isLocked(key)) return { deleted: [], locked: [key] }
+  if (context.repositoryId) requireSigner(context)
+  const records = objects.filter(isWitnessed).map((object) => object.key.slice(sourcePrefix(source).length))
+  const sign = () => signDeletion(context, source, records)
+  // A full disk accepts the signed deletion only afterwards.
+  const { error: signingError } = await writeIfPossible(sign)
   const bytes = await readObject(store, key)
+  // A key that cannot delete leaves the reservation. Without the manifest, it would make a retry take this for a running backup.
+  for (const { key, kind } of objects) if (kind === 'reservation') await store.delete(key)
   const manifest = await deletePointObjects(store, objects.filter(isManifest))
   if (manifest.locked.length > 0) return manifest
   // A dependent recovery point may be published concurrently. The publisher checks the objects after writing its manifest, and this code
@@ -66,6 +80,7 @@ export async function deletePoint(context: CachingContext, source: string, id: s
   })
   const others = objects.filter((object) => !isManifest(object))
   const rest = await deletePointObjects(store, others)
+  if (signingError) await sign()
   return { deleted: [...manifest.deleted, ...rest.deleted], locked: rest.locked }
 }
 

@@ -5,6 +5,7 @@
 import { z } from 'zod'
 import { isIntegrityError, hasErrorCode } from '../../core/errors.ts'
 import { type PointSummary, defineRecord } from '../../core/records.ts'
+import { type Store, tolerateDeniedCleanup } from '../stores/store.ts'
 import { indexPrefix, numberedKey, listKeyNumbers } from './layout.ts'
 import { type CatalogContext, readRecord, signRecord, type CatalogProblem, type CatalogReadContext } from './signed-records.ts'
 
@@ -67,7 +68,12 @@ export async function writeGeneration(
   const { bytes } = signRecord(context, generationSchema, record)
   const outcome = await context.store.put(numberedKey(indexPrefix, number), bytes, { ifAbsent: true })
   if (outcome === 'exists') return undefined
-  for (const old of (await listKeyNumbers(context.store, indexPrefix)).slice(0, -KEPT_GENERATIONS))
-    await context.store.delete(numberedKey(indexPrefix, old))
+  await deleteOldGenerations(tolerateDeniedCleanup(context.store))
   return { number, entries, problems: [] }
+}
+
+/** Deletes all generations of the index except the newest three. */
+export async function deleteOldGenerations(store: Store): Promise<void> {
+  for (const old of (await listKeyNumbers(store, indexPrefix)).slice(0, -KEPT_GENERATIONS))
+    await store.delete(numberedKey(indexPrefix, old))
 }

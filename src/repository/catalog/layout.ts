@@ -4,6 +4,7 @@ import { parsePointId, formatKeyTimestamp } from '../../core/ids.ts'
 import { listObjects, type StoreReader, type ObjectInfo } from '../stores/store.ts'
 
 export const CATALOG_ROOT = 'holdfast/v1/'
+export const SETS_PREFIX = `${CATALOG_ROOT}sets/`
 /** Top-level folders whose names cannot be used for sources. */
 const RESERVED_NAMES = ['sets', 'index']
 
@@ -53,8 +54,7 @@ export const indexPrefix = `${CATALOG_ROOT}index/`
 export const AUDIT_ROOT = 'holdfast/audit/v1/records/'
 export const auditLogPrefix = (writer: string): string => `${AUDIT_ROOT}${requireWriterName(writer)}/`
 export const AUDIT_INDEX_ROOT = 'holdfast/audit/v1/index/'
-/** Returns the prefix under which another repository stores the heads of the audit log of the repository with this ID. */
-export const auditHeadsPrefix = (repositoryId: string): string => `holdfast/audit/v1/heads/${repositoryId}/`
+export const DELETIONS_ROOT = 'holdfast/audit/v1/deletions/'
 /** Returns the object key of a numbered record. The number is padded with zeros, so that keys sort in numeric order. */
 export const numberedKey = (prefix: string, number: number): string => `${prefix}${String(number).padStart(NUMBER_WIDTH, '0')}.json`
 
@@ -118,6 +118,9 @@ export async function listSourceObjects(store: StoreReader, source: string): Pro
 }
 
 export const isManifest = ({ kind }: PointKey): boolean => kind === 'manifest'
+
+/** Returns true for the kinds of record that must not disappear without a signed deletion. */
+export const isWitnessed = ({ kind }: PointKey): boolean => ['manifest', 'verification', 'hold', 'keys'].includes(kind)
 
 function requireWriterName(writer: string): string {
   if (NAME_PATTERN.test(writer)) return writer

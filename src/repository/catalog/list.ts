@@ -9,7 +9,7 @@ import { mapConcurrently } from '../../process/concurrency.ts'
 import { type IndexEntry, readGeneration, writeGeneration } from './index-cache.ts'
 import { parsePointKey, CATALOG_ROOT, sourcePrefix, type PointObject } from './layout.ts'
 import { type PublishedManifest, readManifest } from './manifests.ts'
-import { holdRecords, verificationRecords } from './annotations.ts'
+import { holdRecords, keyRotationRecords, verificationRecords } from './annotations.ts'
 import { type CachedPoint, type CachedSource, type CachingContext, type CatalogCache, createCatalogCache } from './memory-cache.ts'
 import { type CatalogContext, misplacedRecordError, writeIfPossible, type CatalogProblem, readOrReport } from './signed-records.ts'
 import { blake3Hex } from './signing.ts'
@@ -30,10 +30,11 @@ interface ObjectListing {
   objects: Iterable<ObjectInfo> | AsyncIterable<ObjectInfo>
 }
 
-interface ListedPoint extends Pick<CachedPoint, 'fingerprint' | 'storageClasses'> {
+interface ListedPoint extends Pick<CachedPoint, 'fingerprint' | 'keys' | 'storageClasses'> {
   manifest: PointObject
   verifications: PointObject[]
   holds: PointObject[]
+  rotations: PointObject[]
 }
 
 /** The number of recovery points that a listing reads individually before it uses or rewrites the index. */
@@ -104,8 +105,8 @@ export async function summarizeObjects(context: CachingContext, listing: ObjectL
   const names = source === undefined ? [...cache.sources.keys(), ...new Set(points.map(({ manifest }) => manifest.source))] : [source]
   const sources = new Map(names.map((name): [string, CachedSource] => [name, { startedAt, points: new Map(), reserved: new Set() }]))
   const results = await mapConcurrently(points, async (point) => recall(point) ?? lookUp(point) ?? readPoint(context, point, written))
-  for (const [at, { manifest, storageClasses }] of points.entries())
-    sources.get(manifest.source)?.points.set(manifest.id, { ...(results[at] as CachedPoint), storageClasses })
+  for (const [at, { manifest, keys, storageClasses }] of points.entries())
+    sources.get(manifest.source)?.points.set(manifest.id, { ...(results[at] as CachedPoint), keys, storageClasses })
   for (const reservation of reservations) sources.get(reservation.source)?.reserved.add(reservation.id)
   // A listing that began later may have finished first.
   for (const [name, listed] of sources) if ((cache.sources.get(name)?.startedAt ?? 0) <= startedAt) cache.sources.set(name, listed)
@@ -153,12 +154,14 @@ async function findPoints(objects: ObjectListing['objects']): Promise<{ points: 
     else (parsed.kind === 'reservation' ? reservations : folder.records).push({ ...info, ...parsed })
   }
   const points = [...folders.values()].flatMap(({ records, classes }) => {
-    const { manifest: [manifest] = [], verification: verifications = [], hold: holds = [] } = Object.groupBy(records, ({ kind }) => kind)
+    const byKind = Object.groupBy(records, ({ kind }) => kind)
+    const { manifest: [manifest] = [], verification: verifications = [], hold: holds = [], keys: rotations = [] } = byKind
     if (!manifest) return []
-    const lines = [manifest, ...verifications, ...holds].map(({ key, size, modified }) => `${key} ${size} ${modified.getTime()}`)
+    const all = [manifest, ...verifications, ...holds, ...rotations]
+    const lines = all.map(({ key, size, modified }) => `${key} ${size} ${modified.getTime()}`)
     const fingerprint = blake3Hex(Buffer.from([...lines, `rules ${SUMMARY_VERSION}`].join('\n'))).slice(0, 32)
     const storageClasses = [...classes].some(Boolean) ? [...classes].map((storageClass) => storageClass ?? 'STANDARD').sort() : undefined
-    return [{ fingerprint, manifest, verifications, holds, storageClasses }]
+    return [{ fingerprint, manifest, verifications, holds, rotations, keys: all.map(({ key }) => key), storageClasses }]
   })
   return { points, reservations }
 }
@@ -186,6 +189,7 @@ async function readPoint(context: CatalogContext, { fingerprint, ...objects }: L
     return verification
   })
   const holds = await readValid(objects.holds, (key) => holdRecords.read(context, source, id, key))
+  await readValid(objects.rotations, (key) => keyRotationRecords.read(context, source, id, key))
   return { ...point, entry: { fingerprint, summary: summarizePoint(published.manifest, verifications, holds) } }
 }
 

@@ -16,6 +16,8 @@ export interface CatalogCache {
   index?: IndexGeneration
   /** The latest records of each writer's audit chain, oldest first. */
   auditTails: Map<string, AuditLink[]>
+  /** The missing audit records whose loss an operator has accepted. */
+  acceptedAuditGaps: Set<string>
   /** Serializes the appends to the audit log. Concurrent appends would compete for the same number. */
   auditLock: Semaphore
   /** The latest listing that `listRecentPoints` has started. `startedAt` is `performance.now()`. `done` is false if it failed. */
@@ -24,7 +26,12 @@ export interface CatalogCache {
   pendingPoll?: Promise<void>
 }
 
-export const createCatalogCache = (): CatalogCache => ({ sources: new Map(), auditTails: new Map(), auditLock: createSemaphore(1) })
+export const createCatalogCache = (): CatalogCache => ({
+  sources: new Map(),
+  auditTails: new Map(),
+  acceptedAuditGaps: new Set(),
+  auditLock: createSemaphore(1),
+})
 
 export interface CachedSource {
   /** When the listing began, as `performance.now()`. */
@@ -41,6 +48,8 @@ export interface CachedPoint {
   /** Absent if the manifest is invalid. */
   entry?: IndexEntry
   problems: CatalogProblem[]
+  /** The keys of the listed manifest, verifications, holds and key rotations, including invalid ones. */
+  keys?: string[]
   storageClasses?: PointSummary['storageClasses']
 }
 

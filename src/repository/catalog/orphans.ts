@@ -10,10 +10,17 @@ import {
   listPointObjects,
   type PointObject,
 } from './layout.ts'
+import { PROBE_ROOT } from '../stores/probe.ts'
+import { deleteOldGenerations } from './index-cache.ts'
+import { readOrReport } from './signed-records.ts'
+import { findMissingRecords } from './completeness.ts'
 import { readManifest } from './manifests.ts'
 import type { CachingContext } from './memory-cache.ts'
 import { deletePointObjects, type DeletionResult, discardUnpublished, findDependentPoints } from './delete.ts'
 import { abortPendingUploads } from '../stores/store.ts'
+
+/** Minimum age at which the objects of a backup or replication that never wrote a manifest are deleted. */
+export const ORPHAN_AGE_MS = 24 * 3600 * 1000
 
 interface SweepOptions {
   /** Only uploads and objects from before this time are removed, because newer data may belong to a running backup. */
@@ -45,6 +52,8 @@ export async function sweepOrphans(context: CachingContext, source: string, { ol
     if (await store.head(manifestKey(source, id))) continue
     // An interrupted deletion may have left objects that a newer recovery point depends on.
     if ((await findDependentPoints(context, source, id)).length > 0) continue
+    // The data of a recovery point whose manifest was hidden is needed to recover it.
+    if ((await findMissingRecords(context, source, (key) => key.startsWith(`${id}/`))).length > 0) continue
     const removed = await deletePointObjects(store, objects)
     swept.deleted.push(...removed.deleted)
     swept.locked.push(...removed.locked)
@@ -66,6 +75,36 @@ export async function deleteAttemptLeftovers(context: CachingContext, source: st
   const { manifest } = await readManifest(context, source, id)
   await abortPendingUploads(store, pointPrefix(source, id))
   return deletePointObjects(store, selectLeftovers(manifest, objects))
+}
+
+/**
+ * Removes the leftovers of a source that a key without the right to delete could not remove. Runs without the lock of the source.
+ *
+ * @throws STORE_DENIED if this worker may not delete either.
+ */
+export async function removeLeftovers(
+  context: CachingContext,
+  source: string,
+  olderThan = new Date(Date.now() - ORPHAN_AGE_MS),
+): Promise<void> {
+  const { store } = context
+  const points = Map.groupBy(await listPointObjects(store, sourcePrefix(source)), ({ id }) => id)
+  const published = [...points].filter(([, objects]) => objects.some(isManifest))
+  for (const [id, objects] of published) {
+    const reservation = objects.filter(({ kind }) => kind === 'reservation')
+    const { manifest } = (reservation.length > 0 && (await readOrReport([], id, () => readManifest(context, source, id)))) || {}
+    if (!manifest) continue
+    // The reservation is deleted last, because it marks the recovery points that have leftovers.
+    const { locked } = await deletePointObjects(store, selectLeftovers(manifest, objects))
+    // Newer objects are locked for longer.
+    if (locked.length > 0) break
+    await deletePointObjects(store, reservation)
+  }
+  // The backups of a source run one at a time, so only those after the newest recovery point can still be running.
+  const inUse = [...points.keys()].filter((id) => id > (published.at(-1)?.[0] ?? ''))
+  await sweepOrphans(context, source, { olderThan, inUse })
+  await deleteOldGenerations(store)
+  for await (const { key, modified } of store.list(PROBE_ROOT)) if (modified < olderThan) await store.delete(key)
 }
 
 /** Returns the data and staging objects of a published recovery point that its manifest does not list. */

@@ -4,10 +4,7 @@ import { listSourceObjects, type SourceObjects } from './layout.ts'
 import { summarizeObjects } from './list.ts'
 import { publishManifest, type PublishOptions } from './manifests.ts'
 import type { CachingContext } from './memory-cache.ts'
-import { sweepOrphans } from './orphans.ts'
-
-/** Minimum age at which the cleanup after a backup deletes the objects of earlier backups that were never published. */
-const ORPHAN_AGE_MS = 24 * 3600 * 1000
+import { ORPHAN_AGE_MS, sweepOrphans } from './orphans.ts'
 
 /**
  * Publishes a manifest like `publishManifest`, and deletes the leftovers of failed attempts and backups. One listing of the source, taken

@@ -11,10 +11,19 @@ import { readObject, type Store, abortPendingUploads, compareKeys, listObjects, 
 import { mapConcurrently } from '../../process/concurrency.ts'
 import { describeShortLock, extendLocks } from './extend-locks.ts'
 import { type ReplicateObjectsOptions, type ReplicationTotals, replicateObjects } from './replicate-objects.ts'
-import { dataPrefix, manifestKey, pointPrefix, sourcePrefix, isManifest, listPointObjects, type PointObject } from './layout.ts'
+import {
+  dataPrefix,
+  manifestKey,
+  pointPrefix,
+  sourcePrefix,
+  isManifest,
+  listPointObjects,
+  type PointObject,
+  SETS_PREFIX,
+} from './layout.ts'
 import { type PublishOptions, readManifest, writeManifest } from './manifests.ts'
 import { misplacedRecordError, type CatalogProblem, type CatalogReadContext, readOrReport, readRecord } from './signed-records.ts'
-import { SETS_PREFIX, readSet } from './set-records.ts'
+import { readSet } from './set-records.ts'
 import { blake3Hex } from './signing.ts'
 import { putAnnotation, requireAnnotationKey } from './annotations.ts'
 

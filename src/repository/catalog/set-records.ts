@@ -1,12 +1,13 @@
 /** Reads and writes recovery set records, which are stored in every repository that has a member of the set. */
 import { errors, type HoldfastError, isIntegrityError } from '../../core/errors.ts'
 import { type SetRecord, setRecordSchema } from '../../core/sets.ts'
-import { CATALOG_ROOT } from './layout.ts'
+import { SETS_SCOPE } from '../../contract/expected-records.ts'
+import { findMissingSets } from './completeness.ts'
+import { SETS_PREFIX } from './layout.ts'
 import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 import { listObjects } from '../stores/store.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
 
-export const SETS_PREFIX = `${CATALOG_ROOT}sets/`
 const SET_ID_PATTERN = /^\d{8}_\d{6}_[a-z0-9][a-z0-9_-]*$/
 
 /** Returns a recovery set ID such as `20251018_214530_everything`. The time is UTC, so IDs sort chronologically. */
@@ -38,9 +39,13 @@ export async function readSet(context: CatalogReadContext, key: string): Promise
  * Lists recovery sets, newest first, optionally filtered by set name.
  *
  * @param onInvalid - Receives the SIGNATURE_INVALID or INTEGRITY error of each invalid record, which is then skipped. Without it, that
- *   error is thrown.
+ *   error is thrown. In a worker, it also receives an INTEGRITY error for each record that is gone without a signed deletion.
  */
-export async function listSets(context: CatalogReadContext, set?: string, onInvalid?: (error: HoldfastError) => void) {
+export async function listSets(context: CatalogContext, set?: string, onInvalid?: (error: HoldfastError) => void) {
+  for (const key of await findMissingSets(context, (await context.witness?.read(SETS_SCOPE)) ?? {}))
+    onInvalid?.(
+      errors.integrity(`${SETS_PREFIX}${key} is missing, and has no signed deletion`, { object: key, next: 'holdfast audit verify' }),
+    )
   const records = await mapConcurrently(await listObjects(context.store, SETS_PREFIX), async ({ key }) => {
     try {
       const { record } = await readSet(context, key)

@@ -1,8 +1,17 @@
 /** Serializes signed JSON records, and validates their signature and schema when they are read. */
 import type { z } from 'zod'
+import type { ExpectedRecords } from '../../contract/expected-records.ts'
 import { errors, HoldfastError, messageOf, hasErrorCode, isIntegrityError } from '../../core/errors.ts'
 import { readObject, type StoreReader, type Store } from '../stores/store.ts'
 import { blake3Hex, canonicalBytes, type Signer, type Verifier } from './signing.ts'
+
+/** Remembers outside a repository which records it must have. A scope is a source, `SETS_SCOPE` or `AUDIT_SCOPE`. */
+export interface RecordWitness {
+  /** Throws TEMPORAL_UNREACHABLE. */
+  read(scope: string): Promise<ExpectedRecords>
+  /** Applies a change as `applyChange` does. Never throws, so that it cannot fail a backup or a recovery. */
+  change(scope: string, change: ExpectedRecords): Promise<void>
+}
 
 /** The object store of a repository, and the keys that sign and verify its records. */
 export interface CatalogContext {
@@ -11,6 +20,10 @@ export interface CatalogContext {
   signer?: Signer
   /** The error from loading the configured signing key, if loading failed. Every write that needs a signature throws this error. */
   signerError?: HoldfastError
+  /** The configured ID of the repository. */
+  repositoryId?: string
+  /** Absent outside a worker. */
+  witness?: RecordWitness
   verifier: Verifier
 }
 

@@ -10,6 +10,7 @@ import { createFolderStore, toFolderStoreError } from './folder.ts'
 import { encodeRepositoryId, guardWrites, readRepositoryId, REPOSITORY_ID_KEY } from './repository-id.ts'
 import { createRetryingStore } from './retrying.ts'
 import type { Store } from './store.ts'
+import { noVersionsError } from './versions.ts'
 import type { BackoffOptions } from './backoff.ts'
 
 /**
@@ -27,6 +28,7 @@ async function openUnguardedStore(config: RepositoryConfig, retryOptions?: Backo
 }
 
 async function openBackend(config: RepositoryConfig): Promise<Store> {
+  if (config.asOf && config.type !== 's3') throw noVersionsError(`The ${config.type} repository ${config.path}`)
   if (config.type === 'folder') return createFolderStore(config.path)
   if (config.type === 'ssh') return (await import('./ssh.ts')).createSshStore(config)
   // Loaded lazily, because loading the AWS SDK takes longer than storing a small object.

@@ -19,6 +19,9 @@ interface ProbeOutcome {
 const pass = (detail: string): ProbeOutcome => ({ ok: true, detail })
 const fail = (detail: string): ProbeOutcome => ({ ok: false, detail })
 
+/** The key prefix of the temporary objects. */
+export const PROBE_ROOT = 'holdfast/probe/'
+
 const PROBES: Probe[] = [
   {
     name: 'write and read',
@@ -52,7 +55,7 @@ const PROBES: Probe[] = [
       await store.put(key, Buffer.from('x'), { ifAbsent: true })
       if (!(await isListed(store, key))) return fail('the store does not list an object that was just written')
       if ((await store.delete(key)) === 'locked')
-        return pass('writes are listed at once; deletes were not tested, because objects are locked')
+        return pass('writes are listed at once; deletes were not tested, because objects cannot be deleted')
       return (await isListed(store, key)) ? fail('a deleted object is still listed') : pass('writes and deletes are listed at once')
     },
   },
@@ -93,11 +96,11 @@ const PROBES: Probe[] = [
   },
   {
     name: 'delete',
-    next: 'give the worker permission to delete, or prune from another worker',
+    next: 'give the worker permission to delete, or set pruneHost in holdfast.yaml',
     async run(store, key) {
       await store.put(key, Buffer.from('x'), { ifAbsent: true })
       const outcome = await store.delete(key)
-      if (outcome === 'locked') return pass('object lock protects objects from deletion until it expires')
+      if (outcome === 'locked') return pass('object lock or the policy of this key protects objects from deletion')
       return outcome === 'deleted' && !(await store.head(key))
         ? pass('an object was deleted')
         : fail(`delete returned "${outcome}", so recovery points could not be pruned`)
@@ -110,7 +113,7 @@ const PROBES: Probe[] = [
  * in a test is returned as a failed check.
  */
 export async function probeStore(store: Store): Promise<HealthCheckResult[]> {
-  const folder = `holdfast/probe/${Date.now()}-${randomBytes(4).toString('hex')}`
+  const folder = `${PROBE_ROOT}${Date.now()}-${randomBytes(4).toString('hex')}`
   const checks: HealthCheckResult[] = []
   for (const [number, { name, next, run }] of PROBES.entries()) {
     const outcome = await run(store, `${folder}/${number}`).catch((error: unknown) => ({

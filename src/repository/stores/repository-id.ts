@@ -4,6 +4,7 @@
  * Writers compare the two, so that an empty mount point, another disk or a mistyped bucket is never mistaken for the repository. Readers
  * ignore the ID.
  */
+import { formatUndeleteCommand } from '../../contract/expected-records.ts'
 import { errors, type HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
 import { type StoreReader, readObject, type Store, type MultipartUpload } from './store.ts'
 
@@ -107,7 +108,8 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
 function repositoryMismatchError(location: string, { name, id }: ExpectedRepository, found: string | undefined): HoldfastError {
   const refuse = (reason: string, next: string) =>
     errors.repositoryMismatch(`Cannot write to the repository ${name}: ${reason}`, { object: name, next })
-  const checkLocation = `mount its disk, or correct repositories.${name}`
+  const isBucket = location.startsWith('s3:')
+  const checkLocation = `${isBucket ? `look for hidden objects with "${formatUndeleteCommand(name)}"` : 'mount its disk'}, or correct repositories.${name}`
   const attach = `holdfast repository attach ${name}`
   if (id === undefined && found === undefined)
     return refuse(`${location} is not initialized`, `${checkLocation}. To create a new repository: holdfast repository init ${name}`)

@@ -46,6 +46,10 @@ export interface S3Options {
   idleMs?: number
   /** Part size for the server-side copy that changes the storage class of a large object; 512 MiB by default. */
   copyPartBytes?: number
+  /** Page size of a listing of versions; by default that of the server. */
+  versionsPerPage?: number
+  /** If set, the store is a read-only view of the bucket at this time (ISO 8601). */
+  asOf?: string
 }
 
 const CONNECT_MS = 10_000
@@ -54,9 +58,10 @@ const IDLE_MS = 60_000
 /**
  * Creates an S3 client with connection and idle timeouts. The SDK's own retries and automatic checksums are disabled.
  *
+ * @param connectMs - The connection timeout, or 0 for none.
  * @throws CONFIG_INVALID if `caFile` cannot be read.
  */
-export function createS3Client(options: S3Options): S3Client {
+export function createS3Client(options: S3Options, connectMs = CONNECT_MS): S3Client {
   const agent = { keepAlive: true, maxSockets: (options.uploadConcurrency ?? 4) + 12 }
   const client = new S3Client({
     region: options.region,
@@ -67,7 +72,7 @@ export function createS3Client(options: S3Options): S3Client {
     requestChecksumCalculation: 'WHEN_REQUIRED',
     responseChecksumValidation: 'WHEN_REQUIRED',
     requestHandler: {
-      connectionTimeout: CONNECT_MS,
+      connectionTimeout: connectMs,
       socketTimeout: options.idleMs ?? IDLE_MS,
       httpAgent: agent,
       httpsAgent: { ...agent, ...(options.caFile ? { ca: readCa(options.caFile) } : {}) },
@@ -130,6 +135,13 @@ export function toS3StoreError(error: unknown, store: string, action: string, ke
     return errors.storeDenied(text, { ...options, next: 'correct the clock of the worker: the store rejects requests with a wrong time' })
   if (name === 'NoSuchBucket') return errors.notFound(text, { ...options, next: 'create the bucket, or correct repositories.*.bucket' })
   if (name === 'InvalidObjectState') return errors.pointArchived(text, options)
+  if (name === 'InvalidAccessKeyId' || name === 'SignatureDoesNotMatch')
+    return errors.storeDenied(text, {
+      ...options,
+      next: 'correct accessKeyId and secretAccessKey; the key may be revoked',
+    })
+  if (status === 403 && action === 'delete')
+    return errors.storeDenied(text, { ...options, next: 'allow this key to delete, or set pruneHost to a worker whose key may' })
   if (status === 401 || status === 403) return errors.storeDenied(text, options)
   if (status === 404) return objectNotFoundError(store, key, error)
   if (status === 409 && name !== 'BucketNotEmpty') return errors.storeUnreachable(text, options)

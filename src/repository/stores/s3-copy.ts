@@ -14,6 +14,9 @@ import {
 /** The S3 limit on the number of parts in one upload. */
 export const MAX_S3_PARTS = 10_000
 
+/** Default part size for server-side copies. S3 can copy 5 GB in one request, but such a request could exceed the idle timeout. */
+export const COPY_PART_BYTES = 512 * 1024 * 1024
+
 /** The destination of a multipart upload, and how its requests are sent. */
 export interface MultipartOptions {
   client: S3Client

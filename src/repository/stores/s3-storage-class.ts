@@ -13,12 +13,9 @@ import {
   RestoreObjectCommand,
 } from '@aws-sdk/client-s3'
 import { errors } from '../../core/errors.ts'
-import { copyInParts, formatCopySource } from './s3-copy.ts'
+import { COPY_PART_BYTES, copyInParts, formatCopySource } from './s3-copy.ts'
 import { parseS3Error, headS3Object, toObjectInfo, isLocked, type S3Context } from './s3-client.ts'
 import type { ObjectInfo, StorageClassOperations } from './store.ts'
-
-/** Default part size for server-side copies. S3 can copy 5 GB in one request, but such a request could exceed the idle timeout. */
-const PART_BYTES = 512 * 1024 * 1024
 
 interface ClassChange {
   key: string
@@ -28,7 +25,7 @@ interface ClassChange {
   signal: AbortSignal | undefined
 }
 
-export function createS3StorageClasses(context: S3Context, partBytes = PART_BYTES): StorageClassOperations {
+export function createS3StorageClasses(context: S3Context, partBytes = COPY_PART_BYTES): StorageClassOperations {
   const { client, bucket, fullKey, toError } = context
   return {
     async moveTo(key, storageClass, signal) {

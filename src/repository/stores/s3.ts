@@ -12,6 +12,8 @@ import {
   PutObjectCommand,
   PutObjectRetentionCommand,
 } from '@aws-sdk/client-s3'
+import { isSilenceCode } from '../../process/circuit-breaker.ts'
+import { REPOSITORY_ID_KEY } from './repository-id.ts'
 import { createS3StorageClasses } from './s3-storage-class.ts'
 import {
   applyFeatureSettings,
@@ -27,6 +29,7 @@ import {
   type S3Context,
 } from './s3-client.ts'
 import { abortS3Upload, startS3Upload, toRequestBody } from './s3-upload.ts'
+import { createS3Versions, findHistory, RESTORED_FIELD, viewS3AsOf } from './s3-versions.ts'
 import { computeCrc32, type ObjectInfo, type ObjectLockOperations, type PutOptions, type Store, validateObjectKey } from './store.ts'
 
 /** The minimum size that S3 requires of every part except the last. */
@@ -52,7 +55,9 @@ export function createS3Store(options: S3Options): Store {
     return { objects, next: page.IsTruncated ? page.NextContinuationToken : undefined }
   }
 
-  return {
+  const locks = createLockOperations(context, learned)
+  const versions = createS3Versions(context, options, locks)
+  const store: Store = {
     name,
     minPartBytes: MIN_PART_BYTES,
     head: context.head,
@@ -71,10 +76,10 @@ export function createS3Store(options: S3Options): Store {
       return { objects, isLast: next === undefined }
     },
 
-    async get(key, { signal, start } = {}) {
+    async get(key, { signal, start, versionId: VersionId } = {}) {
       try {
         const Range = start ? `bytes=${start}-` : undefined
-        const { Body, ContentLength } = await client.send(new GetObjectCommand({ ...at(key), Range }), { abortSignal: signal })
+        const { Body, ContentLength } = await client.send(new GetObjectCommand({ ...at(key), Range, VersionId }), { abortSignal: signal })
         return enforceContentLength(Body as Readable, ContentLength, (error) =>
           signal?.aborted ? signal.reason : toError(error, 'read', key),
         )
@@ -107,10 +112,26 @@ export function createS3Store(options: S3Options): Store {
     abortUpload: ({ key, id }) => abortS3Upload(context, key, id),
     delete: (key, { isExpected } = { isExpected: false }) =>
       isExpected && learned.isVersioned === false ? deleteUnversioned(context, learned, key) : deleteCurrentVersion(context, key),
-    locks: createLockOperations(context),
+    locks,
+    versions,
     classes: createS3StorageClasses(context, options.copyPartBytes),
+    peer: { key: `${options.endpoint ?? options.region} ${name}`, probe: (signal) => probeBucket(options, at(REPOSITORY_ID_KEY), signal) },
     close: () => client.destroy(),
   }
+  return options.asOf ? viewS3AsOf(store, context, versions, options.asOf) : store
+}
+
+/** Returns true if the server answers a HEAD request. Uses a new client, because all connections of the store may be busy or dead. */
+function probeBucket(options: S3Options, object: { Bucket: string; Key: string }, abortSignal: AbortSignal): Promise<boolean> {
+  // The SDK keeps the timer of a connection timeout after an abort, which would delay the exit: findings/smithy-connect-timer.sh.
+  const client = createS3Client(options, 0)
+  return client
+    .send(new HeadObjectCommand(object), { abortSignal })
+    .then(
+      () => true,
+      (error: unknown) => !isSilenceCode(parseS3Error(error).network),
+    )
+    .finally(() => client.destroy())
 }
 
 function createS3Context(options: S3Options): S3Context {
@@ -129,8 +150,13 @@ function createS3Context(options: S3Options): S3Context {
   return { client, bucket, storageClass, hasUnsignedParts: hasUnsignedParts(options), checksCreateOnly, name, fullKey, head, toError }
 }
 
-function createLockOperations({ client, bucket: Bucket, fullKey, toError }: S3Context): ObjectLockOperations {
+function createLockOperations(context: S3Context, learned: BucketFacts): ObjectLockOperations {
+  const { client, bucket: Bucket, fullKey, toError } = context
   return {
+    async isLocked(key) {
+      const found = learned.isVersioned !== false && (await headS3Object(context, key))
+      return Boolean(found && isLocked(found))
+    },
     async getDefault() {
       const found = await client.send(new GetObjectLockConfigurationCommand({ Bucket })).catch((error: unknown) => {
         if (parseS3Error(error).status !== 404) throw toError(error, 'read', 'the object lock configuration')
@@ -238,6 +264,10 @@ async function deleteCurrentVersion(context: S3Context, key: string): Promise<'d
   if (!found) return 'absent'
   if (isLocked(found)) return 'locked'
   try {
+    // Oldest first, so that an interruption never uncovers an attacker's version.
+    const history = found.Metadata?.[RESTORED_FIELD] ? await findHistory(createS3Versions(context), key) : undefined
+    for (const { id, isCurrent } of history ? [...history.versions, ...history.markers].reverse() : [])
+      if (!isCurrent) await sendDelete(context, key, id)
     await sendDelete(context, key, found.VersionId)
     return 'deleted'
   } catch (error) {

@@ -4,7 +4,7 @@ import { mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { SshRepositoryConfig } from '../../config/schema.ts'
-import { errors, type ErrorCode, HoldfastError, hasErrorCode } from '../../core/errors.ts'
+import { errors, type ErrorCode, HoldfastError, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
 import { type Daemon, run, startDaemon } from '../../process/run.ts'
@@ -33,12 +33,13 @@ const CONNECT_SECONDS = 15
 export function createSshConnection(config: SshRepositoryConfig, name: string) {
   const limit = createLimiter(MAX_CONCURRENT_CALLS)
   let master: Promise<ControlMaster> | undefined
+  let closing = new AbortController()
 
   const forgetMaster = () => {
     master = undefined
   }
   const connect = (): Promise<ControlMaster> => {
-    const opening = withoutWatchdog(() => openMaster(config, name, forgetMaster))
+    const opening = withoutWatchdog(() => openMaster(config, name, forgetMaster, closing.signal))
     opening.catch(forgetMaster)
     return opening
   }
@@ -67,8 +68,10 @@ export function createSshConnection(config: SshRepositoryConfig, name: string) {
      * Throws if the repository directory is missing, or if the script's exit code is neither 0 nor listed in `EXIT_CODES`.
      */
     call(action: string, key: string, script: string, args: readonly string[], { body, signal }: ScriptInput = {}) {
+      const closed = closing.signal
       return limit(async () => {
         try {
+          closed.throwIfAborted()
           const result = await run(await command(script, args, body), { accept: [0, ...Object.values(EXIT_CODES)], signal })
           if (result.exitCode === EXIT_CODES.noRoot) throw missingRootError(config, name)
           return result
@@ -80,7 +83,18 @@ export function createSshConnection(config: SshRepositoryConfig, name: string) {
     /** Starts a script and streams its output. The caller converts failures with `toStoreError`. */
     open: async (script: string, args: readonly string[]) => startChain([await command(script, args)]),
     toStoreError,
+    /** Returns true if the host runs a command, refuses the connection or denies access. Does not queue behind other scripts. */
+    async probe(signal: AbortSignal): Promise<boolean> {
+      try {
+        await run(await command(':', []), { signal })
+        return true
+      } catch (error) {
+        return hasErrorCode(error, 'STORE_DENIED') || /refused/.test(messageOf(error))
+      }
+    },
     close() {
+      closing.abort(connectionError(name, 'the connection was closed'))
+      closing = new AbortController()
       void master?.then(({ stop }) => stop()).catch(() => {})
     },
   }
@@ -106,7 +120,7 @@ function buildSshArgs({ port, user, identityFile, knownHostsFile }: SshRepositor
 /**
  * Opens the shared SSH master connection. If that connection is lost, ssh connects separately for each command until a new master is open.
  */
-async function openMaster(config: SshRepositoryConfig, name: string, onLost: () => void): Promise<ControlMaster> {
+async function openMaster(config: SshRepositoryConfig, name: string, onLost: () => void, closed: AbortSignal): Promise<ControlMaster> {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-ssh-'))
   const [socket, logFile] = [join(dir, 's'), join(dir, 'log')]
   const removeSocketDir = () => rm(dir, { recursive: true, force: true })
@@ -121,7 +135,8 @@ async function openMaster(config: SshRepositoryConfig, name: string, onLost: () 
       if (ready) return removeSocketDir()
     })
     const label = `ssh to ${config.host}`
-    await until(() => ended || existsSync(socket), { timeoutMs: 2 * CONNECT_SECONDS * 1000, everyMs: 10, label })
+    await until(() => ended || closed.aborted || existsSync(socket), { timeoutMs: 2 * CONNECT_SECONDS * 1000, everyMs: 10, label })
+    closed.throwIfAborted()
     if (ended) throw connectionError(name, (await readFile(logFile, 'utf8')).trim())
     ready = true
     const { stop } = daemon

@@ -61,6 +61,7 @@ export function createSshStore(config: SshRepositoryConfig): Store {
       return stdout.trim() === 'absent' ? 'absent' : 'deleted'
     },
 
+    peer: { key: name, probe: ssh.probe },
     close: () => ssh.close(),
   }
 }

@@ -5,7 +5,8 @@
  */
 import type { Readable } from 'node:stream'
 import { crc32 } from 'node:zlib'
-import { errors, type HoldfastError } from '../../core/errors.ts'
+import { errors, hasErrorCode, type HoldfastError } from '../../core/errors.ts'
+import type { Peer } from '../../process/circuit-breaker.ts'
 
 /** Metadata of a stored object. `size` is in bytes. */
 export interface ObjectInfo {
@@ -25,7 +26,8 @@ export interface ObjectInfo {
 /** S3 Object Lock retention. `mode` is `GOVERNANCE` or `COMPLIANCE`. */
 export type ObjectLock = { until: Date; mode: string }
 
-export type ReadOptions = { signal?: AbortSignal; start?: number }
+/** `versionId` selects an older version in a store with `versions`. */
+export type ReadOptions = { signal?: AbortSignal; start?: number; versionId?: string }
 
 export type PutOptions = { ifAbsent: boolean; isTemporary?: boolean }
 
@@ -92,8 +94,38 @@ export interface StorageClassOperations {
 export interface ObjectLockOperations {
   /** Returns the bucket's default retention, which every new object gets, or undefined if the bucket has none. */
   getDefault(): Promise<{ days: number; mode: string } | undefined>
+  /** Returns true if the store reports a lock on the object. Sends no request to a bucket that is known to have no versioning. */
+  isLocked(key: string): Promise<boolean>
   /** Sets the lock of an object. The store refuses to shorten a lock. */
   set(key: string, lock: ObjectLock): Promise<void>
+}
+
+/** A version of an object, or a delete marker. `modified` is its creation time by the store's clock, which may be rounded down to seconds. */
+export interface ObjectVersion extends ObjectInfo {
+  id: string
+  etag?: string
+  isCurrent?: boolean
+}
+
+/** The versions and delete markers of one key, each newest first. Use this order, because dates can be equal. */
+export interface ObjectHistory {
+  key: string
+  versions: ObjectVersion[]
+  markers: ObjectVersion[]
+}
+
+/** Operations on object versions. None of them deletes data. */
+export interface VersionOperations {
+  /**
+   * Lists the keys that start with the prefix, including deleted ones, in key order.
+   *
+   * @throws STORE_UNSUPPORTED if versioning was never enabled.
+   */
+  list(prefix: string): AsyncIterable<ObjectHistory>
+  /** Makes the content of a version current, with its storage class and at least its lock. Idempotent, apart from leaving a second copy. */
+  restore(history: ObjectHistory, version: ObjectVersion): Promise<void>
+  /** Adds a delete marker. */
+  hide(key: string): Promise<void>
 }
 
 /** Read and write access to the objects of one repository. Call `close` to release its connections. */
@@ -120,6 +152,8 @@ export interface Store extends StoreReader {
   readonly classes?: StorageClassOperations
   /** The operations on object locks. Absent if the type of store has none. */
   readonly locks?: ObjectLockOperations
+  /** The operations on older versions. Absent if the type of store has none. They do not check the repository ID, which may be hidden. */
+  readonly versions?: VersionOperations
   /** The name of the store in messages, without secrets: `s3://bucket/prefix`, `folder:/path` or `memory`. */
   readonly name: string
   /**
@@ -129,6 +163,9 @@ export interface Store extends StoreReader {
    * @param maxAgeMs - How long a successful check of an S3 bucket stays valid; 30 s by default. A file system is always checked again.
    */
   checkId?(maxAgeMs?: number): Promise<void>
+  /** The store's server, for the circuit breaker. Absent if the store is on this machine. */
+  readonly peer?: Pick<Peer, 'key' | 'probe'>
+  /** Closes the store's connections, which fails their requests. A later request connects again. */
   close(): void
 }
 
@@ -148,6 +185,28 @@ export const listObjects = (store: StoreReader, prefix: string): Promise<ObjectI
 /** Writes a small object unless the key exists. Returns false only if the existing object has different content; that object is kept. */
 export async function putOnce(store: Store, key: string, body: Buffer): Promise<boolean> {
   return (await store.put(key, body, { ifAbsent: true })) === 'created' || (await readObject(store, key)).equals(body)
+}
+
+/**
+ * Wraps a store for operations that must succeed with a key that can only read and add. A denied deletion returns `locked`, a denied abort
+ * does nothing, and neither is tried again. The worker that prunes removes these leftovers.
+ */
+export function tolerateDeniedCleanup(store: Store): Store {
+  const denied = new Set<string>()
+  const tolerate = async <T>(action: string, request: () => Promise<T>): Promise<T | undefined> => {
+    try {
+      return denied.has(action) ? undefined : await request()
+    } catch (error) {
+      if (!hasErrorCode(error, 'STORE_DENIED')) throw error
+      denied.add(action)
+      return undefined
+    }
+  }
+  return {
+    ...store,
+    delete: async (key, options) => (await tolerate('delete', () => store.delete(key, options))) ?? 'locked',
+    abortUpload: (upload) => tolerate('abort', () => store.abortUpload(upload)),
+  }
 }
 
 /** Aborts every incomplete multipart upload whose key starts with the prefix. */

@@ -10,7 +10,7 @@ import { errors, messageOf, hasErrorCode } from '../../core/errors.ts'
 import { VERSION } from '../../core/version.ts'
 import { parseHistory } from '../../core/wal-lsns.ts'
 import { createArtifactSink } from '../stream/artifact-sink.ts'
-import { readObject, type Store, abortPendingUploads, listObjects } from '../stores/store.ts'
+import { readObject, type Store, abortPendingUploads, listObjects, tolerateDeniedCleanup } from '../stores/store.ts'
 import {
   findWalRecord,
   parseWalName,
@@ -52,17 +52,18 @@ const estimateMaxStoredBytes = (bytes: number): number => bytes + Math.ceil(byte
  */
 export async function pushWal(archive: WritableWalArchive, path: string, signal?: AbortSignal): Promise<WalPushResult> {
   const name = parseWalName(basename(path))
+  const store = tolerateDeniedCleanup(archive.store)
   // Check the ID first, so that a file found in the wrong repository does not count as archived.
-  await archive.store.checkId?.()
+  await store.checkId?.()
   const file = await open(path).catch((error: unknown) => {
     const next = 'pass the path that the database provides: %p in archive_command of PostgreSQL, relative to its data directory'
     throw errors.inputInvalid(`Cannot read ${path}: ${messageOf(error)}`, { object: path, next, cause: error })
   })
   try {
     const size = await validateWalFileSize(file, path, name)
-    const job = { archive, name, file, path, signal }
+    const job = { archive: { ...archive, store }, name, file, path, signal }
     const pushed = (await compareWithArchived(job)) ?? (await archiveFile(job))
-    if (size > MAX_SINGLE_REQUEST_BYTES) await abortPendingUploads(archive.store, walFilePrefix(archive.archive, name))
+    if (size > MAX_SINGLE_REQUEST_BYTES) await abortPendingUploads(store, walFilePrefix(archive.archive, name))
     const { plainBytes, storedBytes } = pushed.record.artifact
     return { name: name.name, outcome: pushed.outcome, plainBytes, storedBytes }
   } finally {

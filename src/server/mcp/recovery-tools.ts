@@ -15,6 +15,7 @@ import {
   startAndWait,
   unwrapRunResult,
 } from './tool-helpers.ts'
+import { readSourceWindows } from '../../status/recovery-windows.ts'
 
 /** Registers `recovery.status`, `recovery.plan`, `backup.diff` and `failover.readiness`. */
 export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
@@ -41,7 +42,8 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
     async handle({ source: name, moment }) {
       const source = resolveSourceName(config, name)
       const [{ points }, { sources }] = await Promise.all([listRecoveryPoints(services, config, source), context.overview()])
-      const windows = await (await services.repositoryDriver(source)).pointInTime?.window?.()
+      const { wal: windows, problem } = await readSourceWindows(context, source)
+      if (problem && !windows) throw errors.storeUnreachable(`Cannot read the archived WAL of ${source}: ${problem}`, { object: source })
       const restoreSeconds = sources.find((candidate) => candidate.source === source)?.restoreSeconds
       const plan = planRecoveryToTime({ source, points, windows, restoreSeconds }, moment)
       if (plan) return plan

@@ -38,7 +38,7 @@ export async function serveStdin({ services, config, name, pageUrl }: StdioServe
   const connection = createConnection(config.temporal)
   const client = connection.connected
   const overview = createOverviewCollector({ config, services, client })
-  const person = { name: `agent of ${name}`, role: 'operator', by: 'local', agent: true } as const
+  const person = { name: `agent of ${name}`, role: 'operator', by: 'declared', agent: true } as const
   const served = serveStdio(() => createMcpServer({ config, services, client, overview, person, pageUrl }))
   await once(process.stdin, 'close')
   await served.close()

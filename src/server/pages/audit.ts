@@ -3,9 +3,9 @@ import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { z } from 'zod'
 import { REPORTED_WORKFLOWS } from '../../contract/run-trace.ts'
-import { messageOf } from '../../core/errors.ts'
 import { capitalize } from '../../core/format.ts'
 import type { AuditRecord } from '../../core/records.ts'
+import { listAuditRecords, readChainedRecord } from '../../reports/audit-records.ts'
 import type { AuditEntry } from '../../repository/catalog/audit-log.ts'
 import { isManualRun } from '../../status/failed-runs.ts'
 import { runName } from '../../temporal/runs/format.ts'
@@ -21,21 +21,14 @@ const PAGE_SIZE = 25
 export function addAuditPage(server: FastifyInstance, { config, services }: WebContext): void {
   server.get('/audit', async ({ query, person }, reply) => {
     const { page } = parseQuery(z.object({ page: pageNumber }), query)
-    const notices: string[] = []
-    const listings = Object.keys(config.repositories).map(async (repository) => {
-      try {
-        const catalog = await services.catalog(repository)
-        return (await catalog.listAuditKeys()).map((key) => ({ catalog, key }))
-      } catch (error) {
-        notices.push(notice('warn', `The records in ${repository} cannot be read`, html`<p>${messageOf(error)}</p>`))
-        return []
-      }
-    })
-    const all = (await Promise.all(listings)).flat().sort((a, b) => b.key.storedAt - a.key.storedAt)
-    const { items, pager } = paginate(all, page, PAGE_SIZE, (page) => withQuery('/audit', { page }))
-    const entries = await Promise.all(items.map(({ catalog, key }) => catalog.readAuditEntry(key)))
+    const { keys, unreachable } = await listAuditRecords(services, config)
+    const notices = Object.entries(unreachable).map(([repository, message]) =>
+      notice('warn', `The records in ${repository} cannot be read`, html`<p>${message}</p>`),
+    )
+    const { items, pager } = paginate(keys, page, PAGE_SIZE, (page) => withQuery('/audit', { page }))
+    const entries = await Promise.all(items.map((key) => readChainedRecord(services, key)))
     const table = renderTable('Audit log', ['What', 'Outcome', 'When', 'Who', 'Signature'], entries.map(renderRow))
-    const list = all.length === 0 ? emptyState('No audit records') : table + pager
+    const list = keys.length === 0 ? emptyState('No audit records') : table + pager
     const description =
       'Signed records of backups, restores, holds, deletions and failovers. They are stored in the repositories, and outlive the runs.'
     const main = html`!${pageHeading('Audit log', { description })}!${notices}!${panel(undefined, list)}`
@@ -51,27 +44,41 @@ const reportSchema = z
     recoveryPoint: text,
     held: z.boolean().optional().catch(undefined),
     requestedBy: text,
+    authentication: text,
     target: text,
     reason: text,
     message: text,
-    actions: z.array(z.object({ actor: z.string(), action: z.string(), refused: text })).catch([]),
+    actions: z.array(z.object({ actor: z.string(), authentication: text, action: z.string(), refused: text })).catch([]),
   })
   .catch({ actions: [] })
+
+const formatName = (name: string, authentication = 'declared') => (authentication === 'declared' ? `${name} (not authenticated)` : name)
 
 function renderRow({ writer, number, record, problem }: AuditEntry): string[] {
   const position = html` <small class="quiet">${writer}, record ${number}</small>`
   // The content of an invalid record may be forged, so it is not shown.
   if (!record) return [html`<b>Untrusted record</b><small class="quiet">${problem}</small>`, '', '', '', badge('bad', 'Invalid') + position]
   const { at, workflow: type, subject } = record
-  const { recoveryPoint, id = recoveryPoint, held, requestedBy, target, reason, message, actions } = reportSchema.parse(record.report)
+  const {
+    recoveryPoint,
+    id = recoveryPoint,
+    held,
+    requestedBy,
+    authentication,
+    target,
+    reason,
+    message,
+    actions,
+  } = reportSchema.parse(record.report)
   const hold = held !== undefined && (held ? 'held' : 'released')
   const details = [id, hold, reason, message, problem && `Warning: ${problem}`].filter(Boolean).join(' · ')
   const time = new Date(at).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'medium' })
   const requester = requestedBy
-    ? html`${requestedBy}`
+    ? html`${formatName(requestedBy, authentication)}`
     : html`<span class="quiet">${isManualRun(record) ? 'not recorded' : 'schedule'}</span>`
   const decisions = actions.map(
-    ({ actor, action, refused }) => html` <small class="quiet">${action}: ${actor}${refused && ' (refused)'}</small>`,
+    ({ actor, authentication, action, refused }) =>
+      html` <small class="quiet">${action}: ${formatName(actor, authentication)}${refused && ' (refused)'}</small>`,
   )
   const name = html`<b>${runName({ type, subject, isInPlace: target === 'in-place' })}</b>`
   return [

@@ -3,8 +3,9 @@ import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { formatLocalTime } from '../../core/format.ts'
+import { describeSites } from '../../failover/watch/observe.ts'
 import { runName } from '../../temporal/runs/format.ts'
-import { type GroupOverview, isGroupReady, getCurrentSites } from '../../status/failover-groups.ts'
+import { type GroupOverview, hasObservedProblem, isGroupReady, getCurrentSites } from '../../status/failover-groups.ts'
 import type { Health, Overview } from '../../status/health.ts'
 import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
@@ -54,7 +55,7 @@ function groupFigures(group: GroupOverview): string {
     html`<a href="${runPagePath(lastSwitch.workflowId)}">${runName({ type: lastSwitch.type })}, ${formatLocalTime(lastSwitch.startedAt)}</a>`
   return figureList([
     ['Primary', html`${primary}`],
-    ['Standby', html`${standby}${isChecked ? `, ${checked?.lag}` : ''}`],
+    ['Standby', html`${standby}${isChecked && standby === checked?.standby ? `, ${checked.lag}` : ''}`],
     ['Checked', html`${checked ? formatLocalTime(checked.at) : 'never'}`],
     ['Last switch', switchLink ?? 'none known'],
     ['Approved by', lastSwitch ? html`${approvals}` : '–'],
@@ -67,6 +68,7 @@ function groupFigures(group: GroupOverview): string {
  */
 function getReadinessLabel(group: GroupOverview): { health: Health; label: string } {
   const ready = isGroupReady(group)
+  if (ready === undefined && group.checked && group.isUnobserved) return { health: 'unknown', label: 'Not probed' }
   if (ready === undefined) return { health: 'unknown', label: group.checked ? 'Not checked since the last switch' : 'Not checked' }
   if (ready) return { health: 'recoverable', label: 'Ready' }
   return { health: 'failing', label: group.failedCheck ? 'The check failed' : 'Not ready' }
@@ -79,7 +81,9 @@ const groupBadge = (group: GroupOverview): string => {
 
 /** Renders the readiness checks that failed, or a link to the run if the checks could not run. */
 function failingChecks(group: GroupOverview): string[] {
-  const { failedCheck, checked } = group
+  const { failedCheck, checked, observed } = group
+  if (observed && hasObservedProblem(group))
+    return [html`<p><b>${observed.alarms[0]?.text ?? 'The probes found a problem'}:</b> ${describeSites(observed.sites)}</p>`]
   if (failedCheck)
     return [
       html`<p><b>Failover readiness is unknown.</b> <a href="${runPagePath(failedCheck.workflowId)}">See why the check failed</a></p>`,

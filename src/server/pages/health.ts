@@ -1,8 +1,9 @@
-/** Renders the health of sources: their key figures, their problems and the advisory about local backups. */
+/** Renders the health of sources: their key figures, their problems and the advisories about local backups and missing sandboxes. */
 import { html } from 'ghtml'
 import { formatBytes, formatDuration, formatList, formatTimeSpan, plural } from '../../core/format.ts'
 import type { HealthReason, SourceOverview } from '../../status/health.ts'
 import { missesRpo, missesRto } from '../../status/recovery-objectives.ts'
+import { describeMissingSandboxes, type QueueStatus } from '../../status/task-queues.ts'
 import { runPagePath } from '../urls.ts'
 import { actionBar, commandSnippet, linkButton, notice, renderTime } from './components.ts'
 import { type FormContext, startForm } from './forms.ts'
@@ -41,6 +42,12 @@ export function renderReasons(reasons: readonly HealthReason[], context: FormCon
     const cause = detail && html`<p class="quiet">${detail}</p>`
     return html`<div class="reason"><div><b>${text}.</b>!${cause}</div>!${actionBar(actions || commandSnippet(command))}</div>`
   })
+}
+
+/** Renders a warning about the workers that have no sandbox. */
+export function sandboxAdvisory(queues: readonly QueueStatus[]): string {
+  const exposure = describeMissingSandboxes(queues)
+  return exposure ? notice('warn', undefined, html`<p><b>${exposure.detail}.</b> To fix this, ${exposure.next}.</p>`) : ''
 }
 
 const MAX_NAMES = 3

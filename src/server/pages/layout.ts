@@ -54,7 +54,7 @@ function renderNavigation(current: PageOptions['section']): string {
 }
 
 function renderCurrentUser({ name, role, by }: Principal): string {
-  if (by === 'local') return html`<div class="user"><span class="quiet">Read only</span> <a href="/sign-in">Sign in</a></div>`
+  if (by === 'declared') return html`<div class="user"><span class="quiet">Read only</span> <a href="/sign-in">Sign in</a></div>`
   const user = html`<span class="quiet">${getDisplayName(name)}, ${role}</span>`
   if (by === 'proxy') return html`<div class="user">!${user}</div>`
   return html`<form class="user" method="post" action="/sign-out">!${user} <button class="plain">Sign out</button></form>`

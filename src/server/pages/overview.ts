@@ -31,10 +31,11 @@ import { drillStandingPanel } from './drill-standing.ts'
 import { groupCard } from './failover-group.ts'
 import { findNewSources, firstSteps, newSourceBadge, type NewSources } from './first-steps.ts'
 import { type FormContext, inputField, selectField } from './forms.ts'
-import { listSourceFigures, localBackupAdvisory, renderReasons } from './health.ts'
+import { listSourceFigures, localBackupAdvisory, renderReasons, sandboxAdvisory } from './health.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { filterForm, parseQuery } from './lists.ts'
 import { runsPanel } from './runs.ts'
+import { siteLossPanel } from './site-loss.ts'
 
 /** Up to this number of sources, each has a card. Above it, only the worst problems have cards, and the other sources have rows. */
 const MAX_CARDS = 6
@@ -87,10 +88,10 @@ function overviewPage(data: OverviewPageData, context: FormContext): string {
   const main = html`<div class="page-heading"><div><h1 class="${style}">${headline}</h1>!${renderLocations(data.locations)}</div></div>
 !${waiting.map(renderWaitingRun)}
 !${shared[0] && notice(getHealthTone(shared[0].health), undefined, renderReasons(shared, context))}
-!${health === 'recoverable' ? '' : steps}!${localBackupAdvisory(data.withoutRemoteCopy)}
+!${health === 'recoverable' ? '' : steps}!${localBackupAdvisory(data.withoutRemoteCopy)}!${sandboxAdvisory(overview.queues)}
 !${renderSources(data, newSources, context)}!${health === 'recoverable' ? steps : ''}
 !${groups.length === 0 ? '' : html`<h2>Failover groups</h2>!${groups.map(groupCard)}`}
-!${drillStandingPanel(overview.drills, Date.parse(at))}!${renderRuns(overview)}`
+!${siteLossPanel([...data.cards, ...data.rows])}!${drillStandingPanel(overview.drills, Date.parse(at))}!${renderRuns(overview)}`
   return renderPage({ section: 'sources', title, at, person: context.person, events: getEventsUrl(overview) }, main)
 }
 

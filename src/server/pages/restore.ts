@@ -3,7 +3,7 @@ import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { isPostgres } from '../../config/schema.ts'
-import { errors, messageOf } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { formatBytes, formatLocalTime, formatTimeSpan, getLocalTimeZone, plural } from '../../core/format.ts'
 import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { PointSummary } from '../../core/records.ts'
@@ -18,6 +18,7 @@ import { type FormContext, inputField, optionalCredentials, startForm } from './
 import { renderPage, sendHtml } from './layout.ts'
 import { renderKind, verificationBadge } from './recovery-points.ts'
 import { readTableChoices, renderTablePicker, type TableChoices } from './restore-tables.ts'
+import { readSourceWindows } from '../../status/recovery-windows.ts'
 
 /** The data that the restore page shows. */
 export interface RestorePageData {
@@ -56,14 +57,11 @@ export function addRestorePage(server: FastifyInstance, context: WebContext): vo
   })
 }
 
-async function readDriverChoices({ services }: WebContext, source: string): Promise<Partial<RestorePageData>> {
-  const driver = await services.repositoryDriver(source)
+async function readDriverChoices(context: WebContext, source: string): Promise<Partial<RestorePageData>> {
+  const driver = await context.services.repositoryDriver(source, context.config.sources[source]?.host)
   const partsHint = driver.restoreOptions?.includes('parts') ? (driver.partsHint ?? 'names of its parts') : undefined
-  try {
-    return { partsHint, windows: await driver.pointInTime?.window?.() }
-  } catch (error) {
-    return { partsHint, windowProblem: messageOf(error) }
-  }
+  const { wal, problem } = await readSourceWindows(context, source)
+  return { partsHint, windows: wal, windowProblem: problem }
 }
 
 const canRestore = ({ person }: FormContext): boolean => hasRole(person, roleToStart('restore'))

@@ -1,6 +1,6 @@
 /** Registers the routes of the web UI: its pages and its form handlers. */
 import type { FastifyInstance } from 'fastify'
-import { requireRoleToConfirm, roleToStart, roleToUpdate, type UpdateName } from '../roles.ts'
+import { requireRoleToConfirm, roleToStart, roleToUpdate, toActor, type UpdateName } from '../roles.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import { UPDATES } from '../../contract/updates-and-signals.ts'
 import { errors, messageOf } from '../../core/errors.ts'
@@ -61,8 +61,8 @@ export function addFormRoutes(server: FastifyInstance, { client, config }: Pick<
 
   const options = { config: { role: 'operator' } } as const
   server.post<FormRequest>('/runs/:run/confirm', options, async ({ params: { run }, body, person }, reply) => {
-    const confirmation = { actor: person.name, preview: Number(body?.['preview']) }
-    await confirmRun(await client(), run, confirmation, (type) => requireRoleToConfirm(person, type))
+    const confirmation = { ...toActor(person), preview: Number(body?.['preview']) }
+    await confirmRun(await client(), run, confirmation, (...request) => requireRoleToConfirm(person, ...request))
     return reply.redirect(runPagePath(run), 303)
   })
 

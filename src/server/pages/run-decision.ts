@@ -53,6 +53,7 @@ const BUTTONS: Partial<Record<UpdateName, string>> = {
   retryStep: 'Retry the step',
   skipStep: 'Skip the step',
   completeStep: 'The step is done',
+  continueUnplanned: 'Ask to continue as an unplanned failover, which may lose writes',
   attestFenced: 'Attest that the old primary site accepts no writes',
 }
 
@@ -69,7 +70,11 @@ function renderOperatorDecision(run: string, { decision, plan, awaiting }: RunVi
   }
   const stepField: [string, string] = ['step', awaiting?.subject ?? '']
   for (const update of (awaiting?.actions ?? []).filter((name): name is UpdateName => Object.hasOwn(UPDATES, name)))
-    buttons.push({ update, button: BUTTONS[update] ?? update, field: update.endsWith('Step') ? stepField : undefined })
+    buttons.push({
+      update,
+      button: BUTTONS[update] ?? update,
+      field: update.endsWith('Step') ? stepField : update === 'continueUnplanned' ? ['acceptLoss', 'true'] : undefined,
+    })
   // `attestFenced` gets a separate form, because only that update needs a second person's token.
   const { attest = [], other = [] } = Object.groupBy(buttons, ({ update }) => (update === 'attestFenced' ? 'attest' : 'other'))
   const secondToken = inputField('secondToken', "The second person's token", { type: 'password', required: true })

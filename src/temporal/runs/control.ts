@@ -10,14 +10,16 @@ import {
 import { z } from 'zod'
 import { type Confirmation, confirmUpdate } from '../../contract/decisions.ts'
 import { getTakeoverRunId } from '../../contract/drills.ts'
-import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
+import { findInternalValue, WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import type { DRILL_UPDATES, UpdateResponse, UPDATES } from '../../contract/updates-and-signals.ts'
+import { formatRunAdvice } from '../../contract/run-commands.ts'
 import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
 import { CONTROL_QUEUE } from '../../contract/queues-and-roles.ts'
 import { errors } from '../../core/errors.ts'
+import type { Authentication } from '../../core/person-names.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { toFailure } from './convert-failure.ts'
-import { describeRun, requireHoldfastRun } from './describe.ts'
+import { describeRun, readStart, requireHoldfastRun } from './describe.ts'
 
 /** Workflow ID prefixes for types that allow one run per failover group. The ID is fixed, so Temporal rejects a concurrent second run. */
 const SINGLETON_ID_PREFIXES: Partial<Record<WorkflowType, string>> = {
@@ -28,7 +30,8 @@ const SINGLETON_ID_PREFIXES: Partial<Record<WorkflowType, string>> = {
 
 /**
  * Validates the input and starts a workflow on the control task queue. A repeated request with the same `idempotencyKey` returns the
- * run that the first request started. `startedBy` names the user, also for workflows whose input has no such field.
+ * run that the first request started. `startedBy` names the user, also for workflows whose input has no such field. Only
+ * the server sets `authentication`.
  *
  * @throws INPUT_INVALID if the input is invalid, or the idempotency key belongs to a different request.
  * @throws NOT_READY if the namespace lacks the search attributes.
@@ -38,7 +41,7 @@ export async function startRun(
   client: Client,
   type: WorkflowType,
   input: Record<string, unknown>,
-  { idempotencyKey, startedBy }: { idempotencyKey?: string; startedBy?: string } = {},
+  { idempotencyKey, startedBy, authentication }: { idempotencyKey?: string; startedBy?: string; authentication?: Authentication } = {},
 ): Promise<WorkflowHandle> {
   validateWorkflowInput(type, input)
   await requireSearchAttributes(client)
@@ -53,7 +56,7 @@ export async function startRun(
       taskQueue: CONTROL_QUEUE,
       workflowId,
       args: [input],
-      memo: { ...idempotency, ...(startedBy && { startedBy }) },
+      memo: { ...idempotency, ...(startedBy && { startedBy, authentication }) },
       workflowIdReusePolicy,
     })
   } catch (error) {
@@ -61,26 +64,30 @@ export async function startRun(
     // A concurrent request with the same idempotency key may have started the run.
     const same = idempotency && (await findIdempotentRun(client, workflowId, idempotency))
     if (same) return same
-    const id = quoteShellArg(workflowId)
-    const shortcut = type === 'failover' ? `; if it only waits at awaitDnsExpiry, end it and try again: holdfast run cancel ${id}` : ''
     throw errors.busy(`Cannot start ${workflowId}: it is already running`, {
       object: workflowId,
-      next: `holdfast run follow ${id}${shortcut}`,
+      next: await adviseOnRun(client, workflowId),
       cause: error,
     })
   }
 }
 
+/** Returns the commands that move a run forward in its present state, as the advice of an error. */
+export async function adviseOnRun(client: Client, workflowId: string): Promise<string> {
+  return formatRunAdvice(workflowId, (await describeRun(client, workflowId).catch(() => undefined))?.view)
+}
+
 /**
  * Validates workflow input locally, with the same schema that the workflow uses.
  *
- * @throws INPUT_INVALID if the input does not match.
+ * @throws INPUT_INVALID if the input does not match, or has an internal value.
  */
 export function validateWorkflowInput(type: WorkflowType, input: unknown): void {
   const { schema, example } = WORKFLOWS[type]
-  const { success, error } = schema.safeParse(input)
-  if (success) return
-  throw errors.inputInvalid(z.prettifyError(error), {
+  const { data, error } = schema.safeParse(input)
+  const problem = error ? z.prettifyError(error) : findInternalValue(data)
+  if (!problem) return
+  throw errors.inputInvalid(problem, {
     object: type,
     next: `correct the input of ${type}, for example ${JSON.stringify(example)}`,
   })
@@ -161,15 +168,21 @@ export async function updateRun(
 /**
  * Confirms a request that waits for its confirmation.
  *
- * @param authorize - Receives the type of the run, and throws if the user may not confirm it.
+ * @param authorize - Receives the type and the input of the run, and throws if the user may not confirm it.
  * @throws NOT_FOUND if the run has ended, for example because the request has expired.
  * @throws INPUT_INVALID if the run has not shown this preview.
  */
-export async function confirmRun(client: Client, run: string, confirmation: Confirmation, authorize?: (type: WorkflowType) => void) {
+export async function confirmRun(
+  client: Client,
+  run: string,
+  confirmation: Confirmation,
+  authorize?: (type: WorkflowType, input?: Record<string, unknown>) => void,
+) {
   const handle = client.workflow.getHandle(run)
-  const { status, type } = await handle.describe()
+  const description = await handle.describe()
+  const { status, type } = description
   requireHoldfastRun(type, run)
-  authorize?.(type as WorkflowType)
+  authorize?.(type as WorkflowType, (await readStart(client, description)).input)
   if (status.name !== 'RUNNING')
     throw errors.notFound(`Cannot confirm ${run}: it has expired or ended`, {
       object: run,
@@ -201,12 +214,14 @@ export async function cancelRun(client: Client, run: string): Promise<void> {
       object: run,
       next: `holdfast run show ${quoteShellArg(run)}`,
     })
+  const { view } = await describeRun(client, run)
+  if (view?.isCancellable) return void (await handle.cancel())
   if (needsAbort(type))
     throw errors.inputInvalid(`Cannot cancel a ${type}: it must be aborted, with a reason`, {
       object: run,
-      next: `holdfast run abort ${quoteShellArg(run)} --reason <text>`,
+      next: view?.isIrreversible ? formatRunAdvice(run, view) : `holdfast run abort ${quoteShellArg(run)} --reason <text>`,
     })
-  if ((await describeRun(client, run)).view?.isIrreversible)
+  if (view?.isIrreversible)
     throw errors.pastNoReturn(`Cannot cancel ${run}: it has begun to change live data`, { object: run, next: 'let the run finish' })
   await handle.cancel()
 }

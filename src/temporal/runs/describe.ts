@@ -2,6 +2,7 @@
 import type { Client, WorkflowExecutionDescription, WorkflowHandle } from '@temporalio/client'
 import { defaultPayloadConverter } from '@temporalio/common'
 import { refreshPreviewUpdate } from '../../contract/decisions.ts'
+import type { UnprotectedSource } from '../../contract/failover.ts'
 import { WORKFLOWS } from '../../contract/inputs.ts'
 import type { RunPhase } from '../../contract/search-attributes.ts'
 import { type RunView, viewQuery } from '../../contract/updates-and-signals.ts'
@@ -20,6 +21,8 @@ export interface RunListing {
   subject?: string
   /** True for a restore that replaces the live data. */
   isInPlace?: boolean
+  /** Set by a switch whose new primary has no standby. */
+  unprotected?: UnprotectedSource
   startedAt: string
   endedAt?: string
   outcome: 'running' | 'waiting' | 'success' | 'degraded' | 'failed' | 'cancelled' | 'skipped'
@@ -116,11 +119,16 @@ export async function describeRunNow(client: Client, run: string): Promise<RunDe
 
 /** Removes all pending work from the view of an ended run. A run that was terminated or timed out could not do that itself. */
 function toEndedView({ decision: _, awaiting: __, blockedBy: ___, ...view }: RunView): RunView {
-  return { ...view, paused: false, steps: view.steps.map((step) => (step.status === 'running' ? { ...step, status: 'stopped' } : step)) }
+  return {
+    ...view,
+    paused: false,
+    isCancellable: undefined,
+    steps: view.steps.map((step) => (step.status === 'running' ? { ...step, status: 'stopped' } : step)),
+  }
 }
 
 /** Reads the input and the origin of a run from the first event of its history. */
-async function readStart(
+export async function readStart(
   { connection, options }: Client,
   run: WorkflowExecutionDescription,
 ): Promise<Pick<RunDescription, 'input' | 'origin'>> {

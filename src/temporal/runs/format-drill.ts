@@ -13,7 +13,7 @@ export function formatDrillReport(report: DrillReport & { warnings?: string[] })
     ...recoveries.flatMap(({ name, measurement }) => [`  ${name}`, ...formatMeasurement(measurement).map((line) => `    ${line}`)]),
     `  ${checks.filter(({ ok }) => ok).length} of ${plural(checks.length, 'check')} passed`,
     ...(cleanup?.ok ? [`  ${cleanup.detail}`] : []),
-    ...(skipped.length > 0 ? ['Skipped:', ...skipped.map((part) => `  ${part}`)] : []),
+    ...(skipped.length > 0 ? ['Not tested:', ...skipped.map((part) => `  ${part}`)] : []),
     ...warnings.map((warning) => `warning: ${warning}`),
     ...(problems.length > 0 ? ['To fix:', ...problems.map((problem) => `  ${problem}`)] : []),
   ]

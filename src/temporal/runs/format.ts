@@ -53,10 +53,23 @@ export function formatWorkflowResult(type: string, result: unknown): string[] {
 export const formatWarnings = (warnings: readonly string[] = []): string[] => warnings.map((warning) => `warning: ${warning}`)
 
 function formatBackupResult(result: BackupResult): Lines {
-  const { id, storedBytes, seconds, warnings, omissions, notes = [], verification, replicas = [], pruned } = result
+  const {
+    id,
+    storedBytes,
+    seconds,
+    warnings,
+    omissions,
+    notes = [],
+    verification,
+    replicas = [],
+    pruned,
+    repository,
+    storedIn = [],
+  } = result
   const delta = describeParents(result.parents)
   return [
-    `Recovery point ${id}: ${formatBytes(storedBytes)} stored in ${formatDuration(seconds)}${delta ? `, as a ${delta}` : ''}`,
+    `Recovery point ${id}${repository ? ` in ${repository}` : ''}: ${formatBytes(storedBytes)} stored in ${formatDuration(seconds)}${delta ? `, as a ${delta}` : ''}`,
+    ...storedIn.map((other) => (other.id === id ? undefined : `Recovery point ${other.id} in ${other.repository}`)),
     ...formatWarnings(warnings),
     ...omissionLines(omissions),
     ...notes.map((note) => `note: ${note}`),
@@ -229,6 +242,7 @@ function formatFailoverReport(report: FailoverReport): string[] {
       ? 'The old primary is fenced'
       : `The old primary is fenced according to ${report.fence.attestedBy}; Holdfast could not check it`,
     `Loss: ${report.loss.text}`,
+    ...(report.protection?.backup ? [`Backup of ${report.to}: ${report.protection.backup}`] : []),
     ...formatFailoverNotes(report),
     ...formatLostGuarantees(report),
   ]

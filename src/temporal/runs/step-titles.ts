@@ -25,6 +25,7 @@ const STEP_TITLES = new Map(
     promoteReplica: 'Promote the standby',
     updateDns: 'Update DNS',
     checks: 'Test a write',
+    walSwitch: 'Archive a WAL segment',
     record: 'Write the audit record',
   }),
 )
@@ -33,5 +34,6 @@ const STEP_TITLES = new Map(
 export function getStepTitle(name: string): string {
   // Only the first word is an identifier. The rest may name a site or an application.
   const words = name.replace(/^[a-z]+(?:[A-Z][a-z]+)+/, (word) => word.replace(/[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`))
-  return STEP_TITLES.get(name) ?? capitalize(words)
+  const [step = name] = name.split(' in ')
+  return STEP_TITLES.get(step)?.concat(name.slice(step.length)) ?? capitalize(words)
 }

@@ -55,8 +55,13 @@ export const EXEMPT_WORKFLOWS: Readonly<Record<string, string>> = {
   drill: 'changes data only through its child workflows, or on scratch servers',
   keepInstance: 'replaces one file atomically',
   listInstances: 'changes nothing',
+  readWindows: 'changes nothing',
   rehearseSwitch: 'runs the code of failover and failback, on scratch servers',
   notify: 'changes no data; test/workflows/notify.test.ts stops its worker during a delivery',
+  recordFence: 'only removes a file and writes an audit record, and retries both without a limit',
+  writeDeferredRecord: 'only writes an audit record, and retries without a limit',
+  expectedRecords: 'has no activities, and never ends; it runs during the crashes of every scenario',
+  watchGroups: 'only reads, and never ends; it runs during the crashes of every scenario with a failover group',
   resourceLock: 'runs no activity; every other scenario acquires and releases locks during its crashes',
 }
 /** Scenarios for the sample sources (Redis, NATS and so on). Each source has its own lane, an isolated test environment. */

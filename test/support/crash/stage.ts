@@ -2,7 +2,7 @@
  * The environment for crash runs: the quickstart's servers and isolated lanes. Each lane has its own Temporal namespace, configuration and
  * temporary directory, so lanes can run concurrently.
  */
-import { chmod, mkdir, readdir, readFile, rm, writeFile } from 'node:fs/promises'
+import { chmod, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { Client, WorkflowHandle } from '@temporalio/client'
@@ -21,6 +21,7 @@ import { simulateOperator } from './operator.ts'
 import type { CrashTime } from './plan.ts'
 import { markedProcesses } from './checks/processes.ts'
 import { initRepositories } from '../../../scripts/toolbox/repositories.ts'
+import { listScratchDir } from '../scratch-dir.ts'
 
 export interface CrashStage {
   stack: Stack
@@ -151,7 +152,7 @@ async function openLane({ stack, scratch, bundle, cleanup, signal, name, change,
       throw error
     })
     const { mark, outcome, handle, late } = ran
-    const files = (await readdir(tmp)).map((entry) => `file ${entry} in the temporary folder`)
+    const files = (await listScratchDir(tmp)).map((entry) => `file ${entry} in the temporary folder`)
     return {
       handle,
       outcome,
@@ -208,6 +209,6 @@ async function terminateAllRuns(client: Client): Promise<void> {
 async function openRuns(client: Client): Promise<string[]> {
   const open: string[] = []
   for await (const { type, workflowId } of client.workflow.list({ query: 'ExecutionStatus = "Running"' }))
-    open.push(`open run ${type} ${workflowId}`)
+    if (type !== 'watchGroups' && type !== 'expectedRecords') open.push(`open run ${type} ${workflowId}`)
   return open
 }

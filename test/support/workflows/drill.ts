@@ -14,7 +14,6 @@ export function switchingGroupFakes({ approvals = 0, withinMs = 600_000 } = {}):
     planSwitch: async () => ({
       ...PLAN,
       ...(primary === 'west' && { from: 'west', to: 'east', fromHost: 'db2', toHost: 'db1' }),
-      fromRunning: true,
       approvals: { count: approvals, withinMs },
     }),
     promoteReplica: async (input) => {

@@ -9,9 +9,7 @@ export const PLAN: FailoverPlan = {
   to: 'west',
   fromHost: 'db1',
   toHost: 'db2',
-  source: 'shop',
   fromReachable: true,
-  fromRunning: false,
   lag: { known: true, bytes: 0, text: '0 bytes of WAL behind' },
   maxLagBytes: 1000,
   checks: [],
@@ -33,6 +31,7 @@ export function failoverGroupFakes(plan: Partial<FailoverPlan> = {}, own: Fakes 
   return {
     describeGroup: async () => ({ source: 'shop', sources: ['shop'], slot: 'slot', primary: 'east', sites: { east: 'db1', west: 'db2' } }),
     inspect: async () => FACTS,
+    probePorts: async () => ({ east: 'refused', west: 'answers' }),
     planSwitch: async () => ({ ...PLAN, ...plan }),
     prepareStop: async () => ({ waiting: 0 }),
     fenceOldPrimary: async () => ({

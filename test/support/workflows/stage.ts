@@ -37,6 +37,8 @@ export interface Scenario {
   fakes: Fakes
   /** Actions of an operator or another workflow during the run. The recorder waits for them to finish. */
   meanwhile?(run: WorkflowHandle, client: Client): Promise<void>
+  /** If set, the run is started as a child, as an internal workflow requires. */
+  isChild?: true
   /** Workflow ID to record instead of the started run, such as that of a lock. */
   record?: string
   /** Expected final status of the recorded run. Defaults to COMPLETED. */

@@ -2,7 +2,6 @@ import { beforeEach, describe, expect, it } from 'vitest'
 import { canonicalBytes } from '../../../src/repository/catalog/signing.ts'
 import type { Catalog } from '../../../src/repository/catalog/catalog.ts'
 import type { NewAuditRecord } from '../../../src/repository/catalog/audit-log.ts'
-import type { AuditHead } from '../../../src/repository/catalog/audit-verification.ts'
 import { auditLogPrefix, numberedKey } from '../../../src/repository/catalog/layout.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { createRetryingStore } from '../../../src/repository/stores/retrying.ts'
@@ -31,19 +30,13 @@ const write = async (count: number) => {
   for (let run = 1; run <= count; run++) await catalog.appendAuditRecord(WRITER, audit(run))
 }
 const json = async (number: number) => JSON.parse(String(await readObject(store, key(number)))) as Record<string, unknown>
-const problems = async (heads?: AuditHead[]) => (await catalog.verifyAuditLog(WRITER, heads)).problems
-/** Stores the current head of the chain in another repository, and returns the heads of that repository. */
-async function publishHead(elsewhere: MemoryStore): Promise<AuditHead[]> {
-  const { head } = await catalog.verifyAuditLog(WRITER)
-  await catalogOn(elsewhere).publishAuditHead({ number: 0, digest: '', ...head, repositoryId: 'hot', writer: WRITER, at: audit(0).at })
-  return (await catalogOn(elsewhere).readAuditHeads('hot')).heads
-}
+const problems = async () => (await catalog.verifyAuditLog(WRITER)).problems
 
 describe('the audit log chain', () => {
   it('verifies without problems if it is unmodified', async () => {
     await write(12)
-    expect(await catalog.verifyAuditLog(WRITER)).toMatchObject({ records: 12, problems: [], head: { number: 12 } })
-    expect(await catalog.verifyAuditLog('nobody')).toEqual({ records: 0, problems: [] })
+    expect(await catalog.verifyAuditLog(WRITER)).toMatchObject({ records: 12, problems: [], last: 12 })
+    expect(await catalog.verifyAuditLog('nobody')).toMatchObject({ records: 0, problems: [] })
   })
 
   it('stores a repeated record of the same run only once', async () => {
@@ -88,28 +81,6 @@ describe('the audit log chain', () => {
     expect((await problems())[0]).toMatchObject({ key: key(2), problem: expect.stringContaining('record 1 is missing') })
     store.overwrite(key(3), await readObject(store, key(5)))
     expect((await problems()).map((problem) => problem.key)).toContain(key(3))
-  })
-
-  it('detects replaced final records by comparing with an externally stored head', async () => {
-    await write(4)
-    const heads = await publishHead(createMemoryStore())
-    for (const number of [3, 4]) await store.delete(key(number))
-    for (const run of [13, 14]) await catalog.appendAuditRecord(WRITER, audit(run))
-    expect(await problems()).toEqual([])
-    expect(await problems(heads)).toMatchObject([{ key: key(4), problem: expect.stringContaining('digest differs from the head') }])
-  })
-
-  it('detects truncation by comparing with an externally stored head', async () => {
-    await write(5)
-    const elsewhere = createMemoryStore()
-    await publishHead(elsewhere)
-    const heads = await publishHead(elsewhere)
-    expect(heads).toMatchObject([{ number: 5 }])
-    await catalog.appendAuditRecord(WRITER, audit(6))
-    expect(await problems(heads)).toEqual([])
-    for (const number of [5, 6]) await store.delete(key(number))
-    expect(await problems()).toEqual([])
-    expect(await problems(heads)).toMatchObject([{ key: key(5), problem: expect.stringContaining('missing') }])
   })
 
   it('indexes the records of recoveries once, and not those of backups', async () => {

@@ -22,7 +22,8 @@ interface BackupOptions extends Partial<StagedBackup> {
 }
 
 function openRepository(settings: object = {}) {
-  vi.useFakeTimers({ toFake: ['Date'] })
+  // Retention depends on the calendar day, so the clock starts at midnight.
+  vi.useFakeTimers({ toFake: ['Date'], now: new Date().setUTCHours(0, 0, 0, 0) })
   const store = createMemoryStore()
   const catalog = catalogOn(store)
   const base = { driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', retention: { keepLast: 2 } }
@@ -123,15 +124,15 @@ describe('the shrink guard', () => {
       const { backUp, ids } = openRepository()
       const taken: string[] = []
       for (const keys of [10, 0, ...sizes]) taken.push(await backUp(keys, { hoursLater: 24 }))
-      expect(await ids()).toEqual([taken[0], taken[2], ...taken.slice(-2)])
+      expect(await ids()).toEqual([taken[0], taken[2], ...taken.slice(-3)])
     },
   )
 
   it('does not keep a slightly larger backup that is too old to be compared again', async () => {
     const { backUp, ids } = openRepository({ retention: { keepLast: 1 } })
     await backUp(100)
-    const newest = await backUp(90, { hoursLater: 7 * 24 })
-    expect(await ids()).toEqual([newest])
+    const newest = [await backUp(90, { hoursLater: 7 * 24 }), await backUp(90, { hoursLater: 24 })]
+    expect(await ids()).toEqual(newest)
   })
 
   it('holds the same single recovery point however often the emptied source is backed up', async () => {
@@ -141,7 +142,7 @@ describe('the shrink guard', () => {
     const first = await backUp(0)
     await backUp(0, { hoursLater: 100 })
     const last = [await backUp(0), await backUp(0)]
-    expect(await ids()).toEqual([full, ...last])
+    expect(await ids()).toEqual([full, first, ...last])
     expect(await held()).toEqual([full])
     expect(await shrink()).toMatchObject({ id: first, heldId: full, unit: 'keys', before: 3, after: 0 })
   })

@@ -2,6 +2,7 @@
 import { readFileSync } from 'node:fs'
 import { describe, expect, it } from 'vitest'
 import { parse } from 'yaml'
+import { requireTestableScenario } from '../../../activities/drills/scenario-coverage.ts'
 import { hashDrillPlan } from '../../../src/config/drill-plan.ts'
 import { parseConfig } from '../../../src/config/load.ts'
 import type { DrillConfig } from '../../../src/config/schema.ts'
@@ -19,6 +20,7 @@ function loadWith(path: string, value: unknown) {
 it.each([
   ['drills.failover-test.group', 'regoin', 'there is no failover group "regoin"'],
   ['drills.failover-test.scenario', 'flood', 'there is no scenario "flood"'],
+  ['drills.failover-test.scenario', 'region-failure', 'a failover drill needs both sites'],
   ['drills.failover-test.channels', ['irc'], 'there is no channel "irc"'],
   ['drills.failover-test.channels', ['pager'], 'cannot announce drills'],
   ['drills.failover-test.channels', [], 'no channel can receive the notice'],
@@ -33,6 +35,29 @@ it.each([
   expect(() => loadWith(path, value)).toThrow(problem)
 })
 
+describe('a drill without us-east-1', () => {
+  const restore = { scope: 'restore', scenario: 'region-failure' }
+  const check = (path: string, value: unknown, drill: string) => () => {
+    const config = loadWith(path, value)
+    requireTestableScenario(config, config.drills[drill] as DrillConfig)
+  }
+
+  it('can restore every source of the example', () => {
+    for (const source of Object.keys(EXAMPLE.sources))
+      expect(check('drills.test', { ...restore, source, host: 'api-west' }, 'test'), source).not.toThrow()
+  })
+
+  it.each([
+    ['sources.database.replicas', [], 'rehearsal', 'the backups of database are only in primary (us-east-1)'],
+    ['repositories.dr.site', undefined, 'rehearsal', 'dr (no site)'],
+    ['drills.rehearsal.host', 'api-east', 'rehearsal', 'the host api-east is in us-east-1'],
+    ['drills.rehearsal.host', 'spare', 'rehearsal', 'the host spare has no site'],
+    ['drills.test', { ...restore, source: 'logs' }, 'test', 'the host es-east is in us-east-1'],
+  ])('is refused if %s is %j', (path, value, drill, problem) => {
+    expect(check(path, value, drill)).toThrow(problem)
+  })
+})
+
 describe('the hash of a plan', () => {
   const hashWith = (drill: string, path: string, value: unknown) => {
     const config = loadWith(path, value)
@@ -41,8 +66,9 @@ describe('the hash of a plan', () => {
 
   it.each([
     ['failover-test', 'failoverGroups.region.sites.us-west-2.address', '10.0.2.10', '10.0.2.11'],
-    ['failover-test', 'sources.database.repository', 'primary', 'dr'],
-    ['failover-test', 'scenarios.region-failure.rto', '1h', '2h'],
+    ['failover-test', 'sources.database.stanza', 'one', 'two'],
+    ['failover-test', 'scenarios.planned-switch.rto', '1h', '2h'],
+    ['rehearsal', 'repositories.dr.bucket', 'one', 'two'],
     ['restore-database', 'repositories.primary.bucket', 'one', 'two'],
     ['restore-database', 'sources.database.verify.checks', [], [{ sql: 'select true' }]],
     ['tabletop', 'scenarios.region-failure.questions.0.ask', 'Who?', 'When?'],
@@ -53,7 +79,7 @@ describe('the hash of a plan', () => {
   it.each([
     ['failover-test', 'failoverGroups.region.database.password', 'old', 'new'],
     ['failover-test', 'failoverGroups.region.ownedBy', 'ana', 'bo'],
-    ['failover-test', 'scenarios.region-failure.questions.0.ask', 'Who?', 'When?'],
+    ['rehearsal', 'scenarios.region-failure.questions.0.ask', 'Who?', 'When?'],
     ['restore-database', 'sources.database.connection', 'host=db password=old', "host=db password='new one'"],
     ['restore-database', 'sources.database.connection', 'postgres://ana:old@db/shop', 'postgres://ana:new@db/shop'],
     ['restore-database', 'sources.database.schedules.full.calendar', 'Sun 02:00', 'Sun 03:00'],

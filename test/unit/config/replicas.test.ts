@@ -99,7 +99,9 @@ describe('the replica targets of a source', () => {
     )
       .replace('driver: files', 'driver: postgres-physical')
       .replace('    root: /var/lib/store\n', '')
-    expect(problemsOf(physical)).toMatchObject([{ path: 'sources.store.replicas', message: expect.stringContaining('repo2-path') }])
+    expect(problemsOf(physical)).toMatchObject([
+      { path: 'sources.store.replicas[0]', message: expect.stringContaining('pgbackrestConfig') },
+    ])
   })
 
   it('are the only other repositories that a command can select', () => {

@@ -167,6 +167,15 @@ describe('forked timelines', () => {
     expect(choosePitrBase(bases, { lsn: lsn(13), timeline: 1 }, forked)).toMatchObject({ label: 'old', timeline: 1 })
   })
 
+  test('an abandoned timeline is not chosen just because the newer timeline lacks WAL', () => {
+    const gapped = archive({ 1: upTo(2, 14), 2: [16] }, history)
+    const refusal = refused('TARGET_AMBIGUOUS', /only on timeline 1, which timeline 2 has replaced/)
+    expect(() => choosePitrBase(bases, { time: at(13) }, gapped)).toThrow(refusal)
+    expect(choosePitrBase(bases, { time: at(13), timeline: 1 }, gapped)).toMatchObject({ timeline: 1 })
+    // A test restore has left timeline 2 behind, and the cluster has continued on timeline 1.
+    expect(choosePitrBase(bases, { time: at(13) }, archive({ 1: upTo(2, 14), 2: [10] }, history))).toMatchObject({ timeline: 1 })
+  })
+
   test('a target before the fork needs no timeline', () => {
     expect(choosePitrBase(bases, { lsn: lsn(9) }, forked)).toMatchObject({ label: 'a', timeline: 1 })
     expect(choosePitrBase(bases, { time: at(9) }, forked)).toMatchObject({ label: 'a', timeline: 1 })

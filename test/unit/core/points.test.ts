@@ -61,7 +61,7 @@ describe('the default recovery point of a restore', () => {
 
   it('has a note that names the newest verified recovery point, if it is newer and not verified', () => {
     const points = [point(1, 'manual'), verified(2, true), verified(3, true, { kind: 'pre_restore' }), point(4, 'manual')]
-    expect(describeUnverifiedChoice('4 manual', points)).toMatch(/^4 manual is not verified yet.* is 2 manual/)
+    expect(describeUnverifiedChoice('4 manual', points)).toMatch(/^4 manual was not verified when.* was 2 manual/)
     for (const id of ['1 manual', '2 manual']) expect(describeUnverifiedChoice(id, points)).toBeUndefined()
   })
 })

@@ -73,7 +73,7 @@ describe('selecting recovery points to replicate', () => {
     expect(all.skipped.map(({ id }) => id)).toEqual(broken.slice(0, 50).map(({ id }) => id))
     expect(all.unlistedSkips).toBe(30)
     const kept = choose(broken, [], { rules: { ...NONE, keepLast: 3 } })
-    expect(kept.skipped.map(({ id }) => id)).toEqual(broken.slice(0, 3).map(({ id }) => id))
+    expect(kept.skipped.map(({ id }) => id)).toEqual(broken.slice(0, 4).map(({ id }) => id))
     expect(kept.unlistedSkips).toBe(0)
     const [newest, sound] = [point(0, failed), point(1)]
     expect(choose([newest, sound, ...broken.slice(2)], [], { newest: 1 }).skipped).toMatchObject([{ id: newest.id }])

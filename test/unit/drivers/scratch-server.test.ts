@@ -1,27 +1,37 @@
+import { existsSync } from 'node:fs'
 import { mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { expect, it, onTestFinished } from 'vitest'
-import { ensureServer, startDetached, withServerDir } from '../../../src/drivers/kit/scratch-server.ts'
-import { processesIn, stopProcessesIn } from '../../../src/process/find-processes.ts'
+import { beforeEach, expect, it } from 'vitest'
+import { ensureServer, type ScratchServer, serverDir, withServerDir } from '../../../src/drivers/kit/scratch-server.ts'
+import { listMarkedPids } from '../../../src/process/find-processes.ts'
+
+let dir: string
+
+beforeEach(async () => {
+  const root = await mkdtemp(join(tmpdir(), 'hf-server-'))
+  dir = join(root, 'scratch')
+  return () => rm(root, { recursive: true })
+})
+
+/** A server that runs `script`, records its start and leaves its working directory. */
+const buildServer = (script: string): ScratchServer => ({
+  engine: 'test',
+  prepare: async () => ({ program: 'sh', args: ['-c', `${script}; cd /; echo started >> "$HOME/starts"; exec sleep 600`] }),
+  probe: async () => (await readStarts().catch(() => '')) !== '' || undefined,
+})
+const readStarts = () => readFile(join(serverDir(dir), 'starts'), 'utf8')
 
 it('starts once, and later stops, a server that leaves its scratch directory', async () => {
-  const root = await mkdtemp(join(tmpdir(), 'hf-server-'))
-  onTestFinished(() => stopProcessesIn(root).then(() => rm(root, { recursive: true })))
-  const job = { dir: join(root, 'scratch') }
-  const server = {
-    engine: 'test',
-    start: () => startDetached(job, 'sh', ['-c', 'cd .. && echo started >> starts && exec sleep 600']),
-    probe: () =>
-      readFile(join(root, 'starts')).then(
-        () => true,
-        () => undefined,
-      ),
-  }
-  await withServerDir(job.dir, async () => {
-    await ensureServer(job, server)
-    await ensureServer(job, server)
+  await withServerDir(dir, async () => {
+    await ensureServer({ dir }, buildServer('true'))
+    await ensureServer({ dir }, buildServer('true'))
+    expect(await readStarts()).toBe('started\n')
   })
-  expect(await processesIn(root)).toEqual([])
-  expect(await readFile(join(root, 'starts'), 'utf8')).toBe('started\n')
+  expect(await listMarkedPids(dir)).toEqual([])
+})
+
+it('removes the directory of a server that deletes the marker file and locks a folder', async () => {
+  await withServerDir(dir, () => ensureServer({ dir }, buildServer('rm -f ../.holdfast-scratch; mkdir -p a/b; chmod 0 a')))
+  expect(existsSync(dir)).toBe(false)
 })

@@ -107,6 +107,22 @@ describe('the failover plan', () => {
     expect(await lagOf(config(), east, west)).toMatchObject({ known: false })
   })
 
+  it('shows every sign of life of an old primary that only the standby can reach', async () => {
+    const peer = { port: 'answers', lastMessageAt: '2026-01-15T12:00:00Z' } as const
+    const sites = { east: facts({ reachable: false }), west: { ...standby, peer } }
+    const request = { group: 'shop', mode: 'unplanned', facts: sites, ports: { east: 'no answer' } } as const
+    const { text, checks } = await inActivity(() => activities(configOf()).planSwitch(request))
+    expect(text).toEqual(
+      expect.arrayContaining([
+        'worker of east: no answer',
+        'port of east, from the control worker: no answer',
+        'port of east, from west: answers',
+        'WAL receiver of west: connected, last message at 2026-01-15T12:00:00Z; last replayed commit: unknown',
+      ]),
+    )
+    expect(checks).toContainEqual(expect.objectContaining({ name: 'old primary is down', ok: false }))
+  })
+
   it('reports an unreachable DNS server for a failover, but not for a standby rebuild', async () => {
     const { planSwitch } = activities(
       configOf({

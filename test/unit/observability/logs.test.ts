@@ -45,6 +45,25 @@ describe('the logger', () => {
     },
   )
 
+  it('does not reveal a secret that is an ordinary word by a gap in a sentence', () => {
+    const { log, written } = lines()
+    hideSecret('postgres://backup:sesame@db/')
+    log.info('Cannot read the sesame seeds')
+    log.info({ env: { PGPASSWORD: 'sesame' } }, `password='sesame' and redis://:sesame@cache`)
+    log.info('tool --password sesame, then AUTH backup sesame')
+    expect(written.map((line) => JSON.parse(line))).toMatchObject([
+      { msg: 'Cannot read the sesame seeds' },
+      { env: { PGPASSWORD: '[hidden]' }, msg: `password='[hidden]' and redis://:[hidden]@cache` },
+      { msg: 'tool --password [hidden], then AUTH backup [hidden]' },
+    ])
+  })
+
+  it("does not reveal such a secret in a program's error either", async () => {
+    const script = 'echo "role backup does not exist; password=$PGPASSWORD" >&2; exit 1'
+    const failing = run({ program: 'sh', args: ['-s'], stdin: script, env: { PGPASSWORD: 'backup' } })
+    await expect(failing).rejects.toThrow('role backup does not exist; password=***')
+  })
+
   it('writes to stderr, leaving stdout for command output', async () => {
     const script = `import { logger } from ${JSON.stringify(new URL('../../../src/observability/logger.ts', import.meta.url).href)}; logger('test').info('said'); console.log('answer')`
     const { stdout, stderr } = await run({

@@ -12,8 +12,8 @@ import { openServices } from '../../../workers/services.ts'
 import { catalogOn, SIGNING } from '../../support/catalog.ts'
 import { catchStreams } from '../cli/support.ts'
 
-export const WRITER = 'worker-1'
-export const HOT_ID = '11111111-1111-4111-8111-111111111111'
+export const WRITER = 'worker-1_11111111'
+const HOT_ID = '11111111-1111-4111-8111-111111111111'
 
 /** Creates the installation, and removes it after the test. `sections` replace those of the default configuration. */
 export async function createAuditFixture(sections: object = {}) {

@@ -67,8 +67,9 @@ async function publish(id: string, parts: Record<string, Buffer | string>, more:
 const request = (path = PATH, { token = admin, ...init }: RequestInit & { token?: string } = {}) =>
   fetch(`${url}${path}`, { ...init, headers: { authorization: `Bearer ${token}`, ...init.headers } })
 
-async function readAuditLog(repository = 'hot'): Promise<AuditRecord[]> {
-  const folder = join(dir, repository, auditLogPrefix(getLocalAuditWriter()))
+/** Reads the chain whose home is `repository`. Its copy in another repository, `from`, is written last. */
+async function readAuditLog(repository = 'hot', from = repository): Promise<AuditRecord[]> {
+  const folder = join(dir, from, auditLogPrefix(getLocalAuditWriter(config.repositories[repository]?.id)))
   const names = (await readdir(folder).catch(() => [])).filter((name) => /^\d+\.json$/.test(name)).sort()
   return Promise.all(names.map(async (name) => JSON.parse(await readFile(join(folder, name), 'utf8'))))
 }
@@ -89,7 +90,10 @@ it('sends the decrypted artifacts, including those of a base, with instructions 
   expect(await Promise.all(['data/base/files', 'data/globals', 'data/database'].map(read))).toEqual(['old rows', '', 'new rows'])
   expect(await read('RESTORE.txt')).toMatch(/warning: no passwords\n.*pg_restore --create --dbname=postgres data\/database\n$/s)
   expect(JSON.parse(await read('manifest.json'))).toMatchObject({ id: ID, signature: { keyId: SIGNING.keyId } })
-  const record = { workflow: 'download', report: { source: 'orders', id: ID, requestedBy: 'ana', address: '127.0.0.1' } }
+  const record = {
+    workflow: 'download',
+    report: { source: 'orders', id: ID, requestedBy: 'ana', authentication: 'token', address: '127.0.0.1' },
+  }
   expect(await readAuditLog()).toMatchObject(['started', 'success'].map((outcome) => ({ ...record, outcome })))
 })
 
@@ -121,7 +125,9 @@ it('closes the connection if an artifact is damaged, and records the cause', asy
   const response = await request()
   expect(response.status).toBe(200)
   await expect(response.arrayBuffer()).rejects.toThrow('terminated')
-  await expect.poll(() => readAuditLog(), { timeout: 60_000 }).toMatchObject([{}, { outcome: 'failed', report: { code: 'INTEGRITY' } }])
+  await expect
+    .poll(() => readAuditLog('hot', 'dr'), { timeout: 60_000 })
+    .toMatchObject([{}, { outcome: 'failed', report: { code: 'INTEGRITY' } }])
 })
 
 it('writes the audit record before the first byte, and records that the client disconnected', async () => {
@@ -129,7 +135,7 @@ it('writes the audit record before the first byte, and records that the client d
   const response = await request()
   expect(await readAuditLog()).toMatchObject([{ outcome: 'started' }])
   await response.body?.cancel()
-  await expect.poll(() => readAuditLog(), { timeout: 60_000 }).toMatchObject([{}, { outcome: 'cancelled' }])
+  await expect.poll(() => readAuditLog('hot', 'dr'), { timeout: 60_000 }).toMatchObject([{}, { outcome: 'cancelled' }])
 })
 
 it('uses a replica if an object is missing', async () => {

@@ -123,6 +123,12 @@ it('does not combine the address of one claim set with the verification of anoth
   expect(roleOf({ email: '\u212Aim@example.com', email_verified: true })).toBeUndefined()
 })
 
+it('counts other spellings of a name as the same person', () => {
+  const spellings = ['Ana Groß', 'ANA.GROSS', 'ana-gross ', 'Ána Groß', 'ａna gro\u200Bss', 'ana gross (agent)', 'Ana Gross (oidc:1f)']
+  expect(spellings.filter((name) => !isSamePerson('ana gross', name))).toEqual([])
+  expect([isSamePerson('ana', 'ana2'), isSamePerson('李', '王')]).toEqual([false, false])
+})
+
 it('counts a renamed account, or a token with its name, as the same person', () => {
   const nameOf = (sub: string, name: string) => identifyOidcUser(settings, [{ sub, preferred_username: name }]).name
   const ana = nameOf('1', 'ana')

@@ -139,22 +139,48 @@ describe('roles', () => {
     ['attest-fenced', { reason: 'it is off', secondPerson: 'bo' }],
     ['approve', { reason: 'seen' }],
     ['pause', { reason: 'wait', actor: 'bo' }],
+    ['pause', { reason: 'wait', authentication: 'oidc' }],
   ])('the form and the API both refuse %s with %j', async (update, payload) => {
     const headers = bearer(await page.token('ana', 'approver'))
     for (const prefix of ['', '/api/v1'])
       expect((await sendRequest(`${prefix}/runs/failover%2Fshop/${update}`, { method: 'POST', headers, payload })).status).toBe(400)
   })
 
+  const IN_PLACE = { source: 'orders', recoveryPoint: 'latest', target: 'in-place' }
+  const sendJson = async (token: string, route: string, payload: object) =>
+    (await sendRequest(`/api/v1/admin/${route}`, { method: 'POST', headers: bearer(token), payload })).status
+
   it.each([
-    ['operator', 'empty', 503],
-    ['operator', 'replace', 403],
-    ['approver', 'upsert', 403],
-    ['admin', 'replace', 503],
-  ] as const)('%s restoring into another folder with the mode %s gets status %d', async (role, mode, expected) => {
-    const headers = bearer(await page.token('ana', role))
-    const payload = { source: 'orders', recoveryPoint: 'latest', into: '/var/backups', mode }
-    for (const url of ['/start/restore', '/api/v1/admin/restore'])
-      expect((await sendRequest(url, { method: 'POST', headers, payload })).status).toBe(expected)
+    ['import-backups', { source: 'orders', from: ['/var/backups'] }],
+    ['recover-site', { set: 'everything' }],
+    ['restore', { ...IN_PLACE, safetyBackup: false }],
+    ['restore', { ...IN_PLACE, into: 'other' }],
+    ['restore', { ...IN_PLACE, into: 'other', mode: 'replace' }],
+    ['rebuild-projection', { projection: 'graph', parameters: { marker: 1 } }],
+  ])('only an admin may request %s with %j', async (route, payload) => {
+    expect(await sendJson(await page.token('ana', 'approver'), route, payload)).toBe(403)
+    // The sample page has neither sets nor projections, and no Temporal server.
+    expect([404, 503]).toContain(await sendJson(await page.token('bo', 'admin'), route, payload))
+  })
+
+  it('an operator may restore in place with a safety backup, but not skip it through the form', async () => {
+    const token = await page.token('ana', 'operator')
+    expect(await sendJson(token, 'restore', IN_PLACE)).toBe(503)
+    const payload = { ...IN_PLACE, safetyBackup: 'false' }
+    expect((await sendRequest('/start/restore', { method: 'POST', headers: bearer(token), payload })).status).toBe(403)
+  })
+
+  it('the form and the API refuse internal values, also from an admin', async () => {
+    const headers = bearer(await page.token('ana', 'admin'))
+    for (const url of ['/start/rebuild-standby', '/api/v1/admin/rebuild-standby']) {
+      const { status, body } = await sendRequest(url, { method: 'POST', headers, payload: { group: 'shop', discardOldData: true } })
+      expect([status, body]).toEqual([400, expect.stringContaining('of discardOldData is internal')])
+    }
+  })
+
+  it('refuses a second token for another spelling of a name', async () => {
+    await page.token('ap', 'approver')
+    await expect(page.token('Ap', 'approver')).rejects.toMatchObject({ code: 'BUSY', next: expect.stringMatching(/revoke ap$/) })
   })
 
   it('a viewer sees the command, and an operator sees a button', async () => {

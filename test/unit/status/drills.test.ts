@@ -1,5 +1,5 @@
 /** Tests when a drill counts, with records in a folder repository. */
-import { rm } from 'node:fs/promises'
+import { cp, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { expect, it, onTestFinished } from 'vitest'
 import { hashDrillPlan } from '../../../src/config/drill-plan.ts'
@@ -66,11 +66,12 @@ it('reads the records again as soon as a drill has ended', async () => {
 })
 
 it.each([
-  ['hot', 'unknown'],
-  ['dr', 'passed'],
-])('with the repository %s unreachable, the state is %s', async (repository, state) => {
+  ['has a copy', 'passed'],
+  ['has no copy', 'unknown'],
+])('if the repository of the record is unreachable and the other one %s, the state is %s', async (copy, state) => {
   const { config, record, dir } = await createDrill()
   await record('2026-04-01', 'passed')
-  await rm(join(dir, repository), { recursive: true })
+  if (copy === 'has a copy') await cp(join(dir, 'hot'), join(dir, 'dr'), { recursive: true })
+  await rm(join(dir, 'hot'), { recursive: true })
   expect(await createInspector(config)(Date.parse('2026-04-02'))).toMatchObject([{ state }])
 })

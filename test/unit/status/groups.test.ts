@@ -30,15 +30,14 @@ describe('a failover group', () => {
     expect(command).toBe('holdfast standby check shop')
   })
 
-  it('that failed over after its last check shows the new primary, and counts as unchecked', () => {
+  it('that failed over after its last check counts as unchecked', () => {
     const later = { ...run('failover'), endedAt: '2026-03-10T10:00:00Z' }
     const switched = buildGroupOverview('shop', [later, run('evaluateReadiness')], {
       plan: plan(true),
       report: { from: 'east', to: 'west' },
     })
-    expect(getCurrentSites(switched)).toEqual({ primary: 'west', standby: 'east', isChecked: false })
+    expect(getCurrentSites(switched)).toEqual({ isChecked: false })
     expect(getCurrentSites(buildGroupOverview('shop', [run('evaluateReadiness')], { plan: plan(true) }))).toMatchObject({
-      primary: 'east',
       isChecked: true,
     })
   })
@@ -60,11 +59,16 @@ describe('a run that waits for an operator', () => {
   const waiting = run('failover', 'waiting')
 
   it('shows its plan and the command that approves exactly that plan', () => {
-    const shown: RunView = { ...view, plan: { hash: 'ab12', text: ['east to west'], approvals: ['bo'], requiredApprovals: 2 } }
-    expect(describeWaitingRun(waiting, shown)).toMatchObject({
-      text: ['east to west', 'Approved by bo; 2 needed'],
-      commands: ['holdfast run approve failover/shop --plan ab12 --reason <text>', 'holdfast run reject failover/shop --reason <text>'],
-    })
+    const at = '2026-01-01T00:00:00Z'
+    const preview = { action: 'Switch', loss: [], number: 1, computedAt: at }
+    const decision = { kind: 'approval', requestedBy: 'ana', expiresAt: at, refreshedAt: at, preview } as const
+    const plan = { hash: 'ab12', text: ['east to west'], approvals: ['bo'], requiredApprovals: 2 }
+    const { text, commands } = describeWaitingRun(waiting, { ...view, plan, decision })
+    expect(text.slice(-2)).toEqual(['east to west', 'Approved by bo; 2 needed'])
+    expect(commands.slice(0, 2)).toEqual([
+      'holdfast run approve failover/shop --plan ab12 --reason <text>',
+      'holdfast run reject failover/shop --reason <text>',
+    ])
   })
 
   it('shows the reason for waiting, or the status command if no worker responds', () => {

@@ -27,6 +27,8 @@ const fill = (state: 'warn' | 'full'): State => ({ repositories: [{ repository: 
 const drill = (state: DrillState): State => ({ drills: [{ drill: 'monthly', scope: 'restore', target: 'orders', state }] })
 const checked = { at: AT, ready: false, primary: 'east', standby: 'west', lag: '0', failing: [] }
 const SHRINK = { id: 'p2', at: AT, heldId: 'p1', unit: 'rows', before: 1000, after: 0 }
+const FAILOVER = runOf('failover', { subject: 'shop', outcome: 'success', unprotected: { source: 'orders', since: minutesLater(-8) } })
+const afterFailover = (ageHours: number, ...runs: Observations['runs']): State => ({ ...source({ ageHours }), runs: [...runs, FAILOVER] })
 const observe = (state: State): Observations => ({ ...emptyObservations(), at: AT, sources: [well], ...state })
 
 /** The reason, the observations, the health of the installation, the health of the source, and the exit code. */
@@ -56,6 +58,18 @@ const CASES: [HealthReason['code'] | 'none', State, Health, Health | undefined, 
   ['primaryMissing', source({ notInPrimary: 'hot' }), 'degraded', 'degraded', 3],
   ['walUnreadable', source({ windowProblem: 'no stanza' }), 'unknown', 'unknown', 3],
   ['walGap', source({ walGaps: 2 }), 'degraded', 'degraded', 3],
+  ['lostWithSite', source({ withoutSite: [{ site: 'east', state: 'lost', detail: 'hot is in east' }] }), 'degraded', 'degraded', 3],
+  [
+    'objectiveMissedWithoutSite',
+    source({
+      rpoSeconds: 60,
+      window: { windows: [], gaps: [] },
+      withoutSite: [{ site: 'east', state: 'restorable', detail: '', lossSeconds: 90 }],
+    }),
+    'degraded',
+    'degraded',
+    3,
+  ],
   ['replicaMissing', source({ replicas: [{ repository: 'dr', points: 0 }] }), 'degraded', 'degraded', 3],
   ['replicaStale', source({ replicas: [{ repository: 'dr', points: 1, newest: 'p1', staleSince: AT }] }), 'degraded', 'degraded', 3],
   ['replicaFailed', source({ replicas: [{ repository: 'dr', points: 1, newest: 'p1', failed: ['p1'] }] }), 'degraded', 'degraded', 3],
@@ -64,6 +78,7 @@ const CASES: [HealthReason['code'] | 'none', State, Health, Health | undefined, 
   ['repositoryMismatch', { ...source({ points: 0 }), mismatched: [{ repository: 'hot', message: 'no ID' }] }, 'failing', 'failing', 3],
   ['repositoryFull', fill('full'), 'failing', 'failing', 3],
   ['repositoryNearlyFull', fill('warn'), 'degraded', 'degraded', 3],
+  ['recordsMissing', { missingRecords: [{ repository: 'hot', scope: 'orders', keys: ['p3/manifest.json'] }] }, 'failing', 'failing', 3],
   ['recordsUntrusted', { problems: [{ key: 'orders/p3', message: 'bad signature' }] }, 'degraded', 'recoverable', 3],
   ['keyCheckFailed', { keys: { workflowId: 'checkKeys/1', at: AT, ok: false } }, 'failing', 'recoverable', 3],
   ['temporalUnreachable', { temporal: 'connection refused' }, 'unknown', 'unknown', 8],
@@ -76,7 +91,14 @@ const CASES: [HealthReason['code'] | 'none', State, Health, Health | undefined, 
   ['stateLost', { notices: { stateLost: 'temporal.db was missing', configRejected: '' } }, 'degraded', 'recoverable', 3],
   ['configRejected', { notices: { stateLost: '', configRejected: 'holdfast.yaml has one problem' } }, 'degraded', 'recoverable', 3],
   ['runFailed', { runs: [runOf('retention', { workflowId: 'retention/orders/r-2026-01-15T02:00:00Z' })] }, 'degraded', 'degraded', 3],
+  ['primaryUnprotected', afterFailover(1, runOf('backup', { outcome: 'success' })), 'failing', 'failing', 3],
+  ['none', afterFailover(0.1), 'recoverable', 'recoverable', 0],
+  ['none', afterFailover(1, runOf('backup', { outcome: 'success', startedAt: minutesLater(-7) })), 'recoverable', 'recoverable', 0],
   ['groupNotReady', { groups: [{ group: 'shop', command: '', checked }] }, 'degraded', 'recoverable', 3],
+  ...(['twoPrimaries', 'noPrimary', 'primaryUnreachable', 'fenceUnverified'] as const).map((code): (typeof CASES)[number] => {
+    const observed = { observedAt: AT, sites: {}, alarms: [{ code, text: 'shop has an alarm', detail: 'east is hung', command: 'x' }] }
+    return [code, { groups: [{ group: 'shop', command: '', observed }] }, 'failing', 'recoverable', 3]
+  }),
   ['groupNotChecked', { groups: [{ group: 'shop', command: '' }] }, 'unknown', 'recoverable', 3],
   ['drillFailed', drill('failed'), 'degraded', 'recoverable', 3],
   ['drillOverdue', drill('overdue'), 'degraded', 'recoverable', 3],

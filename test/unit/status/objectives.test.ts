@@ -1,14 +1,9 @@
 import { describe, expect, it } from 'vitest'
 import { formatObjectives } from '../../../src/cli/format-status.ts'
+import type { ObservedWindows } from '../../../src/contract/recovery-windows.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 import { healthIncidents } from '../../../src/notify/incidents.ts'
-import {
-  type ObservedWindows,
-  describeMissedObjective,
-  missesRpo,
-  missesRto,
-  computeObjectiveStatus,
-} from '../../../src/status/recovery-objectives.ts'
+import { describeMissedObjective, missesRpo, missesRto, computeObjectiveStatus } from '../../../src/status/recovery-objectives.ts'
 import { buildSourceFacts } from '../../../src/status/overview.ts'
 import { configOf, overviewOf as stateOf } from '../notify/support.ts'
 
@@ -34,14 +29,14 @@ describe('potential data loss', () => {
     expect(computeObjectiveStatus({ verified: undefined, now: NOW })).toEqual({})
   })
 
-  it('is the age of the last archived WAL at the time of inspection', () => {
-    expect(lossOf(wal(600, 7))).toBe(2 * 60)
+  it('is the present age of the last WAL that was seen in the archive', () => {
+    expect(lossOf(wal(600, 7))).toBe(7 * 60)
   })
 
   it('ignores WAL that cannot be replayed from a verified recovery point', () => {
     expect(lossOf(wal(300, 7, { gaps: [gap] }))).toBe(600 * 60)
-    expect(lossOf(wal(300, 7, { gaps: [gap] }), point(200))).toBe(2 * 60)
-    expect(lossOf(wal(300, 7, { gaps: [{ ...gap, expired: true }] }))).toBe(2 * 60)
+    expect(lossOf(wal(300, 7, { gaps: [gap] }), point(200))).toBe(7 * 60)
+    expect(lossOf(wal(300, 7, { gaps: [{ ...gap, expired: true }] }))).toBe(7 * 60)
     expect(lossOf(wal(600, 7, { windows: wal(600, 7).windows.map((one) => ({ ...one, isBackupOnly: true })) }))).toBe(600 * 60)
     expect(lossOf(wal(0, 0, { windows: [] }))).toBe(600 * 60)
   })

@@ -12,7 +12,7 @@ import { type Client, queryRow, queryRows, queryValue } from '../../../postgres/
 import { CATALOGS, FIRST_USER_OID, type ObjectKey, toObjectKey } from '../../../postgres/dependencies.ts'
 import { EXTENSIONS } from '../../../postgres/extensions.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
-import { PLANS_USER_CODE_SQL } from '../../../postgres/user-code.ts'
+import { IS_SAFE_TO_QUERY_SQL } from '../../../postgres/user-code.ts'
 import type { SourceRelation } from './resolve-selection.ts'
 
 const IS_SAME_COMMAND = `own.deptype <> 'e' and own.xmin = d.xmin and own.cmin = d.cmin`
@@ -135,11 +135,11 @@ async function checkRows(reader: Client, table: ExtensionObject, dumpedRows: num
   })
   await reader.query('savepoint member')
   try {
-    await reader.query(`lock table only ${name} in access share mode nowait; set local constraint_exclusion = off`)
-    const sql = `select pg_relation_size(c.oid) = 0 as "isEmpty", ${PLANS_USER_CODE_SQL} as "plansUserCode" from pg_class c where c.oid = $1`
-    const { isEmpty, plansUserCode } = await queryRow<{ isEmpty: boolean; plansUserCode: boolean }>(reader, sql, member)
+    await reader.query(`lock table only ${name} in access share mode nowait`)
+    const sql = `select pg_relation_size(c.oid) = 0 as "isEmpty", ${IS_SAFE_TO_QUERY_SQL} as "isSafe" from pg_class c where c.oid = $1`
+    const { isEmpty, isSafe } = await queryRow<{ isEmpty: boolean; isSafe: boolean }>(reader, sql, member)
     if (isEmpty) return undefined
-    if (plansUserCode) return unchecked('a query would run the functions of its indexes')
+    if (!isSafe) return unchecked('a query would run the functions of its indexes')
     const newRows = `select from only ${name} where age(xmin) between 0 and ${scriptAge - 1} offset ${dumpedRows}`
     if (!(await queryValue<boolean>(reader, `select exists (${newRows})`))) return undefined
     const reason = filter === null ? 'does not mark the table for pg_dump' : 'excludes some new or changed rows of the table from dumps'

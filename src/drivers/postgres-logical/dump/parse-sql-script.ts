@@ -153,14 +153,18 @@ export class ScriptCursor {
   offset = 0
   /** The table, index or other object that the script is currently defining, according to pg_dump's last header comment. */
   entry: TocEntry | undefined
+  /** The last line that was read. */
+  text = ''
   statement = ''
   start = 0
   readonly #settings = new Map<string, string>()
   readonly #lines: ReturnType<typeof readLinePrefixes>
   #within: 'nothing' | 'statement' | 'rows' = 'nothing'
   #quote = ''
+  readonly #encoding: BufferEncoding
 
-  constructor(file: string) {
+  constructor(file: string, encoding: BufferEncoding = 'utf8') {
+    this.#encoding = encoding
     const chunks = { [Symbol.asyncIterator]: () => createReadStream(file)[Symbol.asyncIterator]() }
     this.#lines = readLinePrefixes(chunks, () => (this.#within === 'rows' ? 3 : Infinity))
   }
@@ -173,7 +177,7 @@ export class ScriptCursor {
     while (this.#within === 'rows' || !isDone()) {
       const { done, value } = await this.#lines.next()
       if (done) return
-      this.#read(value.line.toString('utf8'))
+      this.#read(value.line.toString(this.#encoding))
       this.line += 1
       this.offset += value.bytes
     }
@@ -185,6 +189,7 @@ export class ScriptCursor {
   close = async (): Promise<void> => void (await this.#lines.return(undefined))
 
   #read(text: string): void {
+    this.text = text
     if (this.#within === 'rows') {
       if (text === '\\.') this.#within = 'nothing'
     } else if (this.#within === 'nothing' && /^(?:$|--|\\)/.test(text)) {

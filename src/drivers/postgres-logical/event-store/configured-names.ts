@@ -1,6 +1,7 @@
 /** Checks that every name in the `events` section matches something. Each problem that is returned lists the names that do exist. */
 import { errors } from '../../../core/errors.ts'
 import { type Client, queryColumn } from '../../../postgres/client.ts'
+import { HAS_ONLY_TRUSTED_CODE_SQL, IS_SAFE_TO_QUERY_SQL, SUPERUSERS_SQL, withFamilySql } from '../../../postgres/user-code.ts'
 import type { EventsConfig } from '../config.ts'
 import {
   type CatalogTable,
@@ -35,7 +36,15 @@ export const findEventColumnProblems = (client: Client, { table, sequence, outbo
     [watermarks.table, [watermarks.projector, watermarks.sequence]],
   ])
 
-/** Checks that each table exists and has the given columns. */
+/**
+ * Lists the tables in the family of `$1` on which Holdfast's queries may run another role's code. Unlike a dump, these queries compare
+ * columns, so an implicit cast of a column's type counts too.
+ */
+const UNSAFE_TABLES_SQL = `${withFamilySql('array[$1::regclass]')} select oid::regclass::text from family join pg_class c using (oid)
+  where not ${HAS_ONLY_TRUSTED_CODE_SQL} and c.relkind in ('r', 'p') and (not ${IS_SAFE_TO_QUERY_SQL} or exists (select from pg_attribute join pg_cast on castsource = atttypid
+    join pg_proc p on p.oid = castfunc where attrelid = c.oid and castcontext = 'i' and proowner not in ${SUPERUSERS_SQL}))`
+
+/** Checks that each table exists, has the given columns, and can be queried without running user-defined code. */
 export async function findColumnProblems(client: Client, expected: readonly [table: string, columns: string[]][]): Promise<string[]> {
   const sql = 'select attname::text from pg_attribute where attrelid = to_regclass($1) and attnum > 0 and not attisdropped order by attnum'
   const problems: string[] = []
@@ -44,6 +53,11 @@ export async function findColumnProblems(client: Client, expected: readonly [tab
     const missing = columns.filter((column) => !existing.includes(column))
     if (existing.length === 0) problems.push(describeUnmatched(table, listTableNames(await listCatalogTables(client))))
     else if (missing.length > 0) problems.push(`${table} has no column ${missing.join(', ')} (columns: ${formatNames(existing)})`)
+    else
+      for (const name of await queryColumn(client, UNSAFE_TABLES_SQL, quoteQualifiedName(table)))
+        problems.push(
+          `a query on ${name} may run user-defined code: use only built-in functions and no domains in its indexes, statistics and partition key, and no implicit casts`,
+        )
   }
   return problems
 }

@@ -3,7 +3,8 @@
  * projectors fill).
  */
 import { errors } from '../../../core/errors.ts'
-import { withClient } from '../../../postgres/client.ts'
+import { queryValue, withClient } from '../../../postgres/client.ts'
+import { dropLogin, formatLoginName } from '../../../postgres/temporary-login.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult } from '../../driver.ts'
 import type { DriverRestoreOptions } from '../../job.ts'
 import type { EventStoreConfig } from '../config.ts'
@@ -14,6 +15,7 @@ import { readRecordedLog, readRecordedWatermark } from './event-log.ts'
 import {
   isAlreadyLoaded,
   type LensLoad,
+  listWrittenTables,
   loadLenses,
   mayOnlyRewind,
   requireLoadable,
@@ -23,6 +25,7 @@ import {
 } from './lens-load.ts'
 import { listCatalogTables, warnOfUncoveredTables } from './lenses.ts'
 import { describeRewind, requireRewindable, rewindToEvent } from './restore.ts'
+import { findOwnerForLogin, withTableWriter } from './table-writer.ts'
 import { listBaselineCommands, runCheckCommand } from './verify.ts'
 
 /**
@@ -40,14 +43,18 @@ export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
     if (toSequence !== undefined) requireRewindable(job.config.events, job.manifest, toSequence)
     if (!parts) return databaseInPlace.check(job)
     requireWatermarksArtifact(job.manifest)
-    await withClient(job.connection, {}, async (client) => requireLoadable(client, job, await selectLenses(client, job)))
+    await withClient(job.connection, {}, async (client) => {
+      const lenses = await selectLenses(client, job)
+      await requireLoadable(client, job, lenses)
+      await findOwnerForLogin({ ...job, tables: listWrittenTables(job, lenses), role: await readLoginName(job) })
+    })
   },
   async stage(job) {
     const { parts, toSequence } = job.options
     if (!parts) {
       const warnings: string[] = []
-      const staged = await stageDatabase(job, async (connection) => {
-        if (toSequence !== undefined) warnings.push(...(await rewindToEvent(job.config.events, connection, job.manifest, toSequence)))
+      const staged = await stageDatabase(job, async (connection, role) => {
+        if (toSequence !== undefined) warnings.push(...(await rewindToEvent(job.config.events, connection, job.manifest, toSequence, role)))
       })
       return warnings.length > 0 ? { ...staged, warnings: [...(staged.warnings ?? []), ...warnings] } : staged
     }
@@ -62,7 +69,7 @@ export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
     return result
   },
   async rollback(job) {
-    if (!job.options.parts) await databaseInPlace.rollback(job)
+    await (job.options.parts ? dropLogin(job.connection, await readLoginName(job)) : databaseInPlace.rollback(job))
   },
   restoresProjections: ({ parts }) => parts !== undefined,
   postChecks: ({ events }) =>
@@ -71,6 +78,9 @@ export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
       run: ({ connection, signal }) => runCheckCommand(command, connection, signal),
     })),
 }
+
+const readLoginName = async ({ connection }: { connection: string }): Promise<string> =>
+  formatLoginName(await queryValue(connection, 'select current_database()::text'))
 
 function requireValidOptions({ parts, mode, toSequence }: DriverRestoreOptions): void {
   const refuse = (object: string, message: string, next: string): never => {
@@ -97,11 +107,12 @@ async function commitLenses(job: ConfirmedJob<EventStoreConfig>): Promise<InPlac
     return { lenses: labels.length > 0 ? await selectLenses(client, job) : selected, warnings: [...created, ...uncovered] }
   })
   const load = { ...job, binDir, lenses, mode: job.options.mode ?? 'empty' }
+  const role = await readLoginName(job)
   if (load.mode !== 'empty' || !(await isAlreadyLoaded(load))) {
     await withClient(job.connection, {}, (client) => requireLoadable(client, job, lenses))
     job.onProgress({ phase: 'load' })
-    await loadLenses(load)
-  }
+    await withTableWriter({ ...job, tables: listWrittenTables(job, lenses), role }, (connection) => loadLenses({ ...load, connection }))
+  } else await dropLogin(job.connection, role)
   const notes = lenses.map((lens) => describeLensRestore(load, lens))
   return { database: lenses.map(({ name }) => name).join(', '), notes, warnings: warnings.length > 0 ? warnings : undefined }
 }

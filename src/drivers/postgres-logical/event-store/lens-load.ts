@@ -4,10 +4,11 @@
  */
 import { errors } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
-import { type Client, queryColumn, queryRows, withClient } from '../../../postgres/client.ts'
-import { digestSettingsSql } from '../../../postgres/content-digests.ts'
+import { type Client, queryColumn, queryRows, queryValue, withClient } from '../../../postgres/client.ts'
+import { digestSettingsSql, digestWithCopy } from '../../../postgres/content-digests.ts'
 import { RowDigest } from '../../../postgres/row-digest.ts'
 import { quoteLiteral } from '../../../postgres/sql.ts'
+import { IS_SAFE_TO_QUERY_SQL, isSafeToWriteSql } from '../../../postgres/user-code.ts'
 import type { DriverRestoreOptions, RestoreJob } from '../../job.ts'
 import type { EventStoreConfig } from '../config.ts'
 import { findMissingLabels, type GraphLabel } from './age-graphs.ts'
@@ -51,6 +52,12 @@ const INCOMING_FOREIGN_KEYS_SQL = `select distinct format('%s by %s', c.confreli
   where c.contype = 'f' and c.confrelid = any($1::regclass[]::oid[]) and c.conrelid <> all($1::regclass[]::oid[])`
 
 const listTableNames = (lenses: readonly SelectedLens[]): string[] => lenses.flatMap(({ tables }) => tables.map(({ name }) => name))
+
+/** Returns the quoted names of the tables that a load of the lenses changes. */
+export const listWrittenTables = ({ config }: LensJob, lenses: readonly SelectedLens[]): string[] => [
+  ...listTableNames(lenses),
+  quoteQualifiedName(config.events.watermarks.table),
+]
 
 export interface SelectedLens extends Lens {
   artifact: Artifact
@@ -142,7 +149,7 @@ export async function requireLoadable(client: Client, { config, manifest, option
   const unfit = (message: string, next: string) => errors.sourceUnfit(message, { object: lenses.map(({ name }) => name).join(', '), next })
   if (mode === 'empty') {
     const filled: string[] = []
-    for (const name of listTableNames(lenses)) if ((await client.query(`select from ${name} limit 1`)).rowCount) filled.push(name)
+    for (const name of listTableNames(lenses)) if (await hasRows(client, name)) filled.push(name)
     if (filled.length > 0)
       throw unfit(`these tables are not empty: ${filled.join(', ')}`, 'choose --mode replace or upsert, or empty them first')
   } else if (mode === 'upsert') {
@@ -160,6 +167,13 @@ export async function requireLoadable(client: Client, { config, manifest, option
     const next = 'choose an earlier recovery point, or rebuild the lens from the events'
     throw unfit(`${lens} has processed events up to ${watermark}, but the live event log ends at ${max}`, next)
   }
+}
+
+/** Reads one row with a query if that is safe. Otherwise reads the whole table with COPY, which runs no user-defined code. */
+async function hasRows(client: Client, table: string): Promise<boolean> {
+  const isSafe = await queryValue<boolean>(client, `select ${IS_SAFE_TO_QUERY_SQL} from pg_class c where oid = $1::regclass`, table)
+  if (isSafe) return (await queryRows(client, `select from only ${table} limit 1`)).length > 0
+  return (await digestWithCopy(client, table)).rows > 0
 }
 
 export interface LensLoad extends LensJob {
@@ -192,14 +206,17 @@ export async function loadLenses(load: LensLoad): Promise<void> {
   const { config, manifest, artifacts, lenses, mode } = load
   const watermarks = config.events.watermarks.table
   const tables = listTableNames(lenses)
-  const written = [...tables, quoteQualifiedName(watermarks)]
+  const written = listWrittenTables(load, lenses)
   const { triggers, views } = await withClient(load.connection, {}, async (client) => ({
     triggers: await buildTriggerToggles(client, written),
     views: await listViewsToRefresh(client, [...tables, ...lenses.flatMap((lens) => lens.views)]),
   }))
   const columns = new Map<string, string>()
   await runPsqlScript(load, async function* (digestTable) {
-    yield `begin;\n${digestSettingsSql()};\nlock table ${written.join(', ')} in share row exclusive mode;\n${triggers.off};\n`
+    yield `begin;\n${digestSettingsSql()};\nlock table ${written.join(', ')} in share row exclusive mode;\n`
+    const isSafe = isSafeToWriteSql(`array[${written.map(quoteLiteral)}]::regclass[]`)
+    yield checkSql(`current_setting('is_superuser') = 'off' or ${isSafe}`, 'the definitions of the tables changed before they were locked')
+    yield `${triggers.off};\n`
     if (mode === 'replace') yield `truncate ${tables.join(', ')};\n`
     if (mode === 'empty') for (const name of tables) yield checkSql(`not exists (select from ${name})`, `${name} is not empty`)
     for (const lens of lenses) {
@@ -219,7 +236,7 @@ export async function loadLenses(load: LensLoad): Promise<void> {
 }
 
 function checkSql(condition: string, message: string): string {
-  return `do $holdfast$ begin if not (${condition}) then raise exception using message = ${quoteLiteral(message)}; end if; end $holdfast$;\n`
+  return `do ${quoteLiteral(`begin if not (${condition}) then raise exception using message = ${quoteLiteral(message)}; end if; end`)};\n`
 }
 
 /** Returns hooks that make each COPY of a dump write directly to the live table. Each table's column list is saved in `columns`. */
@@ -250,9 +267,9 @@ function upsertHooks({ tables }: SelectedLens): CopyHooks {
       return `insert into ${name} ${columns} overriding system value select ${list} from pg_temp.${tempTable(name)} on conflict on constraint ${key?.constraint} do ${action};
 drop table pg_temp.${tempTable(name)};`
     },
-    // Never lower a sequence, because live rows may already use higher values.
+    // Never lower a sequence, because live rows may already use higher values. The first call fails unless the name is a sequence's.
     sequence: (name, value) =>
-      `select pg_catalog.setval('${name}', greatest(${value}, (select last_value from ${name.replaceAll("''", "'")})), true);`,
+      `select pg_sequence_last_value('${name}'); select pg_catalog.setval('${name}', greatest(${value}, (select last_value from ${name.replaceAll("''", "'")})), true);`,
   }
 }
 

@@ -21,7 +21,7 @@ export interface CopyHooks {
   sequence(name: string, value: string, called: string): string
 }
 
-const COPY = /^COPY (\S+|".*") (?:(\(.*\)) )?FROM stdin;$/
+const COPY = /^COPY (\S+|".*") (?:(\((?:"[^"]*"|[\w, ])*\)) )?FROM stdin;$/
 const SEQUENCE = /^SELECT pg_catalog\.setval\('((?:[^']|'')+)', (-?\d+), (true|false)\);$/
 const ENCODING = /^SET client_encoding = '[A-Za-z0-9_]+';$/
 const NEWLINE = 10

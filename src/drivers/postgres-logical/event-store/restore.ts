@@ -1,7 +1,7 @@
 /** Restores an event store to a new instance, and rewinds a restored store to a given event number. */
 import { errors, messageOf } from '../../../core/errors.ts'
 import type { Manifest } from '../../../core/records.ts'
-import { withClient } from '../../../postgres/client.ts'
+import { type Client, withClient } from '../../../postgres/client.ts'
 import { withUserSearchPath } from '../../../postgres/session-settings.ts'
 import type { ReplayStopTarget, RestoreJob, RestoreOutput } from '../../job.ts'
 import type { EventsConfig, EventStoreConfig } from '../config.ts'
@@ -17,6 +17,7 @@ import {
 import { listRecordedProjectors, readLogSize, readRecordedLog, readRecordedWatermark } from './event-log.ts'
 import { coversTable, listCatalogTables, listLenses, listViewsToRefresh, matchesTable, warnOfUncoveredTables } from './lenses.ts'
 import { buildTriggerToggles, columnAsText, quoteEventNames } from './sql.ts'
+import { withTableWriter } from './table-writer.ts'
 import { checkInvariants } from './verify.ts'
 
 export async function restoreEventStore(job: RestoreJob<EventStoreConfig>): Promise<RestoreOutput> {
@@ -128,21 +129,31 @@ function findLensesAhead(events: EventsConfig, manifest: Manifest, sequence: num
  * projectors' positions back, and empties the lenses (read models) that contain the effects of later events. The SQL sequence is not
  * reset, so event numbers are never reused. Materialized views of the changed tables are refreshed.
  *
+ * @param role - Required on a live server: the name for a temporary login, in case the tables can run user-defined code.
  * @returns A warning if the database has tables that no lens covers.
  */
-export async function rewindToEvent(events: EventsConfig, connection: string, manifest: Manifest, target: number): Promise<string[]> {
+export async function rewindToEvent(
+  events: EventsConfig,
+  connection: string,
+  manifest: Manifest,
+  target: number,
+  role?: string,
+): Promise<string[]> {
   requireRewindable(events, manifest, target)
   const { table, sequence, outbox, watermarks } = quoteEventNames(events)
   const ahead = findLensesAhead(events, manifest, target)
-  return withClient(connection, {}, async (client) => {
-    await client.query('begin; set local statement_timeout = 0; set local idle_in_transaction_session_timeout = 0')
-    const tables = await listCatalogTables(client)
-    const problems = [...(await findEventColumnProblems(client, events)), ...findOverlapProblems(events, ahead, tables)]
+  const tables = await withClient(connection, {}, async (client) => {
+    const all = await listCatalogTables(client)
+    const problems = [...(await findEventColumnProblems(client, events)), ...findOverlapProblems(events, ahead, all)]
     requireNames(`remove the events after ${target}`, problems)
-    const patterns = ahead.flatMap((lens) => lens.patterns)
-    const emptied = tables.filter((candidate) => candidate.isPopulated && coversTable(patterns, candidate))
-    const lensTables = listTableNames(emptied)
-    const written = [table, outbox.table, watermarks.table, ...emptied.map(({ name }) => name)]
+    return all
+  })
+  const patterns = ahead.flatMap((lens) => lens.patterns)
+  const emptied = tables.filter((candidate) => candidate.isPopulated && coversTable(patterns, candidate))
+  const lensTables = listTableNames(emptied)
+  const written = [table, outbox.table, watermarks.table, ...emptied.map(({ name }) => name)]
+  const rewind = async (client: Client) => {
+    await client.query('begin; set local statement_timeout = 0; set local idle_in_transaction_session_timeout = 0')
     const triggers = await buildTriggerToggles(client, written)
     const views = await listViewsToRefresh(client, written)
     await client.query(triggers.off)
@@ -174,7 +185,9 @@ export async function rewindToEvent(events: EventsConfig, connection: string, ma
     for (const name of listTableNames(remaining)) if (lensTables.includes(name)) await client.query(`analyze ${name}`)
     if (readRecordedLog(manifest).max <= BigInt(target)) return []
     return warnOfUncoveredTables(events, remaining, `these tables may still have the effects of events after ${target}`)
-  })
+  }
+  const rewindAs = (writer: string) => withClient(writer, {}, rewind)
+  return role === undefined ? rewindAs(connection) : withTableWriter({ connection, tables: written, role }, rewindAs)
 }
 
 /**

@@ -16,9 +16,9 @@ export const limitJobs = (load: LoadJob): LoadJob =>
 /** Returns true if an extension of the recovery point has a step that must run before its rows are loaded. */
 export const hasBeforeLoadStep = (manifest: Manifest): boolean => listRecordedExtensions(manifest).some(({ beforeLoad }) => beforeLoad)
 
-/** Runs a step of each extension that exists in the database. Returns a warning for each step that the server rejects. */
+/** Runs a step of each extension in the database, as the superuser. Returns a warning for each step that the server rejects. */
 export function runExtensionSteps(target: LoadTarget, step: 'beforeLoad' | 'afterLoad' | 'startJobs'): Promise<string[]> {
-  return withLoadSession(target, async (client) => {
+  return withLoadSession({ ...target, login: undefined }, async (client) => {
     const warnings: string[] = []
     for (const extension of await listInstalledExtensions(client)) {
       const sql = extension[step]

@@ -69,7 +69,7 @@ async function loadTable(load: LoadJob, { entry, read }: LargeTable, sessionCoun
   }
   try {
     const options = { database: load.database, signal: AbortSignal.any([load.signal, failed.signal]) }
-    while (sessions.length < sessionCount) sessions.push(await connect(load.connection, options))
+    while (sessions.length < sessionCount) sessions.push(await connect((load.login ?? load).connection, options))
     const isFilled = await runAllOrStop(sessions.map(fill), async () => failed.abort()).then(
       () => true,
       (error: unknown) => (error instanceof HoldfastError || load.signal.aborted ? Promise.reject(error) : false),

@@ -17,7 +17,7 @@ import { unquoteIdentifier } from '../../../postgres/sql.ts'
 import type { RestoreJob } from '../../job.ts'
 import { findSplitArchive, readTocEntries } from '../dump/split-archive.ts'
 import { loadLargeTables } from './large-tables.ts'
-import { loadEnvironment, type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
+import { loadEnvironment, type LoadJob, type LocalArchive, sandboxLoader, withLoadSession } from './load-job.ts'
 import { matchRejectedDefinitions, prepareReload, runPgRestore } from './parse-restore-errors.ts'
 import {
   formatMissingWarnings,
@@ -55,20 +55,26 @@ export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass:
   const restore = (run: RestoreRun) => restoreEntries(load, archive, { creates, withoutTriggers, ...run })
   if (archive.entries.length === 0) return formatMissingWarnings((await restore({ args: section ? [`--section=${section}`] : [] })).refused)
 
-  const selected = (pass.entries ?? archive.entries).filter((entry) => (!section || entry.section === section) && !load.shouldSkip?.(entry))
+  const selected = (pass.entries ?? archive.entries).filter(
+    (entry) => (!section || entry.section === section) && !load.shouldSkip?.(entry) && !isLeftToSuperuser(load, entry),
+  )
   const inParallel = async (entries: readonly TocEntry[]) => (await restore({ entries, args: [`--jobs=${load.jobs}`] })).isClean
   const rest = load.jobs > 1 ? await restoreInParallel(load, selected, inParallel) : selected
   const refused = rest.length > 0 ? (await restore({ entries: rest })).refused : []
 
   const loadRows = async (entry: TocEntry) =>
-    (await restore({ entries: [entry], args: entry.owner === '' ? [] : [`--role=${entry.owner}`], withoutTriggers: true })).refused[0]
-      ?.error
+    (await restore({ entries: [entry], args: entry.owner === '' || load.login ? [] : [`--role=${entry.owner}`], withoutTriggers: true }))
+      .refused[0]?.error
   const rows = await prepareReload(load, [...archive.entries.filter(({ kind }) => kind === 'TABLE'), ...rest], refused)
   const reloaded = rows.toRetry.length > 0 ? await withDatabaseSearchPath(archive, () => reloadRows(load, rows.toRetry, loadRows)) : []
   const definitions = matchRejectedDefinitions(rest, refused)
   const missing = formatMissingWarnings([...rows.unresolved, ...definitions.unresolved])
   return [...reloaded, ...missing, ...(await retryDefinitions(load, definitions.toRetry, pass.reportMissing))]
 }
+
+/** Imported event triggers are not left to the superuser, so the server rejects them. */
+const isLeftToSuperuser = ({ login }: LoadJob, { kind }: TocEntry): boolean =>
+  login !== undefined && (kind === 'SCHEMA' || kind === 'EXTENSION' || (kind === 'EVENT TRIGGER' && !login.isImported))
 
 type RestoreRun = Pick<RestorePass, 'entries' | 'creates' | 'withoutTriggers'> & { args?: string[] }
 
@@ -77,13 +83,15 @@ async function restoreEntries(load: LoadJob, { path, download }: LocalArchive, r
   await download?.(run.entries)
   const args = [...(run.args ?? []), ...(run.creates ? ['--create', '--dbname=template1'] : [`--dbname=${databaseArgument(database)}`])]
   if (isIsolated) args.push('--no-tablespaces')
+  if (load.login) args.push('--no-owner', '--no-privileges', '--no-comments')
   if (run.entries) {
     const list = join(dir, 'entries')
     await writeFile(list, run.entries.map(({ id }) => `${id};\n`).join(''))
     args.push(`--use-list=${list}`)
   }
   const env = loadEnvironment(load, run)
-  return runPgRestore({ program: join(binDir, 'pg_restore'), args: ['--no-password', ...args, path], env }, load.signal)
+  const command = { program: join(binDir, 'pg_restore'), args: ['--no-password', ...args, path], env }
+  return runPgRestore(await sandboxLoader(load, command), load.signal)
 }
 
 /**

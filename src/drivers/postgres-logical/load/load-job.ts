@@ -1,19 +1,36 @@
 /** Describes one load of a dump into a running server, and opens the sessions that perform it. */
+import { join } from 'node:path'
 import { errors } from '../../../core/errors.ts'
 import { type Client, withClient } from '../../../postgres/client.ts'
-import { withDatabase } from '../../../postgres/conninfo.ts'
+import { parseConnection, withDatabase } from '../../../postgres/conninfo.ts'
 import { describeEntry, type TocEntry } from '../../../postgres/dump-toc.ts'
+import { giveTreeToPostgres, sandboxPostgres } from '../../../postgres/isolated-instance.ts'
 import { parseMajorVersion } from '../../../postgres/programs.ts'
-import { NO_EVENT_TRIGGERS, programEnvironment } from '../../../postgres/session-settings.ts'
+import { NO_EVENT_TRIGGERS, programEnvironment, psqlEnvironment } from '../../../postgres/session-settings.ts'
+import type { TemporaryLogin } from '../../../postgres/temporary-login.ts'
+import { run } from '../../../process/run.ts'
+import type { Command } from '../../../process/command.ts'
+import { SCRATCH_USER } from '../../../process/launch.ts'
 import type { RestoreJob } from '../../job.ts'
 import type { LogicalSourceConfig } from '../config.ts'
 import { readRecordedSource } from '../database-info.ts'
 import type { DownloadEntries } from '../dump/split-archive.ts'
+import type { AdminStatement, AdminStatements } from './admin-statements.ts'
+
+/** The login of a load into a live server, and the work that remains for the superuser. The load fills the lists. */
+export interface LoadLogin extends TemporaryLogin, AdminStatements {
+  /** True if Holdfast did not write the dump, so that its text cannot be trusted. */
+  isImported: boolean
+  /** The REFRESH statements of an archive, or those of a script that failed. */
+  views: string[]
+}
 
 export interface LoadJob extends Pick<RestoreJob<LogicalSourceConfig>, 'config' | 'manifest' | 'artifacts' | 'signal' | 'onProgress'> {
   binDir: string
   /** A superuser connection to any database of the server. */
   connection: string
+  /** If set, this login runs the dump's statements instead of the superuser. Required on a live server. */
+  login?: LoadLogin | undefined
   /** Name of the database to create. */
   database: string
   /** An existing folder for the dump's files, removed by the caller. */
@@ -38,7 +55,7 @@ export function skipUnrestorable<Load extends LoadJob>(load: Load): Load {
   return { ...load, shouldSkip: (entry) => names.has(describeEntry(entry)) || (load.shouldSkip?.(entry) ?? false) }
 }
 
-export type LoadTarget = Pick<LoadJob, 'connection' | 'database' | 'signal'>
+export type LoadTarget = Pick<LoadJob, 'connection' | 'login' | 'database' | 'signal'>
 
 /** A pg_dump archive that has been downloaded to the local disk for pg_restore. */
 export interface LocalArchive {
@@ -59,20 +76,30 @@ export interface LocalArchive {
  * settings that could break the restore, such as a lock timeout or a read-only default.
  */
 export function loadEnvironment(load: LoadJob, { withoutTriggers = false }) {
-  const environment = programEnvironment(withDatabase(load.connection, load.database), {
+  const environment = programEnvironment(withDatabase((load.login ?? load).connection, load.database), {
     // A job may be idle while another builds an index. Servers before PostgreSQL 14 reject this setting.
     ...(parseMajorVersion(load.manifest.versions['postgresql'] ?? '') >= 14 && { idle_session_timeout: '0' }),
     default_transaction_read_only: 'off',
-    lc_messages: 'C',
     lock_timeout: '0',
     role: 'none',
     synchronous_commit: 'off',
     maintenance_work_mem: load.indexMemory ?? '128MB',
     // The dump names the method of each of its tables. The source's default may not exist yet when an extension creates tables.
     default_table_access_method: 'heap',
-    ...(withoutTriggers && { session_replication_role: 'replica' }),
+    // Only a superuser may choose these settings. A login has them as its defaults.
+    ...(!load.login && { lc_messages: 'C', ...(withoutTriggers && { session_replication_role: 'replica' }) }),
   })
   return { ...environment, LC_ALL: 'C' }
+}
+
+/**
+ * Puts psql or pg_restore into a sandbox if it loads into a scratch instance, because a dump can contain commands for the client. The
+ * program reaches only `load.dir` and the instance's socket.
+ */
+export async function sandboxLoader({ isIsolated, dir, connection }: LoadJob, command: Command): Promise<Command> {
+  if (!isIsolated) return command
+  await giveTreeToPostgres(dir, SCRATCH_USER)
+  return sandboxPostgres(command, { dir, readable: [parseConnection(connection)['host'] ?? dir] })
 }
 
 /**
@@ -81,7 +108,7 @@ export function loadEnvironment(load: LoadJob, { withoutTriggers = false }) {
  * @throws SOURCE_UNREACHABLE if the connection was lost, even if `use` caught the resulting query error. Throws the abort reason instead if
  *   `signal` was aborted.
  */
-export function withLoadSession<T>({ connection, database, signal }: LoadTarget, use: (client: Client) => Promise<T>): Promise<T> {
+export function withLoadSession<T>({ connection, login, database, signal }: LoadTarget, use: (client: Client) => Promise<T>): Promise<T> {
   const throwConnectionLost = (cause: unknown) => {
     signal.throwIfAborted()
     throw errors.sourceUnreachable(`Lost the connection to database ${database} while restoring it`, {
@@ -90,9 +117,34 @@ export function withLoadSession<T>({ connection, database, signal }: LoadTarget,
       next: 'check the server log for the cause, then restore again',
     })
   }
-  return withClient(connection, { database, signal }, async (client) => {
-    await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
+  return withClient(login?.connection ?? connection, { database, signal }, async (client) => {
+    await client.query(`set default_transaction_read_only = off; ${login ? '' : NO_EVENT_TRIGGERS}`)
     // Test the connection afterwards: callers turn statement errors into warnings, which could hide a lost connection.
     return use(client).finally(() => client.query('select').catch(throwConnectionLost))
   })
+}
+
+/** Matches an error of psql, and captures the line number and the message. Ignores the error for an existing role (42710, duplicate_object). */
+const PSQL_ERROR = /^psql:<stdin>:(\d+): ERROR: +(?!42710: role )\w{5}: (.*)$/gm
+
+/**
+ * Runs the statements as the superuser, in one psql session on `connection`, and returns those that the server rejected, with their errors.
+ *
+ * @param encode - Converts a statement to psql's input.
+ */
+export async function runStatements(load: LoadJob, statements: readonly AdminStatement[], encode = (statement: string) => statement) {
+  if (statements.length === 0) return []
+  const settings = { role: 'none', lc_messages: 'C', default_transaction_read_only: 'off', client_min_messages: 'error' }
+  const args = ['-Xqw', '--set=VERBOSITY=verbose', '--file=-']
+  const stdin = Buffer.from(statements.map(({ statement }) => encode(statement)).join('\n'))
+  const { stderr } = await run(
+    await sandboxLoader(load, { program: join(load.binDir, 'psql'), args, env: psqlEnvironment(load.connection, settings), stdin }),
+    { signal: load.signal },
+  )
+  const byLine = statements.flatMap((item) =>
+    encode(item.statement)
+      .split('\n')
+      .map(() => item),
+  )
+  return [...stderr.matchAll(PSQL_ERROR)].map(([, line, error = '']) => ({ statement: '', ...byLine[Number(line) - 1], error }))
 }

@@ -4,6 +4,7 @@
  * psql stops at each error, and a new psql process resumes after the failed statement. If psql continued by itself, it would run the rows
  * of a rejected COPY as SQL.
  */
+import { randomBytes } from 'node:crypto'
 import { createReadStream } from 'node:fs'
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -12,8 +13,8 @@ import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import { blankAttverOptions, quoteIdentifier } from '../../../postgres/sql.ts'
 import { startChain } from '../../../process/pipeline.ts'
 import { findSectionOffsets, ScriptCursor } from '../dump/parse-sql-script.ts'
-import { hasBeforeLoadStep, pinScriptVersions, runExtensionSteps } from './extension-steps.ts'
-import { loadEnvironment, type LoadJob } from './load-job.ts'
+import { hasBeforeLoadStep, runExtensionSteps } from './extension-steps.ts'
+import { loadEnvironment, type LoadJob, sandboxLoader } from './load-job.ts'
 import { TRANSIENT_ERROR } from './parse-restore-errors.ts'
 import { formatMissingWarnings, type MissingObject, type RejectedDefinition, reloadRows, retryDefinitions } from './retry-failed.ts'
 
@@ -38,7 +39,6 @@ interface ScriptFailure {
  * @throws PROCESS_FAILED if the server rejects an INSERT or a large object.
  */
 export async function loadScript(load: LoadJob, file: string): Promise<string[]> {
-  await pinScriptVersions(file, load.manifest)
   const mustPause = hasBeforeLoadStep(load.manifest)
   const first = mustPause ? undefined : await runPsql(load, file, { settings: [], start: 0, end: Infinity })
   if (!first && !mustPause) return []
@@ -100,7 +100,7 @@ async function retryRejected(load: LoadJob, file: string, rejected: RejectedStat
   const { rows } = rejected
   const loadRows = async (entry: TocEntry) => {
     const { settings, ...bytes } = rows.get(entry) as ScriptRange
-    const asOwner = `reset session authorization; reset search_path; set role ${entry.owner === '' ? 'none' : quoteIdentifier(entry.owner)};`
+    const asOwner = `reset session authorization; reset search_path; set role ${entry.owner === '' || load.login ? 'none' : quoteIdentifier(entry.owner)};`
     return (await runPsql(load, file, { ...bytes, settings: [...settings, asOwner] }))?.error
   }
   rejected.definitions = rejected.definitions.filter(({ entry }) => !entry || !load.shouldSkip?.(entry))
@@ -137,9 +137,15 @@ const PSQL_ERROR = /^psql:<stdin>:(?<line>\d+): ERROR: +(?<error>.*)$/gm
 async function runPsql(load: LoadJob, file: string, { settings, start, end }: ScriptRange) {
   const { signal } = load
   const first = join(load.dir, 'settings')
-  await writeFile(first, `${settings.join('\n')}\n`)
+  // psql runs outside of the sandbox if it loads into a live server, so it must reject the meta-commands of an imported script.
+  const restrict = load.login?.isImported ? `\\restrict ${randomBytes(32).toString('hex')}\n` : ''
+  await writeFile(first, `${restrict}${settings.join('\n')}\n`)
   const args = ['-Xqw', '--set=ON_ERROR_STOP=1', '--set=VERBOSITY=terse', '--output=/dev/null', `--file=${first}`, '--file=-']
-  const psql = { program: join(load.binDir, 'psql'), args, env: loadEnvironment(load, { withoutTriggers: true }) }
+  const psql = await sandboxLoader(load, {
+    program: join(load.binDir, 'psql'),
+    args,
+    env: loadEnvironment(load, { withoutTriggers: true }),
+  })
   const stdin = createReadStream(file, { start, end: end - 1, highWaterMark: 1024 * 1024 })
   const chain = startChain([psql], { stdin, signal })
   chain.stdout.resume()

@@ -42,6 +42,11 @@ export async function refreshViews(load: LoadJob, views: readonly string[] | 'al
     if (load.isIsolated)
       await client.query(`select set_config(name, 'foreign-table', false) from pg_settings where name = 'restrict_nonsystem_relation_kind'`)
     let waiting = views === 'all' ? (await listUnpopulatedViews(client)).map((name) => `REFRESH MATERIALIZED VIEW ${name};`) : views
+    load.login?.views.push(...waiting)
+    // The login owns all tables, so only FORCE subjects it to policies. The owners of imported views cannot refresh them afterwards, and
+    // would keep rows that a policy hides from them.
+    const forced = load.login?.isImported === false ? await queryColumn(client, FORCED_TABLES_SQL) : []
+    for (const table of forced) await client.query(`alter table ${table} no force row level security`)
     // A view may depend on another view, so retry the failed refreshes until a pass makes no progress.
     for (;;) {
       const warnings = new Map<string, string>()
@@ -52,11 +57,16 @@ export async function refreshViews(load: LoadJob, views: readonly string[] | 'al
           if (await queryValue<boolean>(client, 'select to_regclass($1) is null', view).catch(() => false)) return
           warnings.set(statement, `${view} is empty, because its query fails here: ${messageOf(error)}`)
         })
-      if (warnings.size === 0 || warnings.size === waiting.length) return [...warnings.values()]
+      if (warnings.size === 0 || warnings.size === waiting.length) {
+        for (const table of forced) await client.query(`alter table ${table} force row level security`)
+        return [...warnings.values()]
+      }
       waiting = [...warnings.keys()]
     }
   })
 }
+
+const FORCED_TABLES_SQL = `select oid::regclass::text from pg_class where relforcerowsecurity and pg_get_userbyid(relowner) = current_user`
 
 const listUnpopulatedViews = (on: Client | string): Promise<string[]> =>
   queryColumn(

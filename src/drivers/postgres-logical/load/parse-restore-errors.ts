@@ -48,7 +48,7 @@ export async function runPgRestore(command: Command, signal: AbortSignal): Promi
   if (hasFinished && !transient) return { isClean: false, refused }
   const reason = (transient?.error ?? stderr.replace(/^[\s\S]*?^pg_restore: error: /m, '')).trim().slice(0, 2000)
   throw errors.processFailed(`pg_restore could not restore the whole dump: ${reason}`, {
-    object: command.program,
+    object: 'pg_restore',
     retryable: transient !== undefined || !PERMANENT_ERROR.test(reason) || TRANSIENT_ERROR.test(reason),
   })
 }
@@ -60,6 +60,8 @@ function parseRejections(message: string): MissingObject[] {
   if (statement === undefined) return table === undefined && ERROR.test(message) ? [{ error }] : rowErrors
   // Ignore a rejected setting from a newer version. The server's default is sufficient.
   if (/^SET \w+ = /.test(statement)) return rowErrors
+  // The superuser has created the schemas, and the entries of an archive in an unsupported format cannot be skipped.
+  if (/^schema .* already exists$/.test(error)) return rowErrors
   const { quoted, plain } = LOAD_STATEMENT.exec(statement)?.groups ?? {}
   const failedTable = quoted?.replaceAll('""', '"') ?? plain
   return [...rowErrors, failedTable === undefined ? { error, statement } : { error, table: failedTable }]

@@ -7,8 +7,10 @@
 import { errors, messageOf } from '../../../core/errors.ts'
 import { type Client, queryColumn } from '../../../postgres/client.ts'
 import { describeEntry, hasInserts, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
+import { withUserSearchPath } from '../../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../../../table-restore/run-as-owner.ts'
+import { isInertDefinition, MAY_LOGIN_EXECUTE_SQL } from './admin-statements.ts'
 import { withRequiredMemory } from './index-memory.ts'
 import { type LoadTarget, withLoadSession } from './load-job.ts'
 
@@ -36,7 +38,7 @@ export async function retryDefinitions(
     for (let waiting = definitions; ; ) {
       const remaining: RejectedDefinition[] = []
       for (const definition of waiting) {
-        const { error, warning } = await retryDefinition(client, definition)
+        const { error, warning } = await retryDefinition(target, client, definition)
         if (warning !== undefined) notValid.push(warning)
         if (error !== undefined) remaining.push({ ...definition, error })
       }
@@ -61,28 +63,65 @@ const CONSTRAINT_VIOLATION = /violates (?:foreign key|check) constraint|is viola
 const UNIQUE_INDEX_FAILURE = /could not create unique index/
 
 async function retryDefinition(
+  load: LoadTarget,
   client: Client,
-  { statement, error: first, entry }: RejectedDefinition,
-): Promise<{ error?: string; warning?: string }> {
+  { statement: withOwner, error: first, entry }: RejectedDefinition,
+): Promise<{ error?: string | undefined; warning?: string }> {
+  // A login cannot assign owners.
+  const statement = (load.login && entry?.sql.trim()) || withOwner
   // U+FFFD means that the statement was not UTF-8 and lost characters in decoding, so it must not run.
   if (statement.includes('\uFFFD')) return { error: first }
+  if (load.login && statement.startsWith('REFRESH ')) {
+    // `loadDatabase` retries the refreshes of a script at the end.
+    load.login.views.push(statement)
+    return {}
+  }
   // Only the owner gets the search path. An object without a recorded owner belongs to the restoring role.
   const owner = entry?.owner || String(client.user)
   const access = { owner, objects: entry?.schema ? [quoteIdentifier(entry.schema)] : [], privileges: ['usage', 'create'] }
   const asOwner = () =>
     withOwnerTransaction(client, access, () => runAsOwner(client, owner, [NO_ROW_SECURITY, statement], { isDefinition: true }))
   let error = first
-  for (const variant of [statement, asOwner]) {
+  for (const variant of [statement, load.login ? withUserSearchPath(statement) : asOwner]) {
     if (UNIQUE_INDEX_FAILURE.test(error) || CONSTRAINT_VIOLATION.test(error)) break
     const failure = await trySql(client, variant)
     if (failure === undefined) return {}
     // If the statement needs a superuser, the superuser's error explains the problem.
-    if (variant === statement || !/^(?:permission denied|must be) /.test(failure)) error = failure
+    if (variant === statement || !PERMISSION_ERROR.test(failure)) error = failure
   }
+  if (load.login && !load.login.isImported && PERMISSION_ERROR.test(error) && isInertDefinition(statement))
+    return { error: await createAsSuperuser(load, statement, owner) }
   if (!CONSTRAINT_VIOLATION.test(error)) return { error }
   const failure = await addNotValid(client, statement)
   const name = /ADD CONSTRAINT ("(?:[^"]|"")+"|\S+)/.exec(statement)?.[1] ?? 'a constraint'
   return failure === undefined ? { warning: notValidWarning(name, error) } : { error: failure }
+}
+
+const PERMISSION_ERROR = /^(?:permission denied|must be|only) /
+
+/** Lists the statements that give the new functions to `$1` and the new tables to `$2`. `$3` has the dump's statements about privileges. */
+const NEW_OBJECTS_SQL = `select format('alter routine %s owner to %I;', name, $1::text) || coalesce((select min(revoke) from unnest($3::text[]) revoke
+      where revoke = format('REVOKE ALL ON FUNCTION %s FROM PUBLIC;', name) and not ${MAY_LOGIN_EXECUTE_SQL}), '')
+    from pg_proc p, format('%s.%I(%s)', pronamespace::regnamespace, proname, pg_get_function_identity_arguments(p.oid)) name where xmin = xid(pg_current_xact_id())
+  union all select format('alter table %s owner to %I;', oid::regclass, $2::text) from pg_class where relkind in ('r', 'f') and xmin = xid(pg_current_xact_id())
+    and relowner = (select oid from pg_roles where rolname = current_user) and not exists (select from pg_depend where objid = pg_class.oid and deptype = 'e')`
+
+/**
+ * Creates an object that the login may not create, and returns the server's error message if that fails. In the same transaction, a
+ * function gets its owner and, unless the login may call it, loses its public privilege as on the source.
+ */
+function createAsSuperuser(load: LoadTarget, statement: string, owner: string): Promise<string | undefined> {
+  const revokes = load.login?.handOver.flatMap((item) =>
+    /^REVOKE/.test(item.statement) ? Buffer.from(item.statement, 'latin1').toString() : [],
+  )
+  return withLoadSession({ ...load, login: undefined }, async (client) => {
+    const failure = await trySql(client, async () => {
+      await client.query(`begin; set local check_function_bodies = off; ${statement}`)
+      await client.query((await queryColumn(client, NEW_OBJECTS_SQL, owner, load.login?.role, revokes)).join(''))
+    })
+    await client.query(failure === undefined ? 'commit' : 'rollback')
+    return failure
+  })
 }
 
 /**
@@ -151,6 +190,8 @@ function suggestFix({ statement = '', error }: MissingObject): string {
   if (/^CREATE EXTENSION /.test(statement)) return 'install this extension where the restored server runs, then restore again'
   if (/^could not (?:access file|load library)/.test(error))
     return 'install this library where the restored server runs, then restore again'
+  if (/^permission denied for function /.test(error))
+    return 'the temporary role of a restore in place may not call a revoked function that is SECURITY DEFINER or can have side effects'
   if (UNIQUE_INDEX_FAILURE.test(error)) return 'remove the duplicate rows, then create it again'
   return 'to add it by hand, get the dump as a file: holdfast restore --offline'
 }
@@ -186,10 +227,11 @@ export async function reloadRows(
     const dropped: CheckConstraint[] = []
     const remaining: MissingObject[] = []
     for (const entry of entries) {
-      const error = await withOwnerPrivileges(client, entry, () => loadWithoutChecks(client, load, entry, dropped))
+      const reload = () => loadWithoutChecks(client, load, entry, dropped)
+      const error = await (target.login ? reload() : withOwnerPrivileges(client, entry, reload))
       if (error !== undefined) remaining.push({ entry, error })
     }
-    return [...(await restoreDroppedChecks(client, dropped)), ...report(remaining)]
+    return [...(await restoreDroppedChecks(target, client, dropped)), ...report(remaining)]
   })
 }
 
@@ -280,14 +322,18 @@ async function findViolatedChecks(client: Client, entry: TocEntry, error: string
  * Re-creates the CHECK constraints that were dropped because they rejected rows, and validates them. Validation can succeed now, because a
  * constraint may read another table that had not been loaded yet. Returns a warning for each constraint that remains NOT VALID.
  */
-async function restoreDroppedChecks(client: Client, dropped: readonly CheckConstraint[]): Promise<string[]> {
+async function restoreDroppedChecks({ login }: LoadTarget, client: Client, dropped: readonly CheckConstraint[]): Promise<string[]> {
   const warnings: string[] = []
   // Reverse order adds a child's own constraint before an inherited constraint of the same name.
   for (const { kind, object, name, definition, comment, owner } of dropped.toReversed()) {
     await client.query(`alter ${kind} ${object} add constraint ${name} ${definition.replace(/ NOT VALID$/, '')} NOT VALID`)
     await client.query(`comment on constraint ${name} on ${kind === 'domain' ? 'domain ' : ''}${object} is ${comment}`)
-    const validate = () => runAsOwner(client, owner, [NO_ROW_SECURITY, `alter ${kind} ${object} validate constraint ${name}`])
-    const failure = await trySql(client, () => withOwnerTransaction(client, { owner, objects: [object], privileges: ['usage'] }, validate))
+    const sql = `alter ${kind} ${object} validate constraint ${name}`
+    const asOwner = () =>
+      withOwnerTransaction(client, { owner, objects: [object], privileges: ['usage'] }, () =>
+        runAsOwner(client, owner, [NO_ROW_SECURITY, sql]),
+      )
+    const failure = await trySql(client, login ? withUserSearchPath(sql) : asOwner)
     if (failure !== undefined) warnings.push(notValidWarning(name, failure))
   }
   return warnings

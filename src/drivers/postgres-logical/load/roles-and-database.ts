@@ -6,18 +6,17 @@ import { errors } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
 import { queryColumn, queryRows, queryValue, withClient } from '../../../postgres/client.ts'
 import { withDatabase } from '../../../postgres/conninfo.ts'
-import { psqlEnvironment } from '../../../postgres/session-settings.ts'
 import { quoteIdentifier, quoteLiteral, unquoteIdentifier } from '../../../postgres/sql.ts'
-import { run } from '../../../process/run.ts'
 import { readPart } from '../../kit/manifest.ts'
 import { createDatabaseSql, readRecordedSource } from '../database-info.ts'
 import { createArchiveFile, findSplitArchive } from '../dump/split-archive.ts'
 import { restoreDefinitions } from './defer-definitions.ts'
-import { limitJobs, pinArchiveVersions, runExtensionSteps } from './extension-steps.ts'
+import { limitJobs, pinArchiveVersions, pinScriptVersions, runExtensionSteps } from './extension-steps.ts'
 import { findDataEntryIds, restoreContents, runRestorePass } from './load-archive.ts'
-import { type LoadJob, type LocalArchive, skipUnrestorable } from './load-job.ts'
+import { type LoadJob, type LocalArchive, runStatements, skipUnrestorable } from './load-job.ts'
 import { loadScript } from './load-script.ts'
 import { prepareArchive, refreshViews } from './materialized-views.ts'
+import { prepareUnprivilegedLoad } from './unprivileged-load.ts'
 
 /**
  * Creates the backup's roles on the target server, and returns a warning for each failure. On a live server, existing roles keep their
@@ -49,15 +48,24 @@ export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>)
   const script = isScriptOnly(load.manifest) && findArtifact(load.manifest, 'plain')
   if (script) {
     const file = await fetchFile(load, script)
+    await pinScriptVersions(file, load.manifest)
+    const prepared = await prepareUnprivilegedLoad(load, file)
     load.onProgress({ phase: 'restore' })
-    return withLoadProgress(load, async () => [...(await loadScript(load, file)), ...(await runExtensionSteps(load, 'afterLoad'))])
+    return withLoadProgress(load, async () => [
+      ...prepared,
+      ...(await loadScript(load, file)),
+      ...(await runExtensionSteps(load, 'afterLoad')),
+      ...(await refreshViews(load, load.login?.views.splice(0) ?? [])),
+    ])
   }
   const { rows, ...fetched } = await fetchArchives(load)
   const archive = await pinArchiveVersions(fetched.archive, load.manifest)
+  const prepared = await prepareUnprivilegedLoad(load, archive)
   load.onProgress({ phase: 'restore' })
   return withLoadProgress(load, async () => {
     const { warnings, rest } = await restoreDefinitions(load, archive, { data: rows ?? archive, creates })
     return [
+      ...prepared,
       ...warnings,
       // Restore all sections, because large objects are created in one section and filled in another.
       ...(rows ? await runRestorePass(rest, rows, {}) : []),
@@ -185,31 +193,27 @@ const LOCATION = /^(CREATE TABLESPACE .* LOCATION) .*;$/
  * @param keep - Roles to leave unchanged.
  */
 async function restoreGlobals(load: LoadJob, keep: ReadonlySet<string>): Promise<string[]> {
-  const lines = (await readPart(load.manifest, load.artifacts, 'globals'))
-    .split('\n')
-    .filter((line) => (load.isIsolated || !TABLESPACE.test(line)) && !isAboutKeptRoles(line, keep))
-    .map((line) => line.replace(LOCATION, "SET allow_in_place_tablespaces = on; $1 '';"))
-  const failed = await runGlobals(load, lines)
+  const runAll = (all: string[]) =>
+    runStatements(
+      load,
+      all.map((statement) => ({ statement })),
+    )
+  const statements = ((await readPart(load.manifest, load.artifacts, 'globals')).match(STATEMENT) ?? [])
+    .filter((text) => (load.isIsolated || !TABLESPACE.test(text)) && !isAboutKeptRoles(text, keep))
+    .map((text) => text.replace(LOCATION, "SET allow_in_place_tablespaces = on; $1 '';"))
+  const failed = await runAll(statements)
   // Retry without GRANTED BY, because the grantor may be missing on this server or lack the privilege.
-  const toRetry = failed.filter(({ line }) => GRANTED_BY.test(line)).map(({ line }) => line.replace(GRANTED_BY, ';'))
-  const remaining = [...failed.filter(({ line }) => !GRANTED_BY.test(line)), ...(toRetry.length > 0 ? await runGlobals(load, toRetry) : [])]
-  return remaining.map(
-    ({ line, error }) => `${/^(?:\S+ ){2}(?:"(?:[^"]|"")+"|[^\s;]+)/.exec(line)?.[0] ?? 'a statement about roles'} failed: ${error}`,
+  const { toRetry = [], final = [] } = Object.groupBy(failed, ({ statement }) => (GRANTED_BY.test(statement) ? 'toRetry' : 'final'))
+  const retried = await runAll(toRetry.map(({ statement }) => statement.replace(GRANTED_BY, ';')))
+  return [...final, ...retried].map(
+    ({ statement, error }) =>
+      `${/^(?:\S+ ){2}(?:"(?:[^"]|"")+"|[^\s;]+)/.exec(statement)?.[0] ?? 'a statement about roles'} failed: ${error}`,
   )
 }
 
-const GRANTED_BY = / GRANTED BY (?:"(?:[^"]|"")+"|[^\s;"]+);$/
-/**
- * Matches an error of psql, and captures the line number and the message. Ignores the error for an existing role (42710, duplicate_object).
- */
-const PSQL_ERROR = /^psql:<stdin>:(\d+): ERROR: +(?!42710: role )\w{5}: (.*)$/gm
-
-async function runGlobals({ connection, binDir, signal }: LoadJob, lines: readonly string[]): Promise<{ line: string; error: string }[]> {
-  const env = psqlEnvironment(connection, { role: 'none', lc_messages: 'C', default_transaction_read_only: 'off' })
-  const args = ['-X', '-q', '-w', '-v', 'VERBOSITY=verbose', '-v', 'ON_ERROR_STOP=0', '-f', '-']
-  const { stderr } = await run({ program: join(binDir, 'psql'), args, env, stdin: lines.join('\n') }, { signal })
-  return [...stderr.matchAll(PSQL_ERROR)].map(([, at, error = '']) => ({ line: lines[Number(at) - 1] ?? '', error }))
-}
+/** Matches a comment or a statement of pg_dumpall. A statement continues on the next line only inside quotes, as in a role's setting. */
+const STATEMENT = /--[^\n]*|(?:'[^']*'|"[^"]*"|[^\n'"]+)+/g
+const GRANTED_BY = / GRANTED BY (?:"(?:[^"]|"")+"|[^\s;"']+);$/
 
 const ROLE = '("(?:[^"]|"")+"|[^\\s;"]+)'
 const ROLE_STATEMENT = new RegExp(`^(?:CREATE ROLE|ALTER ROLE|COMMENT ON ROLE) ${ROLE}`)

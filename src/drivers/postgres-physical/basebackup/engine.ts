@@ -27,7 +27,7 @@ import {
   readRecoverableWindows,
   selectBasesSince,
 } from './wal-archive.ts'
-import { installWalRequestScript, walRequestCommand } from './serve-wal.ts'
+import { walRequestCommand } from './serve-wal.ts'
 
 export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
   capabilities: { sharesObjects: true },
@@ -126,7 +126,6 @@ async function restoreFiles(job: RestoreJob<BasebackupConfig>, { dataDir, workDi
     for (const folder of folders) await rm(folder, { recursive: true, force: true })
     await removeVisibilityMaps(dataDir)
   }
-  await installWalRequestScript(workDir, osUser)
   await writeFile(join(dataDir, 'recovery.signal'), '')
   await giveToPostgres(join(dataDir, 'recovery.signal'), osUser)
 }

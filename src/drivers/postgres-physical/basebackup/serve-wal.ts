@@ -18,6 +18,8 @@ const PROGRAM = 'ask-for-wal'
 /** Name of the marker file that exists while a worker is answering WAL requests. */
 const SERVING_MARKER = 'served'
 const REQUEST_SUFFIX = '.asked'
+/** The names of WAL segments and timeline histories. The server is untrusted, so no other name may reach the archive. */
+const WAL_NAME = /^[0-9A-F]{8}(?:[0-9A-F]{16}|\.history)$/
 /**
  * Number of WAL files to keep after their delivery to the recovering server. The server reads its last segment again at the end of
  * recovery.
@@ -45,8 +47,11 @@ export async function installWalRequestScript(workDir: string, osUser: string | 
   await writeFile(program, SCRIPT)
   await chmod(program, 0o755)
   await giveToPostgres(program, osUser)
-  await makePostgresFolder(join(workDir, FOLDER), osUser)
+  await makePostgresFolder(walRequestDir(workDir), osUser)
 }
+
+/** Returns the directory in which the server creates its requests. */
+export const walRequestDir = (workDir: string): string => join(workDir, FOLDER)
 
 export const walRequestCommand = (workDir: string): string => `${quoteCommandWord(join(workDir, PROGRAM))} %f "%p"`
 
@@ -62,7 +67,7 @@ export async function serveWal<T>(
   signal: AbortSignal,
   use: (signal: AbortSignal) => Promise<T>,
 ): Promise<T> {
-  const folder = join(workDir, FOLDER)
+  const folder = walRequestDir(workDir)
   // The directory is missing if an earlier attempt already finished the restore in place. No WAL is needed then.
   if (!(await pathExists(folder))) return use(signal)
   const [failed, ended] = [new AbortController(), new AbortController()]
@@ -90,6 +95,7 @@ async function answerRequests(folder: string, archive: ServedArchive, signal: Ab
     return true
   }
   const answer = async (name: string): Promise<void> => {
+    if (!WAL_NAME.test(name)) return
     const prefetch = prefetched.get(name)
     prefetched.delete(name)
     // If the prefetch found nothing, fetch again, because the file may have been archived since.

@@ -47,7 +47,7 @@ export const openEmptyArchive = (source: BasebackupSource, name: string, segment
     archiveGet: async () => false,
   })
 
-const withServing = ({ config }: BasebackupSource, archive: WalArchive): WalArchive => ({
+const withServing = ({ config }: BasebackupSource, archive: Omit<WalArchive, 'serveWal'>): WalArchive => ({
   ...archive,
   serveWal: (workDir, signal, use) => serveWal({ ...archive, osUser: config.osUser }, workDir, signal, use),
 })
@@ -68,7 +68,13 @@ export async function readRecoverableWindows(source: BasebackupSource): Promise<
     const stoppedAt = archivedAt.toISOString()
     return { label: name, timeline: parseSegmentTimeline(wal), systemId: '', walStart: wal, walStop: wal, lsnStop, stoppedAt }
   })
-  return computePitrWindows(listing, bases)
+  const found = computePitrWindows(listing, bases)
+  // In a replica repository, the listing has the time of the replication, which would overstate the window.
+  for (const { from, to } of archive.replicaRepository === undefined ? [] : found.windows) {
+    from.time = (await findWalRecord(archive, parseWalName(from.label)))?.archivedAt ?? from.time
+    to.time = (await findWalRecord(archive, parseWalName(to.wal)))?.archivedAt ?? from.time
+  }
+  return found
 }
 
 /**

@@ -3,11 +3,13 @@
  * arguments.
  */
 import type { Readable } from 'node:stream'
+import { errors, hasErrorCode } from '../../../core/errors.ts'
 import type { PitrBase } from '../../../core/pitr-plan.ts'
 import type { DriverContext } from '../../../core/progress.ts'
 import { parseSegmentTimeline } from '../../../core/wal-lsns.ts'
 import { UNSET_LIBPQ_VARIABLES } from '../../../postgres/connection-parameters.ts'
 import { resolvePostgresUser } from '../../../postgres/isolated-instance.ts'
+import { callPeer, type Peer } from '../../../process/circuit-breaker.ts'
 import { startChain } from '../../../process/pipeline.ts'
 import type { Command } from '../../../process/command.ts'
 import { readLines } from '../../../process/output.ts'
@@ -15,7 +17,8 @@ import { type RunOptions, run } from '../../../process/run.ts'
 import type { PgbackrestConfig } from '../config.ts'
 import { translatePgbackrestError, translateReportedError } from './errors.ts'
 
-export type StanzaLocation = Pick<PgbackrestConfig, 'pgbackrestConfig' | 'stanza' | 'osUser'>
+/** With `asOf` (ISO 8601), pgBackRest reads its repository as it was at that time, and refuses commands that write. */
+export type StanzaLocation = Pick<PgbackrestConfig, 'pgbackrestConfig' | 'stanza' | 'osUser'> & { asOf?: string }
 export type PgbackrestClient = ReturnType<typeof createPgbackrestClient>
 
 interface CommandOptions {
@@ -30,11 +33,12 @@ const MAX_OUTPUT_BYTES = 512 * 1024 * 1024
 
 /**
  * Creates a client that runs pgBackRest commands for one stanza. The methods `call`, `watch` and `stream` take a command name and its
- * arguments.
+ * arguments. They throw STORE_UNREACHABLE if the repository is silent, which pgBackRest itself would retry for a quarter of an hour.
  */
-export function createPgbackrestClient({ pgbackrestConfig, stanza, osUser }: StanzaLocation) {
+export function createPgbackrestClient({ pgbackrestConfig, stanza, osUser, asOf }: StanzaLocation) {
   const user = resolvePostgresUser(osUser)
   const baseOptions = [`--config=${pgbackrestConfig}`, `--stanza=${stanza}`, ...LOG_OPTIONS]
+  if (asOf) baseOptions.push('--repo=1', `--repo-target-time=${new Date(asOf).toISOString().slice(0, 19).replace('T', ' ')}+00`)
   const command = (name: string, args: string[], { cwd = '/', sessionOptions }: CommandOptions = {}): Command => {
     const [options, operands] = [args.filter((arg) => arg.startsWith('--')), args.filter((arg) => !arg.startsWith('--'))]
     const env = { ...UNSET_LIBPQ_VARIABLES, PGOPTIONS: sessionOptions, LC_ALL: 'C' }
@@ -43,15 +47,43 @@ export function createPgbackrestClient({ pgbackrestConfig, stanza, osUser }: Sta
   const translate = (error: unknown): never => {
     throw translatePgbackrestError(error, stanza)
   }
-  const call = (name: string, args: string[], options?: RunOptions) =>
+  const execute = (name: string, args: string[], options: RunOptions) =>
     run(command(name, [NO_CONSOLE_LOG, ...args]), { maxOutputBytes: MAX_OUTPUT_BYTES, ...options }).catch(translate)
-  const pipe = async (started: Command, read: (stdout: Readable) => Promise<void>, signal?: AbortSignal) => {
-    const chain = startChain([started], { signal })
-    await read(chain.stdout)
-    await chain.done
+  const peer: Peer = {
+    key: `pgbackrest ${pgbackrestConfig}`,
+    probe: (signal) => execute('repo-ls', [`archive/${stanza}`], { signal }).catch((error: unknown) => !isConnectionFailure(error)),
+    createError: () =>
+      errors.storeUnreachable(`The pgBackRest repository of ${pgbackrestConfig} does not answer`, {
+        object: pgbackrestConfig,
+        details: { isSilent: true },
+        next: `check the network, then run: pgbackrest --config=${pgbackrestConfig} repo-ls`,
+      }),
+  }
+  const call = (name: string, args: string[], options?: RunOptions) =>
+    callPeer(peer, (signal) => execute(name, args, { ...options, signal }), options?.signal)
+  const pipe = (started: Command, read: (stdout: Readable) => Promise<void>, signal?: AbortSignal) => {
+    const consume = async (guarded: AbortSignal) => {
+      const chain = startChain([started], { signal: guarded })
+      await read(chain.stdout)
+      await chain.done
+    }
+    return callPeer(peer, consume, signal)
   }
   return {
     stanza,
+    configFile: pgbackrestConfig,
+    /**
+     * Runs `use`, whose programs read the repository through a `restore_command`, and aborts it if the repository is silent. Settles only
+     * after `use` has ended.
+     */
+    async supervise<T>(signal: AbortSignal | undefined, use: (signal: AbortSignal) => Promise<T>): Promise<T> {
+      let work: Promise<T> | undefined
+      const start = (guarded: AbortSignal) => {
+        work = use(guarded)
+        return work
+      }
+      return callPeer(peer, start, signal).finally(() => Promise.allSettled([work]))
+    },
     baseOptions,
     call,
     info: async () => parseInfo((await call('info', ['--output=json'])).stdout, stanza),
@@ -67,6 +99,9 @@ export function createPgbackrestClient({ pgbackrestConfig, stanza, osUser }: Sta
       pipe(command(name, [NO_CONSOLE_LOG, ...args]), read).catch(translate),
   }
 }
+
+/** True if pgBackRest gave up on the network. A rejected certificate has the same code, but is not retryable. */
+const isConnectionFailure = (error: unknown) => hasErrorCode(error, 'STORE_UNREACHABLE') && error.retryable
 
 const UNITS: Record<string, number> = { B: 1, KB: 1024, MB: 1024 ** 2, GB: 1024 ** 3, TB: 1024 ** 4 }
 

@@ -1,61 +1,72 @@
 /** The pgBackRest engine. Its recovery points reference backups in a pgBackRest repository, which also holds the WAL. */
 import { hasErrorCode } from '../../../core/errors.ts'
 import { computePitrWindows } from '../../../core/pitr-plan.ts'
+import { createSilentContext } from '../../../core/progress.ts'
 import type { Manifest, VerificationCheck } from '../../../core/records.ts'
 import { parseConnection } from '../../../postgres/client.ts'
 import type { PointInTime } from '../../capabilities.ts'
-import type { SourcePreflightCheck } from '../../job.ts'
-import { equalCheck, requiredCheck } from '../../kit/checks.ts'
+import type { ReplayStopTarget, SourcePreflightCheck } from '../../job.ts'
+import { equalCheck, requiredCheck, warningCheck } from '../../kit/checks.ts'
+import { switchWalAndAwaitArchive } from '../archiver-health.ts'
 import type { PgbackrestConfig } from '../config.ts'
 import type { PhysicalEngine } from '../engine.ts'
 import { getPhysicalBackup, getRestorePointFields, rejectSequenceTarget, selectBaseAcrossSystems } from '../pitr-bases.ts'
 import { backup, discardBackups } from './backup.ts'
+import { catchUpWal, findReplicaBlocker, hasWalInAny } from './catch-up.ts'
 import type { StanzaInfo } from './client.ts'
 import { getBackupReference } from './config-file.ts'
 import { importer } from './import.ts'
 import { expireArchive, findBases } from './prune-wal.ts'
 import { listDatabaseSystems, openStanza, type Stanza } from './stanza.ts'
+import { describeArchiver } from './wal-commands.ts'
+
+/**
+ * Selects the base backup and timeline for a point-in-time recovery. pgBackRest lists the available backups. Holdfast's manifests supply
+ * each backup's restore point name and transaction ID, which pgBackRest does not record.
+ *
+ * @throws The errors of `choosePitrBase`.
+ */
+export async function planStanzaRecovery(stanza: Stanza, target: ReplayStopTarget, manifests: readonly Manifest[]) {
+  rejectSequenceTarget(target)
+  const systems = await listDatabaseSystems(stanza)
+  const candidates = systems.map(({ archive, backups }) => {
+    const bases = backups.flatMap((base) => {
+      const manifest = manifests.find(({ reference }) => reference?.label === base.label)
+      if (manifest) return { ...base, ...getRestorePointFields(manifest) }
+      // If manifests are given, only backups that have one are candidates. Holdfast makes no guarantees about other backups.
+      return manifests.length === 0 ? base : []
+    })
+    return { archive, bases }
+  })
+  const { label, timeline } = selectBaseAcrossSystems(candidates, target)
+  return { label, timeline, pointId: systems.flatMap(({ backups }) => backups).find((base) => base.label === label)?.pointId }
+}
 
 const pointInTime: PointInTime<PgbackrestConfig> = {
-  /**
-   * Selects the base backup and timeline for a point-in-time recovery. pgBackRest lists the available backups. Holdfast's manifests supply
-   * each backup's restore point name and transaction ID, which pgBackRest does not record.
-   */
-  async plan({ config }, target, manifests) {
-    rejectSequenceTarget(target)
-    const systems = await listDatabaseSystems(openStanza(config))
-    const candidates = systems.map(({ archive, backups }) => {
-      const bases = backups.flatMap((base) => {
-        const manifest = manifests.find(({ reference }) => reference?.label === base.label)
-        if (manifest) return { ...base, ...getRestorePointFields(manifest) }
-        // If manifests are given, only backups that have one are candidates. Holdfast makes no guarantees about other backups.
-        return manifests.length === 0 ? base : []
-      })
-      return { archive, bases }
-    })
-    const { label, timeline } = selectBaseAcrossSystems(candidates, target)
-    return { label, timeline, pointId: systems.flatMap(({ backups }) => backups).find((base) => base.label === label)?.pointId }
-  },
+  plan: ({ config }, target, manifests) => planStanzaRecovery(openStanza(config), target, manifests),
   async window({ config }) {
     const systems = await listDatabaseSystems(openStanza(config))
     const all = systems.toReversed().map(({ archive, backups }) => computePitrWindows(archive, backups))
     return { windows: all.flatMap(({ windows }) => windows), gaps: all.flatMap(({ gaps }) => gaps) }
   },
+  switchWal: (source) =>
+    switchWalAndAwaitArchive({ ...source, ...createSilentContext() }, { hasWal: (wal) => hasWalInAny(source.config, wal) }),
+  catchUpWal: ({ config }, context, last) => catchUpWal(config, context, last),
   findBases: ({ config }, retention) => findBases(openStanza(config), retention),
-  pruneWal: ({ config }, retention) => expireArchive(openStanza(config), retention),
+  async pruneWal({ config }, retention) {
+    const skipReason = await findReplicaBlocker(config)
+    return skipReason ? { segments: 0, bytes: 0, skipReason, unhealthy: true } : expireArchive(openStanza(config), retention)
+  },
 }
 
 export const pgbackrestEngine: PhysicalEngine<PgbackrestConfig> = {
   programs: [{ program: 'pgbackrest', purpose: 'takes physical backups', args: ['version'] }],
   serverPrograms: [],
-  describeArchiver: ({ pgbackrestConfig, stanza }) => ({
-    command: `pgbackrest --config=${pgbackrestConfig} --stanza=${stanza} archive-push %p`,
-    program: 'pgbackrest',
-  }),
+  describeArchiver,
   async preflight({ config }, _, { systemId }) {
     const stanza = openStanza(config)
-    const [version, info] = await Promise.all([stanza.version(), stanza.info()])
-    return { versions: { pgbackrest: version }, checks: [checkStanza(stanza.name, info, systemId)] }
+    const [version, info, settings] = await Promise.all([stanza.version(), stanza.info(), stanza.settings()])
+    return { versions: { pgbackrest: version }, checks: [checkStanza(config, info, systemId), ...checkSingleRepository(config, settings)] }
   },
   backup,
   openArchive: ({ config }) => openStanza(config),
@@ -87,7 +98,7 @@ export const pgbackrestEngine: PhysicalEngine<PgbackrestConfig> = {
         const reference = manifest && getBackupReference(manifest)
         return openStanza(config).verify(signal, reference && [reference.label, ...reference.dependsOn])
       },
-      delete: ({ config }, label) => deleteBackup(openStanza(config), label),
+      delete: ({ config }, label) => deleteBackup(config, label),
       dependents: ({ config }, label) => openStanza(config).listDependents(label),
       discard: discardBackups,
     },
@@ -95,9 +106,13 @@ export const pgbackrestEngine: PhysicalEngine<PgbackrestConfig> = {
 }
 
 /** Checks that the stanza exists and belongs to this cluster. The stanza of another cluster would reject its WAL. */
-function checkStanza(name: string, info: StanzaInfo, systemId: string): SourcePreflightCheck {
+function checkStanza({ stanza: name, pgbackrestConfig }: PgbackrestConfig, info: StanzaInfo, systemId: string): SourcePreflightCheck {
   const failed = (problem: string, next: string) => requiredCheck('stanza', false, `the stanza ${name} ${problem}`, next)
-  if (!info.exists) return failed('does not exist', `run pgbackrest --stanza=${name} stanza-create on the host of the database`)
+  if (!info.exists)
+    return failed(
+      'does not exist',
+      `run pgbackrest --config=${pgbackrestConfig} --stanza=${name} stanza-create on the host of the database`,
+    )
   if (info.systemId !== systemId)
     return failed(
       `belongs to the database system ${info.systemId}, but the source is ${systemId}`,
@@ -106,16 +121,28 @@ function checkStanza(name: string, info: StanzaInfo, systemId: string): SourcePr
   return requiredCheck('stanza', true, `the stanza ${name} holds ${info.backups.length} backups, ${countFullBackups(info)} of them full`)
 }
 
+/** Returns a failed check if the configuration file has a repository other than `repo1`, because no backup ever goes there. */
+function checkSingleRepository({ pgbackrestConfig }: PgbackrestConfig, settings: Record<string, string>): SourcePreflightCheck[] {
+  const other = Object.keys(settings)
+    .find((option) => /^repo(?!1-)\d+-/.test(option))
+    ?.split('-')[0]
+  const detail = `${other} in ${pgbackrestConfig} receives WAL but never a backup, so nothing can be restored from it`
+  const next = 'give that repository its own configuration file, and list it in replicas of the source: docs/two-regions.md'
+  return other ? [warningCheck('pgBackRest repositories', false, detail, next)] : []
+}
+
 const countFullBackups = ({ backups }: StanzaInfo): number => backups.filter(({ type }) => type === 'full').length
 
 /**
  * Deletes a pgBackRest backup, and the WAL that is older than the oldest remaining backup. Newer WAL is kept, because restoring a remaining
- * backup may replay WAL that was written after that backup ended.
+ * backup may replay WAL that was written after that backup ended. All WAL is kept while another repository may need it.
  */
-async function deleteBackup(stanza: Stanza, label: string): Promise<void> {
+async function deleteBackup(config: PgbackrestConfig, label: string): Promise<void> {
+  const stanza = openStanza(config)
+  const isWalNeeded = (await findReplicaBlocker(config)) !== undefined
   await stanza.expire(label)
   const fulls = countFullBackups(await stanza.info())
-  if (fulls > 0) await stanza.expireWal(fulls)
+  if (fulls > 0 && !isWalNeeded) await stanza.expireWal(fulls)
 }
 
 /** Checks that pgBackRest still lists the backup and its dependencies, and that its manifest has the recorded digest. */

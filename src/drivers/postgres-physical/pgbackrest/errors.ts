@@ -23,6 +23,12 @@ const DATABASE_EXITS = [56, 57, 80]
  * @see https://github.com/pgbackrest/pgbackrest/blob/main/src/build/error/error.yaml
  */
 const ERROR_RULES: ErrorRule[] = [
+  {
+    code: 'STORE_UNSUPPORTED',
+    pattern: /target-time/,
+    next: '--as-of needs pgBackRest 2.54 or later and a repository with versioning. Otherwise use holdfast repository undelete: docs/ransomware.md',
+  },
+
   // The database
   {
     code: 'SOURCE_UNREACHABLE',

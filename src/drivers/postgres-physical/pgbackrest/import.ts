@@ -1,5 +1,6 @@
 /** Imports existing pgBackRest backups as recovery points. The backups stay in the pgBackRest repository and are not copied. */
 import { errors } from '../../../core/errors.ts'
+import { IMPORTED_TAG } from '../../../core/ids.ts'
 import type { ImportableBackup, Importer, ImportScanResult } from '../../capabilities.ts'
 import type { PgbackrestConfig } from '../config.ts'
 import { describeBackup, listPageWarnings } from './backup.ts'
@@ -79,7 +80,7 @@ const toImportableBackup = (backup: StanzaBackup, from: string): ImportableBacku
   createdAt: backup.startedAt,
   completedAt: backup.stoppedAt,
   description: `imported from ${from}`,
-  tags: ['imported'],
+  tags: [IMPORTED_TAG],
   sizeBytes: backup.sizeBytes,
   warnings: [
     'the contents of the source were not recorded at that time, so a verification cannot compare them',

@@ -30,6 +30,7 @@ export async function openCatalogLane(stage: CrashStage): Promise<Scenario[]> {
     const retention = { keepLast: 1_000 }
     settings['repositories'][REPLICA_REPOSITORY] = { ...(settings['repositories'] as Settings)['hot'], bucket: BUCKET, id: randomUUID() }
     settings['encryption'].identityFile = identityFile
+    settings['access'] = { importDirs: [dir] }
     settings['sources'] = {
       // With a calendar schedule a backup does not replicate by itself, which leaves work for the run under test.
       copied: { ...source, retention, replicas: [{ to: REPLICA_REPOSITORY, schedule: { calendar: 'Sun 04:00' } }] },

@@ -12,7 +12,8 @@ export const expiry = (subject: SourceUnderTest): Scenario => ({
     const { lane, source } = subject
     const [store, catalog] = [await lane.services.store('hot'), await lane.services.catalog('hot')]
     const ids: string[] = []
-    for (const hours of [3, 2, 1]) ids.push((await addPoint(store, idBefore(hours), { source }, catalog)).id)
+    // All are from earlier days, because a recovery point of today would not displace them.
+    for (const hours of [27, 26, 25]) ids.push((await addPoint(store, idBefore(hours), { source }, catalog)).id)
     return {
       start: workflowStarter(lane, 'retention', { source }),
       async compare(crashed) {

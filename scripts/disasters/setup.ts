@@ -1,0 +1,166 @@
+/** Builds the installation of docs/two-regions.md on separate hosts, from the installed package and the code blocks of that page. */
+import { copyFile, cp, mkdir, readFile, realpath, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { parse, stringify } from 'yaml'
+import { quoteShellArg } from '../../src/core/shell.ts'
+import { writeNamedConfig } from '../../src/failover/dns/named-config.ts'
+import { until } from '../../src/process/wait.ts'
+import { readGuideBlock } from '../guide-blocks.ts'
+import type { Cleanup } from '../quickstart/stack.ts'
+import { type Certificate, createCertificate } from '../toolbox/certificate.ts'
+import { findProgram } from '../toolbox/find.ts'
+import { POSTGRES_MAJOR } from '../toolbox/programs.ts'
+import { seaweedCommand } from '../toolbox/seaweedfs.ts'
+import { ADDRESSES, HOST_NAMES, type Host, type Network, startNetwork } from './hosts.ts'
+
+export const SITES = ['east', 'west'] as const
+export type SiteName = (typeof SITES)[number]
+/** The writers: a client that follows DNS, and a client inside each region that always tries its local server. */
+export const WRITERS = ['client', ...SITES] as const
+
+/** A running installation. */
+export interface TestBed extends Network {
+  /** The folder with the logs of all hosts. */
+  dir: string
+  say(line: string): void
+}
+
+export interface TestBedOptions {
+  /** An empty folder that all users can enter. */
+  dir: string
+  /** The npm prefix in which Holdfast is installed. */
+  prefix: string
+  say(line: string): void
+}
+
+const ROOT = join(import.meta.dirname, '..', '..')
+const NAMES = {
+  's3.east.example.com': ADDRESSES['east-s3'],
+  's3.west.example.com': ADDRESSES['west-s3'],
+  'temporal.example.com': ADDRESSES.control,
+  'alerts.example.com': ADDRESSES.client,
+}
+
+/** Returns a code block of a guide, for the version of PostgreSQL that this machine has. */
+export const readBlock = (words: string, language = 'sh', page = 'two-regions.md'): string =>
+  readGuideBlock(page, language, words).replace(/\b15(?=[/-]main)/g, String(POSTGRES_MAJOR))
+
+/** Returns the command that runs a script of this repository on a host. */
+export const nodeScript = (script: string, ...args: string[]): string =>
+  ['/opt/node', join(ROOT, 'scripts', script), ...args].map(quoteShellArg).join(' ')
+
+/** Returns the command that sends a signed request to the bucket of a region. */
+export const s3Request = (site: SiteName, key = ''): string =>
+  `curl -fsS --max-time 10 --aws-sigv4 aws:amz:us-east-1:s3 --user key-of-${site}:secret-of-${site} -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' https://s3.${site}.example.com/backups-${site}/${key}`
+
+/** Runs SQL in the database `shop` of a host, and returns the rows as lines. */
+export const queryHost = async (host: Host, sql: string): Promise<string> =>
+  (await host.shell(`sudo -u postgres psql -XAtq -v ON_ERROR_STOP=1 shop <<'END'\n${sql}\nEND`)).stdout.trim()
+
+/** Starts the hosts, and follows the guide up to the first verified backup. */
+export async function startTestBed({ dir, prefix, say }: TestBedOptions, cleanup: Cleanup): Promise<TestBed> {
+  const programs = await Promise.all(['weed', 'temporal', 'age', 'age-keygen', 'zstd'].map(mountProgram))
+  const standIns = ['systemctl', 'sudo'].map((name) => `${join(import.meta.dirname, name)}.sh:/usr/local/bin/${name}`)
+  const mounts = [`${ROOT}:${ROOT}`, `${prefix}:/opt/holdfast`, `${process.execPath}:/opt/node`, ...standIns, ...programs]
+  const bed = { ...(await startNetwork(dir, mounts, cleanup)), dir, say }
+  // Runs before the hosts end.
+  cleanup.add(async () => {
+    for (const site of SITES) await bed.hosts[site].shell(`cat /var/log/postgresql/*.log >${quoteShellArg(dir)}/${site}-postgres.log`)
+  })
+  await startSurroundings(bed)
+  say('the hosts, the buckets, DNS and Temporal are running')
+  await followGuide(bed)
+  return bed
+}
+
+const mountProgram = async (name: string) => `${await realpath(findProgram(name))}:/usr/local/bin/${name}`
+
+/** Starts everything that the guide takes for granted. */
+async function startSurroundings(bed: TestBed): Promise<void> {
+  const { dir, hosts } = bed
+  const certificate = await createCertificate(dir, ['DNS:s3.east.example.com', 'DNS:s3.west.example.com'])
+  const names = [...Object.entries(NAMES), ...Object.entries(ADDRESSES), ['localhost', '127.0.0.1']]
+  const prepare = `rm -f /etc/hosts /etc/resolv.conf /var/log/postgresql/*
+    echo '${names.map(([name, address]) => `${address} ${name}`).join('\n')}' >/etc/hosts
+    echo nameserver ${ADDRESSES.control} >/etc/resolv.conf
+    cat ${certificate.caFile} >/etc/ssl/certs/ca-certificates.crt`
+  await Promise.all(HOST_NAMES.map((name) => hosts[name].shell(prepare)))
+
+  const records = [{ name: 'db', type: 'A', ttl: 30, value: ADDRESSES.east }]
+  const key = { name: 'holdfast', algorithm: 'hmac-sha256', secret: /(\S+) >dns-key/.exec(readBlock('>dns-key'))?.[1] ?? '' }
+  const named = findProgram('named')
+  const namedArgs = await writeNamedConfig(named, { dir, zone: 'example.com', records, address: ADDRESSES.control, port: 53, key })
+  await hosts.control.startService('named', [named, ...namedArgs].join(' '))
+  const database = '--db-filename /root/temporal.db --sqlite-pragma journal_mode=WAL'
+  await hosts.control.startService('temporal', `temporal server start-dev --headless --ip 0.0.0.0 --log-level error ${database}`)
+  await hosts.client.startService('pager', nodeScript('disasters/pager.ts', '9000', join(dir, 'pages.jsonl')))
+  await Promise.all([
+    ...SITES.map((site) => startBucket(bed, site, certificate)),
+    ...SITES.map((site) => createCluster(hosts[site], certificate)),
+    awaitCommand(hosts.control, 'temporal operator namespace describe --namespace default'),
+  ])
+}
+
+async function startBucket({ dir: bedDir, hosts }: TestBed, site: SiteName, certificate: Certificate): Promise<void> {
+  const dir = join(bedDir, `${site}-s3`)
+  await mkdir(join(dir, 'data'), { recursive: true })
+  const keys = { accessKeyId: `key-of-${site}`, secretAccessKey: `secret-of-${site}` }
+  const { args } = await seaweedCommand(findProgram('weed'), { dir, port: 443, certificate, ...keys })
+  await hosts[`${site}-s3`].startService('weed', ['weed', ...args, '-s3.ip.bind=0.0.0.0'].map(quoteShellArg).join(' '))
+  await awaitCommand(hosts.control, `${s3Request(site)} -X PUT`)
+}
+
+const createCluster = (host: Host, { certFile, keyFile }: Certificate) =>
+  host.shell(`install -o postgres -m 600 ${certFile} ${keyFile} /etc/postgresql
+    pg_createcluster ${POSTGRES_MAJOR} main -o ssl=on -o ssl_cert_file=/etc/postgresql/server.pem -o ssl_key_file=/etc/postgresql/server.key
+    cd /etc/postgresql/*/main
+    sed -i 's/^port = .*/port = 5432/' postgresql.conf
+    sed -i '1i host shop postgres all trust' pg_hba.conf
+    systemctl start postgresql@${POSTGRES_MAJOR}-main`)
+
+/** Repeats a command on a host until it succeeds. */
+export async function awaitCommand(host: Host, command: string, timeoutMs = 180_000): Promise<void> {
+  const succeeds = async () => (await host.shell(`(${command}) || exit 1`, { accept: [0, 1] })).exitCode === 0
+  await until(succeeds, { timeoutMs, everyMs: 1_000, label: command })
+}
+
+async function followGuide(bed: TestBed): Promise<void> {
+  const { dir, hosts, say } = bed
+  const { east, west, control } = hosts
+  const machines = { db1: east, db2: west, control }
+  for (const host of Object.values(machines)) await host.shell(readBlock('cat >/usr/local/bin/holdfast', 'sh', 'failover.md'))
+  await east.shell('sudo -u postgres createdb shop')
+  await queryHost(east, `create table writes (id bigint primary key, note text);\n${readBlock('create role repl', 'sql', 'failover.md')}`)
+  for (const host of [east, west]) await host.shell(readBlock('repo1-type'))
+  await east.shell(readBlock('archive_command'))
+  await west.shell(readBlock('archive_command').replace('own=east other=west', 'own=west other=east'))
+  await east.shell(readBlock('stanza-create'))
+  // The guide's reader types the password.
+  await west.shell(`export PGPASSWORD=one\n${readBlock('pg_basebackup', 'sh', 'failover.md')}`)
+
+  await control.shell(readBlock('holdfast init'))
+  const configFile = control.path('/etc/holdfast/holdfast.yaml')
+  const { encryption, signing } = parse(await readFile(configFile, 'utf8'))
+  await writeFile(configFile, `${readBlock('failoverGroups', 'yaml')}\n${stringify({ encryption, signing })}`)
+  await copyFile(join(dir, 'ca.pem'), control.path('/etc/holdfast/ca.pem'))
+  await writeFile(control.path('/etc/holdfast/environment'), 'NODE_EXTRA_CA_CERTS=/etc/holdfast/ca.pem\n', { mode: 0o600 })
+  await control.shell(readBlock('repository init'))
+  for (const host of [east, west]) await cp(control.path('/etc/holdfast'), host.path('/etc/holdfast'), { recursive: true })
+
+  const services = readBlock('service install').matchAll(/^holdfast service install ((\w+).*?) +# on (\w+)$/gm)
+  for (const [, command, name = '', machine] of services)
+    await machines[machine as keyof typeof machines].startService(name, `holdfast ${command}`)
+  await Promise.all(WRITERS.map((name, index) => startWriter(bed, name, index)))
+  for (const name of [...SITES, 'control'] as const) await awaitCommand(hosts[name], `grep -q 'is connected' ${dir}/${name}-worker.log`)
+  say('the servers and the workers are configured as docs/two-regions.md says')
+  await control.shell(readBlock('holdfast apply'))
+  say('the first backup is verified, and the group is ready')
+}
+
+function startWriter({ dir, hosts }: TestBed, name: (typeof WRITERS)[number], index: number): Promise<void> {
+  const server =
+    name === 'client' ? { dns: `${ADDRESSES.control}:53`, name: 'db.example.com' } : { pooler: { host: '127.0.0.1', port: 5432 } }
+  const pace = { clients: 1, pauseMs: 100, retryMs: 500, first: (index + 1) * 1e9 }
+  const options = { ...server, ...pace, port: 5432, dbname: 'shop', log: join(dir, `${name}.writes`) }
+  return hosts[name].startService('writer', nodeScript('quickstart/writer.ts', JSON.stringify(options)))
+}

@@ -1,0 +1,59 @@
+/** Creates the CycloneDX software bill of materials (SBOM) of the npm package. */
+import { readFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { run } from '../../src/process/run.ts'
+
+interface Component {
+  'bom-ref': string
+  scope?: string
+  properties?: { name: string }[]
+}
+
+/** The fields of a CycloneDX document that this module changes. */
+export interface Sbom {
+  serialNumber?: string
+  metadata: { component: Component }
+  components: Component[]
+  dependencies: { ref: string; dependsOn: string[] }[]
+}
+
+/**
+ * Returns the SBOM as JSON. It has the production packages of the lock file, and the development packages that are compiled into `dist`.
+ * The same lock file, sources and version of npm always give the same text.
+ *
+ * @param bundledFolders - The packages that are compiled into `dist`, as keys of the lock file, such as `node_modules/fastify`.
+ */
+export async function createSbom(root: string, bundledFolders: readonly string[]): Promise<string> {
+  const args = ['sbom', '--sbom-format=cyclonedx', '--sbom-type=application', '--package-lock-only', '--include=dev', '--include=optional']
+  const { stdout } = await run({ program: 'npm', args, cwd: root }, { maxOutputBytes: 64 * 1024 * 1024 })
+  const { serialNumber: _, metadata, components, dependencies, ...header }: Sbom = JSON.parse(stdout)
+
+  const lock: { packages: Record<string, { name?: string; version: string; dev?: boolean }> } = JSON.parse(
+    await readFile(join(root, 'package-lock.json'), 'utf8'),
+  )
+  const shipped = new Set<string>()
+  for (const [folder, { name = folder.split('node_modules/').at(-1), version, dev }] of Object.entries(lock.packages))
+    if (!dev || bundledFolders.includes(folder)) shipped.add(`${name}@${version}`)
+  // Older versions of npm list a package once for each of its folders.
+  const selectShipped = <T>(items: T[], getRef: (item: T) => string): T[] => [
+    ...new Map(items.filter((item) => shipped.has(getRef(item))).map((item) => [getRef(item), item])).values(),
+  ]
+
+  const sbom: Sbom = {
+    ...header,
+    // npm names the package after the folder of the checkout.
+    metadata: { component: { ...metadata.component, ...{ name: lock.packages['']?.name } } },
+    components: selectShipped(components, (component) => component['bom-ref']).map(markAsProduction),
+    dependencies: selectShipped(dependencies, ({ ref }) => ref).map(({ ref, dependsOn }) => ({
+      ref,
+      dependsOn: selectShipped(dependsOn, String),
+    })),
+  }
+  return `${JSON.stringify(sbom, null, 2)}\n`
+}
+
+/** Removes npm's mark of a development package, because scanners skip such packages by default. */
+function markAsProduction(component: Component): Component {
+  const properties = component.properties?.filter(({ name }) => name !== 'cdx:npm:package:development')
+  return properties?.length === component.properties?.length ? component : { ...component, scope: 'required', properties }
+}

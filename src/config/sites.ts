@@ -1,0 +1,27 @@
+/** Failure domains: the sites that the configuration names, and the sources that belong to a failover group. */
+import { getHostSite } from './lookup.ts'
+import type { Config, FailoverGroupConfig } from './schema.ts'
+
+/**
+ * Returns the names of the sites that could be lost, in alphabetical order. The sites of a failover group on one machine count only if a
+ * repository or host names a site too, so the result is empty for an installation on one machine.
+ */
+export function listSiteNames(config: Config): string[] {
+  const named = [...Object.values(config.repositories), ...Object.values(config.hosts)].flatMap(({ site }) => site ?? [])
+  const groups = Object.values(config.failoverGroups).filter((group) => named.length > 0 || !isOnOneMachine(group))
+  const ofGroups = groups.flatMap(({ sites }) => Object.values(sites).flatMap(({ host }) => getHostSite(config, host) ?? []))
+  return [...new Set([...named, ...ofGroups])].sort()
+}
+
+const isOnOneMachine = ({ sites }: FailoverGroupConfig): boolean =>
+  new Set(Object.values(sites).map(({ address }) => address.replace(/^(127\.[\d.]+|::1)$/, 'localhost'))).size === 1
+
+/** Returns the names of the sources that back up a failover group. */
+export const listGroupSources = ({ sources, failoverGroups }: Config, group: string): string[] =>
+  Object.entries(sources).flatMap(([name, source]) =>
+    name === failoverGroups[group]?.source || ('group' in source && source.group === group) ? name : [],
+  )
+
+/** Returns the failover group that a source backs up, if any. */
+export const findSourceGroup = (config: Config, source: string): FailoverGroupConfig | undefined =>
+  Object.entries(config.failoverGroups).find(([name]) => listGroupSources(config, name).includes(source))?.[1]

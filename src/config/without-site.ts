@@ -1,0 +1,52 @@
+/** Derives the configuration that remains after the loss of a site. A drill works with it, and so cannot reach that site. */
+import type { SiteOutage } from '../contract/drills.ts'
+import { getHostSite, listArchiveRepositories, listReplicaTargets } from './lookup.ts'
+import { type Config, type FailoverGroupConfig, type SourceConfig, usesPgbackrest } from './schema.ts'
+import { findSourceGroup, listGroupSources } from './sites.ts'
+
+/**
+ * Removes the repositories, hosts and servers that are in the lost site or name no site. Each source and WAL archive moves to its first
+ * surviving repository, and is removed if it has none. The `primary` of a failover group names its lost server, which `sites` then lacks.
+ */
+export function removeSite(config: Config, { site: lost, host: spareHost }: SiteOutage): Config {
+  const survives = (site: string | undefined) => (site ?? lost) !== lost
+  const repositories = mapEntries(config.repositories, (repository) => (survives(repository.site) ? repository : undefined))
+  const hasRepository = (name: string) => Object.hasOwn(repositories, name)
+  const hasHost = (host: string) => survives(getHostSite(config, host))
+
+  const moveSource = (source: SourceConfig, name: string): SourceConfig | undefined => {
+    const replicas = listReplicaTargets(source).filter(({ to }) => hasRepository(to))
+    const replacement = hasRepository(source.repository) ? undefined : replicas.shift()
+    const repository = replacement?.to ?? source.repository
+    // Both hosts of a failover group can read the pgBackRest repositories.
+    const groupHosts = usesPgbackrest(source) ? Object.values(findSourceGroup(config, name)?.sites ?? {}).map(({ host }) => host) : []
+    const host = source.host && ([source.host, ...groupHosts].find(hasHost) ?? spareHost)
+    const pgbackrest = replacement?.pgbackrestConfig && { pgbackrestConfig: replacement.pgbackrestConfig }
+    return hasRepository(repository) ? ({ ...source, ...pgbackrest, repository, replicas, host } as SourceConfig) : undefined
+  }
+  const reduceGroup = (group: FailoverGroupConfig, name: string): FailoverGroupConfig => {
+    // A server's pgbackrestConfig leads to the source's own repository, so it is lost with that repository.
+    const hasMoved = listGroupSources(config, name).some((source) => {
+      const settings = config.sources[source]
+      return usesPgbackrest(settings) && !hasRepository(settings.repository)
+    })
+    const sites = mapEntries(group.sites, (site) =>
+      hasHost(site.host) ? { ...site, ...(hasMoved && { pgbackrestConfig: undefined }) } : undefined,
+    )
+    return { ...group, sites, primary: Object.keys(group.sites).find((site) => !sites[site]) ?? group.primary }
+  }
+  const archives = mapEntries(config.archives, (archive, name) => {
+    const repository = listArchiveRepositories(config, name).find(hasRepository)
+    return repository === undefined ? undefined : { ...archive, repository }
+  })
+  const [sources, failoverGroups] = [mapEntries(config.sources, moveSource), mapEntries(config.failoverGroups, reduceGroup)]
+  return { ...config, repositories, archives, sources, failoverGroups }
+}
+
+/** Maps the values of a section, and omits the entries for which `map` returns undefined. */
+const mapEntries = <T>(section: Record<string, T>, map: (value: T, name: string) => T | undefined): Record<string, T> =>
+  Object.fromEntries(
+    Object.entries(section)
+      .map(([name, value]) => [name, map(value, name)])
+      .filter(([, value]) => value),
+  )

@@ -1,0 +1,71 @@
+/** The observations of the `watchGroups` workflow, and the record of a fence that a host completed after a failover. */
+
+/** The workflow type and ID of the one workflow that probes all failover groups. */
+export const WATCH_GROUPS = 'watchGroups'
+
+/** A fence that Holdfast could not execute on the old primary's host. */
+export interface PendingFence {
+  /** The epoch of the failover. */
+  epoch: number
+  method: 'attested' | 'command'
+}
+
+/** The promotions by Holdfast that a site has recorded. */
+export interface PromotionRecords {
+  /** The epoch of the failover that made the site the primary. */
+  promotedEpoch?: number
+  /** Set until the other site is fenced on its host, or is a standby again. */
+  pendingFence?: PendingFence
+}
+
+/** The result of one probe of a site's server. */
+export interface SiteProbe extends PromotionRecords {
+  /**
+   * `stopped`: the port refuses connections. `hung`: it accepts them and never answers. `rejecting`: the login or the query failed.
+   * `unreachable`: no reply at all.
+   */
+  state: 'primary' | 'standby' | 'read-only' | 'stopped' | 'hung' | 'rejecting' | 'unreachable'
+  /** Why the server rejects the probe, or that a standby does not stream. */
+  error?: string
+  systemId?: string
+  /** Absent on a standby. */
+  timeline?: number
+  /** On a streaming standby, the age of the last message from its primary. */
+  silentMs?: number
+  /** True if the latest probe timed out, and the other fields are from the probe before it. */
+  isRetrying?: true
+}
+
+/** A violation of the rule that a group has exactly one primary. The fields are those of a health reason. */
+export interface GroupAlarm {
+  code: 'twoPrimaries' | 'noPrimary' | 'primaryUnreachable' | 'fenceUnverified'
+  text: string
+  detail: string
+  command: string
+}
+
+/** The latest probes of a group, and the conclusions from them and earlier probes. Times are ISO 8601. */
+export interface GroupObservation {
+  /** When the probes began. */
+  observedAt: string
+  sites: Record<string, SiteProbe>
+  noPrimarySince?: string
+  twoPrimariesSince?: string
+  /** The old primary whose attested fence is not verified yet. */
+  unfencedSite?: string
+  /** The most urgent alarm comes first. */
+  alarms: GroupAlarm[]
+}
+
+/** The input of `recordFence`, and the report in its audit record. */
+export interface CompletedFence extends PendingFence {
+  group: string
+  site: string
+  /** The site that the failover promoted, and its host. */
+  primary: string
+  primaryHost: string
+  /** True if the server accepted writes until this fence stopped it. Absent if it ran, but did not answer. */
+  wasWritable?: boolean
+  /** When the fence was verified (ISO 8601). Absent while it is in progress. */
+  fencedAt?: string
+}

@@ -1,0 +1,22 @@
+/** The recovery windows that the worker of a database host reports. */
+import type { RecoveryWindows } from '../core/pitr-plan.ts'
+
+/** The time ranges that archived WAL can recover to. `inspectedAt` is the time when the archive was read, in epoch milliseconds. */
+export interface ObservedWindows extends RecoveryWindows {
+  inspectedAt: number
+}
+
+/** The recovery windows in one repository, or the error that prevented reading them. Empty if the source archives no WAL. */
+export interface WalInspection {
+  wal?: ObservedWindows
+  problem?: string
+}
+
+/** The inspections of one source, by the name of the repository. */
+export type WalInspections = Record<string, WalInspection>
+
+/** The repositories of a source to inspect. */
+export interface WindowQuery {
+  source: string
+  repositories: string[]
+}

@@ -1,0 +1,123 @@
+/**
+ * Keeps a hanging `restore_command` from blocking a promotion, during which PostgreSQL calls it about five times without a timeout.
+ *
+ * Killing the command would shut the server down, and a reload does not interrupt it. So the standby is restarted without the command.
+ *
+ * @see RestoreArchivedFile in https://github.com/postgres/postgres/blob/REL_15_STABLE/src/backend/access/transam/xlogarchive.c
+ */
+import { readdir, readFile, stat } from 'node:fs/promises'
+import { join } from 'node:path'
+import { setTimeout as delay } from 'node:timers/promises'
+import { editConfigFile, reloadConfigFiles } from '../../postgres/config-files.ts'
+import { giveToPostgres } from '../../postgres/isolated-instance.ts'
+import { until } from '../../process/wait.ts'
+import { writeDurably } from '../../repository/stores/durable-files.ts'
+import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { readSiteControlData } from '../control-data.ts'
+import { listDescendants } from '../epoch.ts'
+import { runSupervisorCommand } from '../fence/block-restart.ts'
+import { killSiteProcesses, listServerProcesses } from '../fence/stop-server.ts'
+import { readPosition, type Site, withSite } from '../site.ts'
+
+const POLL_MS = 250
+/** The command is watched once no WAL was fetched or replayed for this long. */
+const IDLE_MS = 8_000
+/** It has stalled if one call then runs for this long. If the calls return faster, the promotion ends sooner without a restart. */
+const CALL_MS = 2_000
+const RESTART_TIMEOUT_MS = 180_000
+
+/** The second line marks the first as temporary. ALTER SYSTEM would discard a comment. */
+const OVERRIDE = "restore_command = ''\nholdfast.restore_command_suspended = 'on'\n"
+const OVERRIDE_LINES = /^(restore_command = ''\n)?holdfast\.restore_command_suspended = .*\n?/gm
+const STARTUP_TITLE = /^postgres: (.*: )?startup\b/
+
+const autoConfPath = (site: Site) => join(site.dataDir, 'postgresql.auto.conf')
+const removeOverride = (text: string) => text.replace(OVERRIDE_LINES, '')
+const isSuspended = async (site: Site) => (await readFile(autoConfPath(site), 'latin1').catch(ifMissing(''))).search(OVERRIDE_LINES) >= 0
+
+/**
+ * Runs `promote`. If `restore_command` stalls meanwhile, aborts it, restarts the standby without the command, and runs it again. Call
+ * `resumeRestoreCommand` after the promotion.
+ */
+export async function bypassStalledRestoreCommand(site: Site, epoch: number, promote: (site: Site) => Promise<void>): Promise<void> {
+  const race = new AbortController()
+  const racing = { ...site, signal: site.signal ? AbortSignal.any([site.signal, race.signal]) : race.signal }
+  const outcomes = [promote(racing).then(() => false), awaitStall(racing).then(() => true)]
+  const hasStalled = await Promise.race(outcomes).finally(() => {
+    race.abort()
+    return Promise.allSettled(outcomes)
+  })
+  if (!hasStalled) return
+  await editConfigFile(autoConfPath(site), site.osUser, (text) => `${removeOverride(text).trimEnd()}\n${OVERRIDE}`)
+  await restartStandby(site, epoch)
+  await promote(site)
+}
+
+/** Repeats the restart if an earlier attempt was interrupted during it, and left the server down. */
+export async function finishInterruptedRestart(site: Site, epoch: number): Promise<void> {
+  if ((await isSuspended(site)) && !(await isAnswering(site))) await restartStandby(site, epoch)
+}
+
+/** Puts the site's own `restore_command` back into effect. Returns false if it was not suspended. */
+export async function resumeRestoreCommand(site: Site): Promise<boolean> {
+  if (!(await isSuspended(site))) return false
+  await editConfigFile(autoConfPath(site), site.osUser, removeOverride)
+  await reloadConfigFiles(site.dataDir)
+  return true
+}
+
+async function awaitStall(site: Site): Promise<void> {
+  const measureIdle = createChangeTimer()
+  const measureCall = createChangeTimer()
+  while (true) {
+    await delay(POLL_MS, undefined, { signal: site.signal })
+    // A failed inspection must not end the promotion.
+    const isIdle = measureIdle(await readProgress(site).catch(() => undefined)) >= IDLE_MS
+    const call = isIdle ? await findRestoreCall(site).catch(() => undefined) : undefined
+    if (measureCall(call) >= CALL_MS && call !== undefined) return
+  }
+}
+
+/** Returns a function that returns the milliseconds since its argument last changed. */
+function createChangeTimer(): (value: unknown) => number {
+  let last: unknown
+  let changedAt = performance.now()
+  return (value) => {
+    if (value !== last) changedAt = performance.now()
+    last = value
+    return performance.now() - changedAt
+  }
+}
+
+/** Returns a text that changes while WAL is replayed or downloaded. PostgreSQL downloads to `pg_wal/RECOVERYXLOG`. */
+async function readProgress(site: Site): Promise<string> {
+  const walDir = join(site.dataDir, 'pg_wal')
+  const downloads = (await readdir(walDir)).filter((name) => name.includes('RECOVERYXLOG'))
+  const files = await Promise.all(downloads.map((name) => stat(join(walDir, name)).catch(ifMissing({ size: 0 }))))
+  return `${(await withSite(site, readPosition)).lsn} ${files.reduce((sum, { size }) => sum + size, 0)}`
+}
+
+/** Returns the PID of the running `restore_command`, which is a child of the startup process. */
+async function findRestoreCall(site: Site): Promise<number | undefined> {
+  const startup = (await listServerProcesses(site)).find(({ title }) => STARTUP_TITLE.test(title))
+  return startup && (await listDescendants([startup.pid]))[0]
+}
+
+async function restartStandby(site: Site, epoch: number): Promise<void> {
+  const wait = (condition: () => Promise<boolean>, verb: string) =>
+    until(condition, { timeoutMs: RESTART_TIMEOUT_MS, everyMs: 50, label: `site ${site.name} to ${verb}`, signal: site.signal })
+  await runSupervisorCommand(site, epoch, 'stop')
+  await wait(async () => !(await listServerProcesses(site)).some(({ title }) => title.startsWith('postgres: ')), 'stop')
+  // The command may ignore SIGTERM.
+  await killSiteProcesses(site, epoch)
+  // PostgreSQL removes standby.signal before its last call of the command. Without the file, it would become a primary on the old timeline.
+  if ((await readSiteControlData(site)).state.includes('recovery')) {
+    const signalFile = join(site.dataDir, 'standby.signal')
+    await writeDurably(signalFile, '')
+    await giveToPostgres(signalFile, site.osUser)
+  }
+  await runSupervisorCommand(site, epoch, 'start')
+  await wait(() => isAnswering(site), 'answer after its restart without restore_command')
+}
+
+const isAnswering = (site: Site) => withSite(site, readPosition).then(Boolean, () => false)

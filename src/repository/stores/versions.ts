@@ -1,0 +1,24 @@
+/** Selects the version of an object at a given time, and refuses stores without versions. */
+import { errors } from '../../core/errors.ts'
+import type { ObjectHistory, ObjectVersion, Store, VersionOperations } from './store.ts'
+
+/** Returns the version that was current at `time` (epoch milliseconds), or undefined if the object was missing or deleted then. */
+export function selectVersion({ versions, markers }: ObjectHistory, time: number): ObjectVersion | undefined {
+  const version = versions.find(({ modified }) => +modified <= time)
+  // A listing does not order a marker and a version of the same date, unless one of them is current.
+  const isDeleted = version && markers.some(({ modified, isCurrent }) => +modified <= time && (isCurrent || modified > version.modified))
+  return isDeleted ? undefined : version
+}
+
+/** Creates the error for a repository that cannot be read as it was. */
+export const noVersionsError = (name: string) =>
+  errors.storeUnsupported(`${name} keeps no older versions: only an S3 bucket with versioning does`, {
+    object: name,
+    next: 'use a replica with --repository, or leave --as-of out; see docs/ransomware.md',
+  })
+
+/** Returns the version operations of a store. Throws STORE_UNSUPPORTED if its type has none. */
+export function requireVersions({ name, versions }: Store): VersionOperations {
+  if (versions) return versions
+  throw noVersionsError(name)
+}

@@ -1,0 +1,45 @@
+/** Stores the expected records of a repository in Temporal, which a thief of the storage key cannot change. */
+import type { Client } from '@temporalio/client'
+import { applyChange, EXPECTED_RECORDS, type ExpectedRecords } from '../contract/expected-records.ts'
+import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
+import { errors, messageOf } from '../core/errors.ts'
+import { logger } from '../observability/logger.ts'
+import type { RecordWitness } from '../repository/catalog/signed-records.ts'
+import { createKeyedCache } from '../status/cache.ts'
+import { ignoreMissingWorkflow } from './group-watch.ts'
+
+const DEADLINE_MS = 30_000
+/** The state of each workflow, which is read again only if its history has changed. */
+const cached = createKeyedCache<ExpectedRecords>()
+
+/** Returns the witness of the repository with this ID. */
+export function createRecordWitness(client: Client, repositoryId: string): RecordWitness {
+  const toWorkflowId = (scope: string) => `${EXPECTED_RECORDS}/${repositoryId}/${scope}`
+  const call = async <T>(request: () => Promise<T>) => client.withDeadline(Date.now() + DEADLINE_MS, request)
+  return {
+    read: (scope) =>
+      call(() => readState(client, toWorkflowId(scope))).catch((cause: unknown) => {
+        throw errors.temporalUnreachable(`Cannot read ${toWorkflowId(scope)} from Temporal: ${messageOf(cause)}`, { cause })
+      }),
+    async change(scope, change) {
+      const options = { workflowId: toWorkflowId(scope), taskQueue: CONTROL_QUEUE, args: [{}], signal: 'change', signalArgs: [change] }
+      await call(() => client.workflow.signalWithStart(EXPECTED_RECORDS, options)).catch((error: unknown) =>
+        logger('records').warn({ scope, error: messageOf(error) }, 'cannot update the expected records; the next status check does it'),
+      )
+    },
+  }
+}
+
+async function readState({ workflow, options }: Client, workflowId: string): Promise<ExpectedRecords> {
+  const run = await workflow.getHandle(workflowId).describe().catch(ignoreMissingWorkflow)
+  if (!run) return {}
+  return cached(workflowId, `${run.runId} ${run.historyLength}`, async () => {
+    const records: ExpectedRecords = {}
+    for (const event of (await workflow.getHandle(workflowId, run.runId).fetchHistory()).events ?? []) {
+      const { input } = event.workflowExecutionStartedEventAttributes ?? event.workflowExecutionSignaledEventAttributes ?? {}
+      for (const payload of input?.payloads ?? []) applyChange(records, options.loadedDataConverter.payloadConverter.fromPayload(payload))
+    }
+    // A replication writes the manifest last. Until then, and after its deletion, the other records of a recovery point are not expected.
+    return Object.fromEntries(Object.entries(records).filter(([key]) => key.replace(/\/.*/, '/manifest.json') in records))
+  })
+}

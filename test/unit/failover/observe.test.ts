@@ -1,0 +1,115 @@
+/** Tests the conclusions from a series of probes, and how the status and the notifications present them. */
+import { expect, test } from 'vitest'
+import { showStatus } from '../../../src/cli/commands/status.ts'
+import { parseConfig } from '../../../src/config/load.ts'
+import type { GroupObservation, SiteProbe } from '../../../src/contract/group-watch.ts'
+import { observeGroup, type ProbeRound } from '../../../src/failover/watch/observe.ts'
+import { planNotifications } from '../../../src/notify/due-messages.ts'
+import { renderMetrics } from '../../../src/server/metrics.ts'
+import { groupCard } from '../../../src/server/pages/failover-group.ts'
+import { addObservation, type GroupOverview } from '../../../src/status/failover-groups.ts'
+import { assessHealth, formatHealthHeadline, type Overview } from '../../../src/status/health.ts'
+
+const START = Date.parse('2026-03-10T09:00:00Z')
+const site = (host: string) => ({ host, supervisor: { stop: ['systemctl', 'stop', `pg-${host}`] } })
+const config = { sites: { east: site('db1'), west: site('db2') } } as unknown as ProbeRound['config']
+const PRIMARY: SiteProbe = { state: 'primary', timeline: 1 }
+const STANDBY: SiteProbe = { state: 'standby' }
+const SILENT: SiteProbe = { state: 'unreachable' }
+const PROMOTED: SiteProbe = { state: 'primary', timeline: 2, promotedEpoch: 1 }
+
+/** Observes rounds that are five seconds apart. Each entry has the number of rounds, and their probes. */
+function observe(...series: [count: number, east: SiteProbe, west: SiteProbe, runs?: Partial<ProbeRound>][]): GroupObservation {
+  const rounds = series.flatMap(([count, east, west, runs]) => Array.from({ length: count }, () => ({ probes: { east, west }, ...runs })))
+  let observation: GroupObservation | undefined
+  for (const [index, round] of rounds.entries())
+    observation = observeGroup({ group: 'shop', config, observedAt: new Date(START + 5_000 * index).toISOString(), ...round }, observation)
+  return observation as GroupObservation
+}
+const listCodes = (...series: Parameters<typeof observe>) => observe(...series).alarms.map(({ code }) => code)
+
+test.each(['stopped', 'hung', 'unreachable', 'read-only'] as const)('raises an alarm after the primary was %s for 30 seconds', (state) => {
+  expect(listCodes([6, { state }, STANDBY])).toEqual([])
+  expect(observe([7, { state }, STANDBY]).alarms).toMatchObject([
+    { code: 'noPrimary', command: `holdfast failover shop --accept-loss --reason 'east is ${state}'` },
+  ])
+})
+
+test('distinguishes an unreachable primary from a dead one by the messages that its standby receives', () => {
+  expect(listCodes([7, SILENT, { ...STANDBY, silentMs: 29_000 }])).toEqual(['primaryUnreachable'])
+  expect(listCodes([7, SILENT, { ...STANDBY, silentMs: 31_000 }])).toEqual(['noPrimary'])
+  expect(listCodes([7, { state: 'hung' }, { ...STANDBY, silentMs: 1 }])).toEqual(['noPrimary'])
+  expect(listCodes([7, SILENT, SILENT])).toEqual(['primaryUnreachable'])
+})
+
+test('a running switch raises no alarm and ends none, and a parked one is named instead of a new failover', () => {
+  const running = { isOutageExpected: true, openSwitch: 'failover/shop' }
+  expect(listCodes([20, SILENT, STANDBY, running])).toEqual([])
+  expect(listCodes([7, SILENT, STANDBY], [2, SILENT, STANDBY, running])).toEqual(['noPrimary'])
+  expect(observe([7, SILENT, STANDBY, { openSwitch: 'failover/shop' }]).alarms[0]?.command).toBe('holdfast run show failover/shop')
+})
+
+test('two primaries are an alarm until one of them is seen to stop, and the alarm names the promoted site', () => {
+  expect(listCodes([1, PRIMARY, PROMOTED])).toEqual([])
+  expect(observe([2, PRIMARY, PROMOTED]).alarms).toMatchObject([
+    { code: 'twoPrimaries', detail: expect.stringMatching(/^west is the primary/), command: 'systemctl stop pg-db1  # on east' },
+  ])
+  expect(observe([2, { ...PRIMARY, timeline: 3 }, PROMOTED]).alarms[0]?.detail).toMatch(/^Holdfast did not make the last promotion/)
+  expect(listCodes([2, PRIMARY, PROMOTED], [3, SILENT, PROMOTED])).toEqual(['twoPrimaries'])
+  expect(listCodes([2, PRIMARY, PROMOTED], [1, { state: 'stopped' }, PROMOTED])).toEqual([])
+})
+
+test('an attested fence is an alarm until the promoted site no longer records it', () => {
+  const attested: SiteProbe = { ...PROMOTED, pendingFence: { epoch: 1, method: 'attested' } }
+  expect(listCodes([1, { state: 'stopped' }, attested], [2, SILENT, SILENT])).toEqual(['fenceUnverified'])
+  expect(listCodes([1, SILENT, attested], [1, SILENT, PROMOTED])).toEqual([])
+  expect(listCodes([1, SILENT, { ...PROMOTED, pendingFence: { epoch: 1, method: 'command' } }])).toEqual([])
+})
+
+/** Builds the status of a group whose last readiness check passed, `seconds` after the first probe. */
+function buildOverview(observed: GroupObservation | undefined, seconds: number): Overview {
+  const now = START + 1000 * seconds
+  const checked = { at: new Date(START).toISOString(), ready: true, primary: 'east', standby: 'west', lag: '0 B behind', failing: [] }
+  const groups = [addObservation({ group: 'shop', command: '', checked }, observed, now)]
+  const empty = { sources: [], repositories: [], drills: [], waiting: [], runs: [], failures: [], schedules: [], queues: [] }
+  return assessHealth({ ...empty, at: new Date(now).toISOString(), groups, unreachable: {}, certificates: [], problems: [] })
+}
+
+test('an alarm is the first line of the status and of the page, and changes the metrics', async () => {
+  const overview = buildOverview(observe([7, SILENT, STANDBY]), 35)
+  const lines: string[] = []
+  showStatus({ output: { result: (_: unknown, text: string[]) => lines.push(...text) } } as never, overview, { window: false })
+  expect(lines[0]).toMatch(/^FAILING shop has no primary: east is unreachable, west is standby/)
+  expect(formatHealthHeadline(overview)).toBe('shop has no primary.')
+  expect(groupCard(overview.groups[0] as GroupOverview)).not.toMatch(/>Ready<|>east</)
+  const { text } = await renderMetrics(overview)
+  expect(text).toContain('holdfast_failover_group_ready{group="shop"} 0')
+  expect(text).toContain('holdfast_failover_group_primaries{group="shop"} 0')
+})
+
+test('a stale or missing observation is not healthy, and a single timeout changes nothing', () => {
+  const healthy = observe([1, PRIMARY, STANDBY])
+  const overviews = [buildOverview(healthy, 5), buildOverview(healthy, 31), buildOverview(undefined, 5)]
+  expect(overviews.map(({ health }) => health)).toEqual(['recoverable', 'unknown', 'unknown'])
+  const afterTimeouts = (count: number) => buildOverview(observe([1, PRIMARY, STANDBY], [count, SILENT, STANDBY]), 15).health
+  expect([afterTimeouts(1), afterTimeouts(2)]).toEqual(['recoverable', 'degraded'])
+})
+
+test('the P1 incident is resolved by a primary, and not by a missing or restarted observation', () => {
+  const settings = parseConfig(
+    `
+repositories: { hot: { type: folder, path: /srv/backups } }
+encryption: { recipients: [age1x] }
+signing: { keyId: a, publicKeys: { a: QQ== } }
+sources: {}
+notifications: { channels: { hook: { type: webhook, url: "https://example.com" } } }`,
+    'holdfast.yaml',
+  )
+  const plan = (observed?: GroupObservation, state?: Parameters<typeof planNotifications>[2]) =>
+    planNotifications({ overview: buildOverview(observed, 30), reasons: new Map() }, settings, state)
+  const { messages, state } = plan(observe([7, SILENT, STANDBY]))
+  expect(messages).toMatchObject([{ id: 'primary/shop', severity: 'P1' }])
+  const isResolved = (observed?: GroupObservation) =>
+    plan(observed, state).state.threads.some(({ id, endedAt }) => id === 'primary/shop' && endedAt)
+  expect([undefined, observe([1, SILENT, STANDBY]), observe([1, PRIMARY, STANDBY])].map(isResolved)).toEqual([false, false, true])
+})

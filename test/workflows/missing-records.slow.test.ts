@@ -1,0 +1,196 @@
+/** Removes records from a folder repository behind Holdfast's back, with the real workflows, activities and commands. */
+import { mkdir, readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { afterAll, beforeAll, expect, test } from 'vitest'
+import { createSetActivities } from '../../activities/backup/sets.ts'
+import { createNotifyActivities } from '../../activities/notify/detect-and-send.ts'
+import { createPointSelectionActivities } from '../../activities/restore/resolve-point.ts'
+import { createCleanup } from '../../scripts/quickstart/stack.ts'
+import { until } from '../../src/process/wait.ts'
+import { AUDIT_ROOT, manifestKey, pointPrefix, SETS_PREFIX } from '../../src/repository/catalog/layout.ts'
+import { createOverviewCollector } from '../../src/status/collect.ts'
+import { createRecordWitness } from '../../src/temporal/record-witness.ts'
+import { holdfast } from '../support/cli.ts'
+import { installDocuments } from '../support/workflows/documents.ts'
+import { openStage, type Stage } from '../support/workflows/stage.ts'
+
+const cleanup = createCleanup()
+let stage: Stage
+beforeAll(async () => {
+  stage = await openStage()
+  cleanup.add(() => stage.close())
+})
+afterAll(() => cleanup.end())
+
+async function install(source: object = {}) {
+  const installation = await installDocuments(stage, cleanup, { source })
+  const { dir, configFile, restart } = installation
+  const hot = join(dir, 'hot')
+  /** Moves a file or folder out of the repository, and returns a function that brings it back. */
+  const hide = async (key: string) => {
+    const hidden = join(dir, key.replaceAll('/', '-'))
+    await rename(join(hot, key), hidden)
+    return () => rename(hidden, join(hot, key))
+  }
+  const status = () => {
+    const services = restart()
+    return createOverviewCollector({ config: services.config, services, client: async () => stage.client })()
+  }
+  const listMissing = async () => (await status()).missingRecords?.flatMap(({ keys }) => keys)
+  return { ...installation, hot, hide, status, listMissing, cli: (...args: string[]) => holdfast(['--config', configFile, ...args]) }
+}
+
+test('a hidden recovery point is a P1, fails audit verify and makes a restore warn, until the loss is accepted', async () => {
+  const { backUp, hide, hot, restart, status, listMissing, cli } = await install()
+  const [older, newest] = [await backUp(), await backUp()]
+  expect(await listMissing()).toEqual([])
+  await hide(pointPrefix('documents', newest.id))
+
+  expect((await status()).sources).toMatchObject([{ health: 'failing' }])
+  const { state } = await createNotifyActivities(restart()).detectIncidents(null)
+  expect(state.threads.filter(({ severity }) => severity === 'P1')).toMatchObject([{ id: 'loss/hot' }])
+  const verified = await cli('audit', 'verify')
+  expect(verified).toMatchObject({ code: 7, stdout: expect.stringContaining(`documents/${newest.id}/manifest.json is missing`) })
+  const chosen = await createPointSelectionActivities(restart()).resolvePoint({
+    source: 'documents',
+    recoveryPoint: 'latest',
+    usable: true,
+  })
+  expect(chosen).toMatchObject({ id: older.id, warnings: [expect.stringContaining(`missing from hot: ${newest.id}/manifest.json`)] })
+
+  await rename(hot, `${hot}-away`)
+  const unreachable = await createNotifyActivities(restart()).detectIncidents(state)
+  expect(unreachable.state.threads.find(({ id }) => id === 'loss/hot')).not.toHaveProperty('endedAt')
+  await rename(`${hot}-away`, hot)
+
+  const accept = (count: string) => cli('audit', 'accept-loss', 'hot', '--confirm', count, '--reason', 'lost')
+  expect((await accept('1')).stderr).toContain('lacks 2 records')
+  expect(await accept('2')).toMatchObject({ code: 0 })
+  expect(await listMissing()).toEqual([])
+  expect(await cli('audit', 'verify')).toMatchObject({ code: 0 })
+})
+
+test('retention raises no alarm, and does not delete a recovery point whose hold was hidden', async () => {
+  const { backUp, run, hide, hot, listMissing, cli } = await install({ retention: { keepLast: 1 } })
+  const { id } = await backUp()
+  await run('holdRecoveryPoint', { source: 'documents', recoveryPoint: id, held: true, actor: 'ana', reason: 'audit' })
+  const reveal = await hide(`${pointPrefix('documents', id)}holds`)
+  expect((await backUp()).warnings).toEqual([expect.stringContaining('while records are missing')])
+  expect(await readdir(join(hot, pointPrefix('documents', id)))).toContain('manifest.json')
+  expect(await listMissing()).toEqual([expect.stringContaining(`${id}/holds/`)])
+
+  await reveal()
+  await run('holdRecoveryPoint', { source: 'documents', recoveryPoint: id, held: false, actor: 'ana', reason: 'done' })
+  expect((await backUp()).pruned?.[0]?.recoveryPoints).toContainEqual(expect.objectContaining({ id }))
+  expect(await listMissing()).toEqual([])
+  expect(await cli('audit', 'verify')).toMatchObject({ code: 0 })
+})
+
+test('finds a hidden or overwritten key rotation record, without which the new identity cannot decrypt', async () => {
+  const { backUp, hide, hot, restart, listMissing } = await install({ retention: { keepLast: 1 } })
+  const { id } = await backUp()
+  const fields = {
+    source: 'documents',
+    id,
+    at: new Date().toISOString(),
+    recipients: ['age1new'],
+    headers: [],
+    workflowId: 'w',
+    runId: 'r',
+  }
+  const key = await (await restart().catalog('hot')).addKeyRotation({ format: 'holdfast/v1', type: 'keys', ...fields })
+  expect(await listMissing()).toEqual([])
+  const reveal = await hide(key)
+  expect(await listMissing()).toEqual([expect.stringContaining(`${id}/keys/`)])
+  await writeFile(join(hot, key), '{}')
+  expect(await listMissing()).toEqual([expect.stringContaining(`${id}/keys/`)])
+
+  await reveal()
+  expect((await backUp()).pruned?.[0]?.recoveryPoints).toMatchObject([{ id }])
+  expect(await listMissing()).toEqual([])
+})
+
+test('finds a hidden recovery set, and a restore of the newest set warns, until the loss is accepted', async () => {
+  const { hide, config, restart, listMissing, cli } = await install()
+  const services = restart({ ...config, sets: { all: { sources: ['documents'], order: 'dependency', parallel: 1, checks: [] } } })
+  const at = new Date().toISOString()
+  const fields = { set: 'all', createdAt: at, completedAt: at, complete: true, members: [], checks: [], workflowId: 'w', runId: 'r' }
+  const [older, newest] = ['20260101_120000_all', '20260102_120000_all']
+  for (const id of [older, newest]) await (await services.catalog('hot')).publishSet({ format: 'holdfast/v1', type: 'set', id, ...fields })
+  expect(await listMissing()).toEqual([])
+  await hide(`${SETS_PREFIX}${newest}.json`)
+
+  const findSet = () => createSetActivities(services).findSet({ set: 'all' })
+  expect(await listMissing()).toEqual([`${newest}.json`])
+  expect(await findSet()).toMatchObject({ id: older, warnings: [expect.stringContaining(`${newest}.json is missing`)] })
+  expect(await cli('audit', 'accept-loss', 'hot', '--confirm', '1', '--reason', 'lost')).toMatchObject({ code: 0 })
+  expect(await listMissing()).toEqual([])
+  expect(await findSet()).not.toHaveProperty('warnings')
+})
+
+test('a replication that stops before its manifest raises no alarm', async () => {
+  const [origin, replica] = [await install(), await install()]
+  const { id } = await origin.backUp()
+  const [from, to] = [await origin.restart().catalog('hot'), await replica.restart().store('hot')]
+  const requireCurrent = () => Promise.reject(new Error('interrupted'))
+  await expect(from.replicatePoint(to, 'documents', id, { requireCurrent })).rejects.toThrow('interrupted')
+  expect(await readdir(join(replica.hot, pointPrefix('documents', id)))).toContain('verifications')
+  expect(await replica.listMissing()).toEqual([])
+})
+
+test('the cleanup keeps the data of a recovery point whose manifest was hidden', async () => {
+  const { backUp, hide, restart } = await install()
+  const { id } = await backUp()
+  await hide(manifestKey('documents', id))
+  const catalog = await restart().catalog('hot')
+  expect(await catalog.sweepOrphans('documents', { olderThan: new Date(Date.now() + 60_000), inUse: [] })).toMatchObject({ deleted: [] })
+})
+
+test('finds garbage, a shorter audit log and an emptied repository, and continues the audit chain after hidden records', async () => {
+  const { backUp, hide, hot, status, listMissing, cli } = await install()
+  const { id } = await backUp()
+  const [writer = ''] = await readdir(join(hot, AUDIT_ROOT))
+  const last = (await readdir(join(hot, AUDIT_ROOT, writer))).sort().at(-1)
+  const reveal = await hide(`${AUDIT_ROOT}${writer}/${last}`)
+  expect(await cli('audit', 'verify')).toMatchObject({ code: 7, stdout: expect.stringContaining('DAMAGED') })
+  await backUp()
+  expect(await listMissing()).toEqual([`${writer}/${last}`])
+  await reveal()
+  expect(await cli('audit', 'verify')).toMatchObject({ code: 0 })
+
+  const folder = join(hot, pointPrefix('documents', id), 'verifications')
+  const [name = ''] = await readdir(folder)
+  await rm(join(folder, name))
+  await writeFile(join(folder, name), '{}')
+  expect(await listMissing()).toEqual([`${id}/verifications/${name}`])
+
+  await rm(hot, { recursive: true })
+  await mkdir(hot)
+  const codes = (await status()).reasons.map(({ code }) => code)
+  expect(codes[0]).toBe('recordsMissing')
+  expect(codes).not.toContain('neverBackedUp')
+})
+
+test('after Temporal lost its state, the audit log names a hidden recovery point, and the existing records become expected', async () => {
+  const { backUp, hide, configFile } = await install()
+  const [older, newest] = [await backUp(), await backUp()]
+  const empty = await openStage()
+  cleanup.add(() => empty.close())
+  await writeFile(configFile, String(await readFile(configFile)).replace(stage.temporal.namespace, empty.temporal.namespace))
+  await hide(pointPrefix('documents', newest.id))
+  const verify = async () => JSON.parse((await holdfast(['--config', configFile, '--json', 'audit', 'verify'])).stdout).missingRecords
+  expect(await verify()).toMatchObject([{ keys: [`${newest.id}/manifest.json`] }])
+  await hide(`${pointPrefix('documents', older.id)}verifications`)
+  expect(await verify()).toMatchObject([{ keys: [expect.stringContaining(`${older.id}/verifications/`), `${newest.id}/manifest.json`] }])
+})
+
+test('the expected records survive the compaction of their workflow', async () => {
+  const witness = createRecordWitness(stage.client, 'compacted')
+  await stage.play({}, async () => {
+    for (let at = 0; at < 55; at++) await witness.change('orders', { [`key-${at}`]: '1', 'key-0': '' })
+    const { workflow } = stage.client
+    const isCompacted = async () => (await workflow.count("WorkflowId = 'expectedRecords/compacted/orders'")).count > 1
+    await until(isCompacted, { timeoutMs: 60_000, label: 'the second run' })
+    await until(async () => Object.keys(await witness.read('orders')).length === 54, { timeoutMs: 60_000, label: 'all keys' })
+  })
+})

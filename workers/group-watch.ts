@@ -1,0 +1,93 @@
+/** The background tasks of a worker for failover groups: keeping `watchGroups` running, and completing the fences of its own hosts. */
+import { setTimeout as delay } from 'node:timers/promises'
+import { type Client, WorkflowExecutionAlreadyStartedError } from '@temporalio/client'
+import { getOtherSiteName, resolveSite } from '../activities/failover/resolve-site.ts'
+import type { Config, FailoverGroupConfig } from '../src/config/schema.ts'
+import { type CompletedFence, WATCH_GROUPS } from '../src/contract/group-watch.ts'
+import { CONTROL_QUEUE } from '../src/contract/queues-and-roles.ts'
+import { messageOf } from '../src/core/errors.ts'
+import { completePendingFence } from '../src/failover/watch/complete-fence.ts'
+import { PROBE_INTERVAL_MS, probeSite } from '../src/failover/watch/probe.ts'
+import { logger } from '../src/observability/logger.ts'
+import { until } from '../src/process/wait.ts'
+import { connectClient } from '../src/temporal/connection.ts'
+import { isRecentObservation, readGroupObservations } from '../src/temporal/group-watch.ts'
+
+const log = logger('groups')
+/** How often a control worker checks that `watchGroups` was not terminated. */
+const RESTART_INTERVAL_MS = 30_000
+
+/**
+ * Starts the tasks. They do not use the worker's connection, because a host must fence its server even if Temporal is unreachable, and
+ * because a connection that has lived through a partition recovers slowly.
+ *
+ * @returns A function that stops the tasks. It waits for a fence in progress.
+ */
+export function startGroupWatch(config: Config, roles: { control: boolean; hosts: string[] }): () => Promise<void> {
+  const stopping = new AbortController()
+  const groups = Object.entries(config.failoverGroups)
+  const tasks = groups.flatMap(([group, settings]) =>
+    Object.entries(settings.sites)
+      .filter(([, { host }]) => roles.hosts.includes(host))
+      .map(([site]) =>
+        repeat(`complete the fence of ${site}`, PROBE_INTERVAL_MS, stopping.signal, () => guardSite(config, group, settings, site)),
+      ),
+  )
+  const options = { workflowId: WATCH_GROUPS, taskQueue: CONTROL_QUEUE, workflowIdConflictPolicy: 'USE_EXISTING' } as const
+  const startWatch = () => withNewClient(config, ({ workflow }) => workflow.start(WATCH_GROUPS, options))
+  if (roles.control && groups.length > 0) tasks.push(repeat(`start ${WATCH_GROUPS}`, RESTART_INTERVAL_MS, stopping.signal, startWatch))
+  return async () => {
+    stopping.abort()
+    await Promise.all(tasks)
+  }
+}
+
+/** Runs `task` now and then periodically, until `signal` aborts. A failure is logged once, and retried after five seconds. */
+async function repeat(name: string, everyMs: number, signal: AbortSignal, task: () => Promise<unknown>): Promise<void> {
+  let lastError: string | undefined
+  while (!signal.aborted) {
+    const startedAt = performance.now()
+    const error = await task().then(() => undefined, messageOf)
+    if (error !== undefined && error !== lastError) log.warn({ error }, `cannot ${name}`)
+    lastError = error
+    const pauseMs = (error === undefined ? everyMs : PROBE_INTERVAL_MS) - (performance.now() - startedAt)
+    await delay(Math.max(0, pauseMs), undefined, { signal }).catch(() => {})
+  }
+}
+
+async function guardSite(config: Config, group: string, settings: FailoverGroupConfig, site: string): Promise<void> {
+  const other = await resolveSite(settings, getOtherSiteName(settings, site))
+  await completePendingFence(await resolveSite(settings, site), {
+    group,
+    primary: other.name,
+    primaryHost: other.host,
+    async probeOtherSite() {
+      const probe = await probeSite(other)
+      if (probe.state === 'standby' || probe.timeline !== undefined) return probe
+      // The sites may be cut from each other while the control worker reaches both.
+      const observation = (await withNewClient(config, readGroupObservations).catch(() => undefined))?.[group]
+      return isRecentObservation(observation, Date.now()) ? observation.sites[other.name] : undefined
+    },
+    report: (fence) => withNewClient(config, (client) => startRecordFence(client, fence)),
+  })
+}
+
+async function startRecordFence({ workflow }: Client, fence: CompletedFence): Promise<void> {
+  const workflowId = `recordFence/${fence.group}/${fence.fencedAt}`
+  await workflow
+    .start('recordFence', { workflowId, taskQueue: CONTROL_QUEUE, workflowIdReusePolicy: 'REJECT_DUPLICATE', args: [fence] })
+    .then(() => log.warn(fence, 'fenced the old primary'))
+    .catch((error: unknown) => {
+      if (!(error instanceof WorkflowExecutionAlreadyStartedError)) throw error
+    })
+}
+
+/** Calls Temporal on a new connection. Throws PROCESS_TIMEOUT after five seconds. */
+async function withNewClient<T>({ temporal }: Config, call: (client: Client) => Promise<T>): Promise<T> {
+  const connectAndCall = async () => {
+    const client = await connectClient(temporal)
+    const calling = client.withDeadline(Date.now() + PROBE_INTERVAL_MS, () => call(client))
+    return { result: await calling.finally(() => client.connection.close()) }
+  }
+  return (await until(connectAndCall, { timeoutMs: PROBE_INTERVAL_MS, label: `Temporal at ${temporal.address}` })).result
+}
