@@ -4,21 +4,21 @@ on:
   push:
     branches: [main]
   pull_request:
-  # New advisories appear without a commit.
+  # The nightly run has every test. It also finds new advisories, which appear without a commit.
   schedule:
-    - cron: "17 5 * * 1"
+    - cron: "17 5 * * *"
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: ${{ github.event_name == 'schedule' && 120 || 45 }}
     # The tests install Debian packages and start containers of their own, which need a /tmp that is not an overlay.
     container:
       image: node:20-bookworm
@@ -31,7 +31,10 @@ jobs:
       - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3
         with: { init-shell: none }
       - run: git config --global --add safe.directory "$PWD"
-      - run: .ci/run
+      - if: github.event_name != 'schedule'
+        run: .ci/run
+      - if: github.event_name == 'schedule'
+        run: npm run test:all
 
   # The other suites test the Qdrant driver against a stand-in.
   qdrant:

@@ -42,7 +42,9 @@ export async function runScenario(name: string, context: Omit<Disaster, 'record'
   await awaitCommits(disaster, 'client', disaster.record.startedAt, 10 + disaster.random(50))
   await scenario(disaster)
   await returnToNormal(disaster)
-  return checkGuarantees(disaster.bed, disaster.record, 'east')
+  const exported = await checkGuarantees(disaster.bed, disaster.record, 'east')
+  if (scenario === silenceRegion && exported === 0) throw new Error('East accepted writes while it was silent, but none was exported')
+  return exported
 }
 
 async function killPrimary(disaster: Disaster): Promise<void> {

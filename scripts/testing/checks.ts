@@ -1,21 +1,20 @@
 /** Static checks that run before the tests: types, style and import rules. Each check counts as one test in the final totals. */
 import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
-
-export interface SourceCheck {
-  name: string
-  ok: boolean
-  output: string
-}
+import { type FileResult, firstLine } from './results.ts'
 
 const MAX_OUTPUT_LINES = 100
 
-/** Runs all checks concurrently. The output of each is truncated to 100 lines. */
-export function checkSources(root: string, signal: AbortSignal): Promise<SourceCheck[]> {
+/** Runs all checks concurrently. Prints the output of each failed check, truncated to 100 lines. */
+export function checkSources(root: string, { say, signal }: { say(line: string): void; signal: AbortSignal }): Promise<FileResult[]> {
+  say('checking types, style and imports')
   const bin = (name: string) => join(root, 'node_modules', '.bin', name)
-  const check = async (name: string, program: string, ...args: string[]): Promise<SourceCheck> => {
+  const check = async (name: string, program: string, ...args: string[]): Promise<FileResult> => {
     const result = await run({ program, args, cwd: root }, { signal, accept: [0, 1, 2] })
-    return { name, ok: result.exitCode === 0, output: truncateOutput(`${result.stdout}${result.stderr}`.trim()) }
+    const output = `${result.stderr}${result.stdout}`.trim()
+    const isOk = result.exitCode === 0
+    say(isOk ? `ok     ${name}` : `failed ${name}\n${truncateOutput(output)}`)
+    return { file: 'npm run check', passed: Number(isOk), failures: isOk ? [] : [{ test: name, error: firstLine(output) }], skipped: [] }
   }
   return Promise.all([
     // Use one type checker thread. More threads repeat much of the work, and the other checks already use the second core.

@@ -44,20 +44,28 @@ export async function ensureForFastTests(options: Omit<EnsureOptions, 'only'> = 
 /**
  * Installs the programs for `npm run test:slow`. Only the quickstart's programs are required; tests that lack any other program are
  * skipped.
+ *
+ * @returns One message for each group of programs that could not be installed.
  */
-export async function ensureForSlowTests(options: Omit<EnsureOptions, 'only'> = {}): Promise<void> {
+export async function ensureForSlowTests(options: Omit<EnsureOptions, 'only'> = {}): Promise<string[]> {
   const progress = options.progress ?? printProgress
+  const problems: string[] = []
+  const report = (problem: string) => {
+    problems.push(problem)
+    progress(problem)
+  }
   const uninstallable = findUninstallable(findMissingPrograms(ENGINES))
   for (const { message, next } of uninstallable.map(toToolMissingError))
-    progress(`${message}; tests that need it are skipped. To install it: ${next}`)
+    report(`${message}; tests that need it are skipped. To install it: ${next}`)
   const programs = uninstallable.flatMap((group) => group.programs)
   await ensureToolbox({ ...options, only: [...QUICKSTART_PROGRAMS, ...ENGINES].filter((program) => !programs.includes(program)) })
   const optional = Map.groupBy(OPTIONAL, ({ name, from }) => ('release' in from ? from.release : 'debian' in from ? 'debian' : name))
   for (const only of optional.values())
     await ensureToolbox({ ...options, only }).catch((error: unknown) => {
       if (options.signal?.aborted) throw error
-      progress(`${messageOf(error)}; tests that need it are skipped`)
+      report(`${messageOf(error)}; tests that need it are skipped`)
     })
+  return problems
 }
 
 function findMissingPrograms(only: readonly ToolboxProgram[] = [...QUICKSTART_PROGRAMS, ...ENGINES]): ToolboxProgram[] {

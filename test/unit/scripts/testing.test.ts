@@ -1,13 +1,13 @@
 import { spawn } from 'node:child_process'
-import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { mkdtempSync, readFileSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { findMissingPackages } from '../../../scripts/complete-lock.ts'
 import { withLock } from '../../../src/process/lock.mjs'
 import { runMarkerEnv, stopLeftovers } from '../../../scripts/testing/leftovers.ts'
-import { readTestCounts } from '../../../scripts/testing/report.ts'
 import { formatSlowestFiles } from '../../../scripts/testing/slowest.ts'
+import { summarizeRun } from '../../../scripts/testing/summary.ts'
 import { until } from '../../../src/process/wait.ts'
 
 let folder: string
@@ -16,35 +16,25 @@ beforeEach(() => {
 })
 afterEach(() => rmSync(folder, { recursive: true }))
 
-describe('readTestCounts', () => {
-  const test = (status: string) => ({ fullName: `a ${status} test`, status })
-  const report = (passed: number, failed: number, testResults: unknown[]) => {
-    const file = join(folder, 'report.json')
-    writeFileSync(file, JSON.stringify({ numPassedTests: passed, numFailedTests: failed, testResults }))
-    return file
-  }
-
-  it('returns the counts from the report, and the names of skipped tests', () => {
-    const file = report(3, 1, [{ name: 'x', status: 'failed', assertionResults: [test('failed'), test('skipped'), test('passed')] }])
-    expect(readTestCounts(file, 1)).toEqual({ passed: 3, failed: 1, skipped: ['a skipped test'] })
-  })
-
-  it('counts a file that cannot be loaded as a failure', () => {
-    const file = report(3, 0, [{ name: 'x', status: 'failed', assertionResults: [] }])
-    expect(readTestCounts(file, 1)).toMatchObject({ passed: 3, failed: 1 })
-  })
-
-  it('counts an error outside of every test as a failure', () => {
-    expect(readTestCounts(report(3, 0, []), 1)).toMatchObject({ failed: 1 })
-  })
-
-  it('reports a failure if no test ran or the report is missing', () => {
-    expect(readTestCounts(report(0, 0, []), 0)).toMatchObject({ passed: 0, failed: 1 })
-    expect(readTestCounts(join(folder, 'none.json'), 0)).toMatchObject({ passed: 0, failed: 1 })
-  })
-})
-
 describe('the summary of a test run', () => {
+  it('names every failed file in its last 40 lines, even if one file has more failures than that', () => {
+    const failing = (file: string, length: number) => ({
+      file,
+      passed: 1,
+      failures: Array.from({ length }, (_, index) => ({ test: `test ${index}`, error: 'wrong' })),
+      skipped: [],
+    })
+    const { lines } = summarizeRun([failing('a', 1), failing('b', 60), failing('c', 1)], 2)
+    expect(lines.filter((line) => line.startsWith('FAIL '))).toHaveLength(62)
+    expect(lines.slice(-5)).toEqual([
+      'FAIL a > test 0: wrong',
+      'FAIL b > test 0: wrong',
+      'FAIL c > test 0: wrong',
+      'finished in 2 s',
+      '3 passed, 62 failed',
+    ])
+  })
+
   it('lists the slowest files first, with CPU time and totals per folder', () => {
     const files = [
       { file: 'test/unit/core/ids.test.ts', seconds: 0.04, cpuSeconds: 0.03 },

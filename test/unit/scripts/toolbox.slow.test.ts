@@ -100,7 +100,7 @@ describe('a user who cannot install packages', () => {
 
   it('is told which programs are missing, how to install them, and that their tests are skipped', async () => {
     have(PROGRAMS.filter(({ name }) => !['redis-cli', 'falkordb-check-rdb', 'postgres-18'].includes(name)))
-    await ensureForSlowTests({ progress })
+    expect(await ensureForSlowTests({ progress })).toEqual(lines)
     expect(lines).toEqual([
       expect.stringMatching(/install redis-cli: .*; .*skipped.*apt-get install --no-install-recommends redis-tools$/),
       expect.stringMatching(/install falkordb-check-rdb: .*Debian on an x86-64 processor; .*skipped/),
