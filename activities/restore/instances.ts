@@ -157,8 +157,10 @@ async function findOwnData(record: InstanceRecord): Promise<string | undefined> 
   if (!postgres)
     return serverNames.length === 0 && (await hasNewerFile(dir, [dir])) ? 'its files were changed after the restore' : undefined
   if (await wasStartedManually(dir)) return 'it was started outside Holdfast'
-  if ((await inspectState(record)) === 'stopped')
-    return (await hasNewerFile(dir, await listCommitDirs(dir))) ? 'it may have been changed before its server stopped' : undefined
+  if ((await inspectState(record)) === 'stopped') {
+    const folders = await listCommitDirs(dir, postgres.nextTransaction)
+    return (await hasNewerFile(dir, folders)) ? 'it may have been changed before its server stopped' : undefined
+  }
   const nextTransaction = await checkUnchanged(postgres.connection, postgres.nextTransaction)
   if (nextTransaction === undefined) return 'it was changed after the restore'
   // Always written, because the time of the file is the time of the last check.

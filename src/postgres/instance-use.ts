@@ -31,16 +31,41 @@ export const checkUnchanged = (connection: string, since?: string): Promise<stri
 
 /**
  * Returns the directories of a stopped instance in which a commit after {@link checkUnchanged} has changed a file. After a crash, the
- * commit may be only in the WAL. The WAL is ignored after a clean shutdown, which always writes to it.
+ * commit may be only in the WAL. After a clean shutdown, `pg_xact` has the outcome of every transaction, so the result is empty if none
+ * has committed.
+ *
+ * @param since - The last result of {@link checkUnchanged}.
  */
-export async function listCommitDirs(dir: string): Promise<string[]> {
+export async function listCommitDirs(dir: string, since: string | undefined): Promise<string[]> {
   const dataDir = join(dir, 'data')
   // Files are missing after an interrupted removal.
   const control = await readFile(join(dataDir, 'global', 'pg_control')).catch(ifMissing(undefined))
   if (!control) return []
   // `ControlFileData.state` in PostgreSQL's pg_control.h: 1 is "shut down", and 2 is "shut down in recovery".
-  const names = [1, 2].includes(control.readInt32LE(16)) ? ['pg_xact'] : ['pg_xact', 'pg_wal']
+  const isClean = [1, 2].includes(control.readInt32LE(16))
+  if (isClean && since !== undefined && !(await mayHaveCommits(join(dataDir, 'pg_xact'), since))) return []
+  const names = isClean ? ['pg_xact'] : ['pg_xact', 'pg_wal']
   return (await readdir(dataDir)).filter((name) => names.includes(name)).map((name) => join(dataDir, name))
+}
+
+/** A file in `pg_xact` has 32 pages of 8 kB, with two bits for each transaction. See PostgreSQL's clog.c and clog.h. */
+const TRANSACTIONS_PER_FILE = 32 * 8192 * 4
+const STATUS_ABORTED = 2
+
+/** Returns false if the transaction `since` was rolled back or never finished, and so were all later ones. Returns true if in doubt. */
+async function mayHaveCommits(folder: string, since: string): Promise<boolean> {
+  const first = Number(BigInt.asUintN(32, BigInt(since)))
+  const name = Math.floor(first / TRANSACTIONS_PER_FILE)
+    .toString(16)
+    .toUpperCase()
+    .padStart(4, '0')
+  const statuses = await readFile(join(folder, name)).catch(ifMissing(Buffer.alloc(0)))
+  const [start, end] = [first % TRANSACTIONS_PER_FILE, statuses.length * 4]
+  const readStatus = (index: number) => (statuses.readUInt8(index >> 2) >> ((index % 4) * 2)) & 3
+  // If the last entry of the file is used, the transactions may continue in the next file.
+  if (start >= end || readStatus(end - 1) !== 0) return true
+  for (let index = start; index < end; index++) if (![0, STATUS_ABORTED].includes(readStatus(index))) return true
+  return false
 }
 
 const HAS_CLIENTS_SQL = `select exists (select from pg_stat_activity where backend_type = 'client backend' and application_name !~ $1)`

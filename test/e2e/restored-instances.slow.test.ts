@@ -119,7 +119,7 @@ describe('an instance of restored tables', { timeout: 300_000 }, () => {
     const copyBack = await stack.client.workflow.start('copyBack', { taskQueue: 'holdfast', workflowId: 'waiting', args: [input] })
     const countOpen = async () => (await stack.client.workflow.count(`WorkflowId = 'waiting' AND ExecutionStatus = 'Running'`)).count
     await waitFor('the copy-back to be listed', async () => (await countOpen()) === 1)
-    await waitFor('its preview', async () => JSON.stringify(await copyBack.query('view')).includes('confirmation'))
+    await waitFor('its preview', async () => (await copyBack.query<{ decision?: object }>('view')).decision !== undefined)
     await expireAfter(25)
     expect(await findListed(record)).toMatchObject({ expiresAt: record.expiresAt })
     await copyBack.terminate()
@@ -175,6 +175,17 @@ describe('expiry', { timeout: 300_000 }, () => {
     await stopInstance({ dataDir })
     await writeInstanceRecord(record)
     await expectKept('it was started outside Holdfast')
+  })
+
+  it('removes a stopped database whose last transaction was rolled back after the last check', async () => {
+    const { dir, postgres: { connection = '' } = {} } = await restore('shop')
+    const client = await connect(connection)
+    await client.query('begin; create temporary table comparison (id int)')
+    await expireAfter(0)
+    await client.query('rollback').finally(() => client.end())
+    await stopInstance({ dataDir: join(dir, 'data') })
+    await expireAfter(25)
+    expect(existsSync(dir)).toBe(false)
   })
 
   it('removes the server and files of an unfinished restore once its run has ended', async () => {
