@@ -109,3 +109,12 @@ export function renderQuickstartConfig(parts: QuickstartConfigInputs, adjust: (c
   adjust(config)
   return stringify(config)
 }
+
+/** Gives the schedules a time zone in which it is now noon, so that no nightly backup or retention runs during the demonstration. */
+export function postponeNightlySchedules(config: AdjustableConfig): void {
+  // The names of these zones have the opposite sign: Etc/GMT+1 is one hour behind UTC.
+  const hoursBehind = new Date().getUTCHours() - 12
+  const timezone = `Etc/GMT${hoursBehind < 0 ? '' : '+'}${hoursBehind}`
+  for (const { schedules = {} } of Object.values<{ schedules?: Record<string, object> }>(config.sources))
+    for (const schedule of Object.values(schedules)) Object.assign(schedule, { timezone })
+}

@@ -8,6 +8,7 @@ import { QUICKSTART_PROGRAMS } from '../toolbox/programs.ts'
 import { logTail, type PostgresVersion, createAccessibleTempDir } from '../toolbox/postgres.ts'
 import { findLeftovers, readPostmasterPids } from './leftovers.ts'
 import { createSignInToken, startPage } from './page.ts'
+import { postponeNightlySchedules } from './config-text.ts'
 import { emptyReport, findUnmetExpectations, formatSteps } from './report.ts'
 import type { QuickstartSession } from './session.ts'
 import { createCleanup, type Stack, startStack } from './stack.ts'
@@ -180,7 +181,12 @@ async function runSteps({
   let session: QuickstartSession | undefined
   const start = timed('start', async () => {
     await ensureToolbox({ ...(!all && { only: QUICKSTART_PROGRAMS }), progress: say, signal })
-    const stack = await startStack(say, cleanup, signal, { dir, version, samples: all ? Object.entries(SAMPLES) : [] })
+    const stack = await startStack(say, cleanup, signal, {
+      dir,
+      version,
+      samples: all ? Object.entries(SAMPLES) : [],
+      adjust: postponeNightlySchedules,
+    })
     session = {
       stack,
       report,

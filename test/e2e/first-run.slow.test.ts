@@ -12,6 +12,7 @@ import { type Cluster, createAccessibleTempDir, createCluster } from '../../scri
 import { run } from '../../src/process/run.ts'
 import { connectClient } from '../../src/temporal/connection.ts'
 import { answer, holdfast, refusal } from '../support/cli.ts'
+import { postponeInitSchedules } from '../support/postpone-schedules.ts'
 
 const ENTRY = join(import.meta.dirname, '../../workers/holdfast.ts')
 const NOBODY = 65_534
@@ -94,6 +95,7 @@ describe('the first run', { timeout: 400_000 }, () => {
 
   it('backup --all verifies every source, even while up takes the first backups', async () => {
     await editConfig((config) => Object.assign(config.temporal, { address }))
+    await postponeInitSchedules(file)
     up = start('up', '--port', String(await freePort()))
     await expect.poll(up.output, WAIT).toContain('Ctrl-C')
     const { code, stdout, stderr } = await holdfast(['--config', file, 'backup', '--all'])

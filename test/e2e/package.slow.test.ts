@@ -14,6 +14,7 @@ import { VERSION } from '../../src/core/version.ts'
 import { type Command, requireProgram } from '../../src/process/command.ts'
 import { run, startDaemon } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
+import { postponeInitSchedules } from '../support/postpone-schedules.ts'
 import { openBrowser } from '../support/browser.ts'
 import { CLIENT_SECRET, startOidcProvider } from '../support/oidc-provider.ts'
 import { type MailServer, startMailServer } from '../support/receivers.ts'
@@ -108,6 +109,7 @@ describe('holdfast up, without webpack and swc', () => {
     config.setIn(['access', 'oidc'], oidc)
     config.set('notifications', { channels: { mail }, allowPrivateAddresses: true })
     await writeFile(file, config.toString())
+    await postponeInitSchedules(file)
   }
 
   beforeAll(async () => {

@@ -7,6 +7,7 @@ import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { bootSystemdMachine, type SystemdMachine } from '../../scripts/toolbox/systemd-machine.ts'
 import type { PointSummary } from '../../src/core/records.ts'
+import { postponeInitSchedules } from '../support/postpone-schedules.ts'
 
 const WAIT = { timeout: 300_000, interval: 3_000 }
 /** Has the characters that the environment file must escape. */
@@ -44,6 +45,7 @@ describe.skipIf(process.getuid?.() !== 0 || !lookUpProgram('systemd-nspawn'))('h
     await shell('ana', `mkdir '${FOLDER}'`)
     await asAna(`holdfast init --connection 'postgres://backup:${encodeURIComponent(PASSWORD)}@127.0.0.1:5432/'`)
     await asAna(`sed -i 's/{file:[^}]*postgres-password}/{env:ORDERS_PASSWORD}/' holdfast.yaml`)
+    await postponeInitSchedules(join(machine.root, FOLDER, 'holdfast.yaml'))
   }, 1_200_000)
   afterAll(async () => {
     await machine?.stop()
@@ -95,7 +97,7 @@ describe.skipIf(process.getuid?.() !== 0 || !lookUpProgram('systemd-nspawn'))('h
 
   it('starts after a reboot, even with an invalid configuration file, and takes a scheduled backup', async () => {
     const file = join(machine.root, FOLDER, 'holdfast.yaml')
-    const valid = (await readFile(file, 'utf8')).replace('daily 03:30', 'every 1m')
+    const valid = (await readFile(file, 'utf8')).replace(/daily \d\d:\d\d/, 'every 1m')
     await writeFile(file, valid)
     await expect.poll(() => shell('root', 'journalctl --unit holdfast'), WAIT).toContain('Reloaded')
     await writeFile(file, 'sources: [')

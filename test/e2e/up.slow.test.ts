@@ -15,8 +15,10 @@ import { isPortOpen, until } from '../../src/process/wait.ts'
 import type { Overview } from '../../src/status/health.ts'
 import { connectClient } from '../../src/temporal/connection.ts'
 import { answer, holdfast, inTerminal, refusal } from '../support/cli.ts'
+import { getPostponedCalendar } from '../support/postpone-schedules.ts'
 
 const ENTRY = join(import.meta.dirname, '../../workers/holdfast.ts')
+const CALENDAR = getPostponedCalendar()
 const WAIT = { timeout: 120_000, interval: 200 }
 
 let dir: string
@@ -33,7 +35,7 @@ function createSource(name: string, settings: object = {}) {
     restore: ['sh', '-c', 'cat > "$HOLDFAST_DIR/data"'],
     verify: ['sh', '-c', 'grep -q data "$HOLDFAST_DIR/data" && echo ok contents'],
   }
-  const schedules = { scheduled: { calendar: 'Sun 03:00' } }
+  const schedules = { scheduled: { calendar: CALENDAR } }
   return { [name]: { driver: 'command', commands, repository: 'hot', scratchDir: dir, schedules, ...settings } }
 }
 const countStarts = async (name: string) => (await readFile(join(dir, `${name}.starts`), 'utf8').catch(() => '')).length

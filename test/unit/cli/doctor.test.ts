@@ -1,7 +1,7 @@
 import { chmod, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { generateSigningKey } from '../../../src/repository/catalog/signing.ts'
 import { checkConfig, checkSecrets } from '../../../src/cli/doctor/keys-and-secrets.ts'
 import { createDoctorRecorder, type DoctorCheck, formatDoctorReport } from '../../../src/cli/doctor/report.ts'
@@ -84,6 +84,9 @@ describe('doctor configuration checks', () => {
   })
 
   it('list the scheduled runs of the next year that a clock change moves', async () => {
+    // In late March and late October, the next 365 days can have one or three clock changes.
+    vi.useFakeTimers({ now: Date.parse('2027-01-15T12:00:00Z'), toFake: ['Date'] })
+    onTestFinished(() => void vi.useRealTimers())
     const schedules = { logical: { calendar: 'daily 02:30', timezone: 'Europe/Berlin', retention: [] } }
     const orders = { ...config.sources['orders'], schedules } as unknown as Config['sources'][string]
     const all = await runChecks(checkConfig, { ...config, sources: { orders } })
