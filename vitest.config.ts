@@ -1,5 +1,6 @@
 import { defineConfig } from 'vitest/config'
 import { LongestFirst } from './scripts/testing/order.ts'
+import { S3_PROGRAM_VARIABLE } from './scripts/toolbox/s3.ts'
 
 const SLOW = 'test/**/*.slow.test.ts'
 const UNIT = 'test/unit/**/*.test.ts'
@@ -28,7 +29,10 @@ export default defineConfig({
       // These two leave no state in their process, so several files share one process and its loaded modules.
       { extends: true, test: { name: 'workflows', include: [WORKFLOWS], exclude: [SLOW], isolate: false, globalSetup } },
       { extends: true, test: { name: 'unit', include: [UNIT], exclude: [SLOW], isolate: false, setupFiles: [PROPERTY_SEED] } },
-      { extends: true, test: { name: 'slow', include: [SLOW], exclude: [UNDER_LOAD], globalSetup } },
+      {
+        extends: true,
+        test: { name: 'slow', include: [SLOW], exclude: [UNDER_LOAD], globalSetup, env: { [S3_PROGRAM_VARIABLE]: 'versitygw' } },
+      },
       // Their clients write for as long as the test runs. Beside other files they take three times as long, and slow those down.
       { extends: true, test: { name: 'slow-load', include: [UNDER_LOAD], sequence: { groupOrder: 1 } } },
     ],

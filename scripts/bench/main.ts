@@ -7,7 +7,7 @@ import { messageOf } from '../../src/core/errors.ts'
 import { formatErrorChain } from '../error-chain.ts'
 import { createCleanup } from '../quickstart/stack.ts'
 import { ensureToolbox } from '../toolbox/ensure.ts'
-import { QUICKSTART_PROGRAMS } from '../toolbox/programs.ts'
+import { OPTIONAL, QUICKSTART_PROGRAMS } from '../toolbox/programs.ts'
 import type { Bench } from './bench.ts'
 import { GROUPS, PARTS } from './groups.ts'
 import { type BenchRow, formatResults } from './rows.ts'
@@ -67,7 +67,11 @@ type BenchSettings = Pick<Bench, 'size' | 'stream' | 'sources' | 'rounds' | 'com
 async function runGroups(settings: BenchSettings, only: readonly string[], rows: BenchRow[]): Promise<boolean> {
   let failed = false
   try {
-    await ensureToolbox({ only: QUICKSTART_PROGRAMS, progress: say, signal: settings.signal })
+    await ensureToolbox({
+      only: [...QUICKSTART_PROGRAMS, ...OPTIONAL.filter(({ name }) => name === 'versitygw')],
+      progress: say,
+      signal: settings.signal,
+    })
   } catch (error) {
     say(messageOf(error))
     return true

@@ -88,7 +88,7 @@ async function setUpInstallation(bench: Bench, workloads: Map<string, MemoryWork
   const { dir, cleanup, say } = bench
   const command = await installPackage(bench)
   say('starting the S3 server and Temporal')
-  const s3 = await startS3({ dir: join(dir, 's3') })
+  const s3 = await startS3({ program: 'versitygw', dir: join(dir, 's3') })
   cleanup.add(() => s3.stop())
   await s3.createBucket(BUCKET)
   const temporal = await startTemporal()

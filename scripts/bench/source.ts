@@ -52,7 +52,7 @@ export interface BenchSource {
 export async function startSource(bench: Bench, tables = 4): Promise<BenchSource> {
   const { dir, say, cleanup, signal } = bench
   say('starting the S3 server')
-  const s3 = await startS3({ dir: join(dir, 's3') })
+  const s3 = await startS3({ program: 'versitygw', dir: join(dir, 's3') })
   cleanup.add(() => s3.stop())
   await s3.createBucket(BUCKET)
   const store = openBucket(s3)

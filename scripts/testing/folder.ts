@@ -4,6 +4,7 @@
 import { chmod, lstat, mkdir, readdir, rm, statfs, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { listMountPoints } from '../../src/drivers/kit/directory-swap.ts'
 import { run } from '../../src/process/run.ts'
 import { isRunning } from '../toolbox/running.ts'
 
@@ -46,7 +47,7 @@ export async function openTestFolder(): Promise<TestFolder> {
     // Same mode as /tmp, because servers that run as another user store their data here.
     await chmod(folder, 0o1777)
   }
-  const remove = () => rm(base, { recursive: true, force: true, maxRetries: 5 })
+  const remove = () => unmountAndRemove(base)
   return { tests, report: join(base, 'report.json'), workflows: join(base, 'workflows.js'), compiled, templates, tarballs, remove }
 }
 
@@ -72,6 +73,12 @@ export async function removeAbandoned(parent: string): Promise<void> {
     const pid = Number(/^hf-(\d+)$/.exec(name)?.[1])
     if (!pid || (isRunning(pid) && pid !== process.pid)) continue
     const path = join(parent, name)
-    if ((await lstat(path)).uid === process.getuid?.()) await rm(path, { recursive: true, force: true })
+    if ((await lstat(path)).uid === process.getuid?.()) await unmountAndRemove(path)
   }
+}
+
+/** A test that was killed may have left a file system mounted below `path`. */
+async function unmountAndRemove(path: string): Promise<void> {
+  for (const mount of (await listMountPoints(path)).sort().reverse()) await run({ program: 'umount', args: ['--lazy', mount] })
+  await rm(path, { recursive: true, force: true, maxRetries: 5 })
 }

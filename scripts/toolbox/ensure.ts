@@ -1,4 +1,5 @@
 /** Installs the external programs that tests and scripts need (the toolbox), unless they are already on PATH or in the cache. */
+import { setTimeout as delay } from 'node:timers/promises'
 import { HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { type InstallProgress, printProgress } from '../../src/programs/progress.ts'
 import { withInstallLock } from '../../src/programs/required-programs.ts'
@@ -9,6 +10,9 @@ import { ENGINES, FAST_SUITE, OPTIONAL, QUICKSTART_PROGRAMS, type ToolboxProgram
 import { installWithFallbacks } from './install-fallbacks.ts'
 import { installFromReleases, canUnpackDebian } from './releases.ts'
 
+/** The wait before each retry of a failed installation. */
+const RETRY_DELAYS_MS = [1_000, 5_000]
+
 export interface EnsureOptions {
   /** The programs to install. Defaults to `QUICKSTART_PROGRAMS` and `ENGINES`. */
   only?: readonly ToolboxProgram[]
@@ -18,14 +22,27 @@ export interface EnsureOptions {
 }
 
 /**
- * Installs the missing programs under a lock. Returns immediately if none are missing.
+ * Installs the missing programs under a lock, and retries a failed installation twice. Returns immediately if none are missing.
  *
  * @throws TOOL_MISSING if programs cannot be installed on this machine. The error names them and the next step.
  */
 export async function ensureToolbox(options: EnsureOptions = {}): Promise<void> {
-  if (findMissingPrograms(options.only).length === 0) return
   const { only, progress = printProgress, signal } = options
-  await withInstallLock({ progress, signal }, () => install(findMissingPrograms(only), progress, signal))
+  const missing = findMissingPrograms(only)
+  if (missing.length === 0) return
+  const [uninstallable] = findUninstallable(missing)
+  if (uninstallable) throw toToolMissingError(uninstallable)
+  const attempt = () => withInstallLock({ progress, signal }, () => install(findMissingPrograms(only), progress, signal))
+  for (const delayMs of RETRY_DELAYS_MS) {
+    try {
+      return await attempt()
+    } catch (error) {
+      if (signal?.aborted) throw error
+      progress(`the installation failed, and is retried: ${messageOf(error)}`)
+      await delay(delayMs, undefined, { signal })
+    }
+  }
+  await attempt()
 }
 
 /**
@@ -73,8 +90,6 @@ function findMissingPrograms(only: readonly ToolboxProgram[] = [...QUICKSTART_PR
 }
 
 async function install(programs: readonly ToolboxProgram[], progress: InstallProgress, signal: AbortSignal | undefined): Promise<void> {
-  const [uninstallable] = findUninstallable(programs)
-  if (uninstallable) throw toToolMissingError(uninstallable)
   const packages = debianPackages(programs)
   if (packages.length > 0) await installDebian(packages, progress, signal)
   for (const { name, from } of programs) if ('pinned' in from) await installWithFallbacks(name, from.pinned, { progress, signal })

@@ -2,12 +2,14 @@
 import type { PinnedOrigins } from '../../src/programs/install-pinned.ts'
 import { TEMPORAL_ORIGINS } from '../../src/programs/required-programs.ts'
 
-/** Adds two origins that are tried after the upstream release and conda-forge. */
+/** Adds origins that are tried after the upstream release and conda-forge. */
 export interface ToolboxOrigins extends PinnedOrigins {
   /** A Go module to build from source. */
   go?: string
   /** A third-party PyPI wheel, with one checksum per architecture. The last resort if no other build is available. */
   wheel?: { name: string; sha256: readonly string[] }
+  /** A Debian release with a package of the program's name, for a machine that cannot build the pinned version. Its version changes. */
+  debianRelease?: string
 }
 
 /** The programs that the quickstart needs. */
@@ -22,10 +24,15 @@ export const QUICKSTART_PINNED = {
   },
 } satisfies Record<string, ToolboxOrigins>
 
+/** The servers of sources whose tests depend on their version. */
+export const ENGINES_PINNED = {
+  'nats-server': { go: 'github.com/nats-io/nats-server/v2@v2.15.1', debianRelease: 'forky' },
+} satisfies Record<string, ToolboxOrigins>
+
 /** Programs that only some tests need. */
 export const OPTIONAL_PINNED = {
-  // An S3 server that lists keys in byte order and starts quickly. It is optional because no package registry has a prebuilt binary;
-  // SeaweedFS (`weed`) is the fallback.
+  // An S3 server that lists keys in byte order and starts quickly. The slow suite uses it. The quickstart and the fast suite use
+  // SeaweedFS (`weed`), because no package registry has a prebuilt versitygw.
   versitygw: {
     release: {
       url: 'https://github.com/versity/versitygw/releases/download/v1.8.0/versitygw_v1.8.0_Linux_x86_64.tar.gz',

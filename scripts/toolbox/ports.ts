@@ -24,7 +24,8 @@ export function freePort(address = '127.0.0.1'): Promise<number> {
 export async function freePortOn(addresses: readonly string[]): Promise<number> {
   for (let tries = 0; tries < PORT_COUNT; tries++) {
     const port = FIRST_PORT + (next++ % PORT_COUNT)
-    if ((await isFreeOnAll(port, addresses)) && (await reservePort(port))) return port
+    // Reserve first. The probe binds the port, which would make the server of its owner fail to start.
+    if ((await reservePort(port)) && (await isFreeOnAll(port, addresses))) return port
   }
   throw new HoldfastError(
     'NOT_FOUND',

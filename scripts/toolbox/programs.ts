@@ -1,7 +1,7 @@
 /** The list of external programs that the project runs, and the origin of each. */
 import { existsSync, readFileSync } from 'node:fs'
 import { BACKUP_PACKAGES } from '../../src/programs/required-programs.ts'
-import { BENCH_PINNED, OPTIONAL_PINNED, QUICKSTART_PINNED, type ToolboxOrigins } from './pinned-programs.ts'
+import { BENCH_PINNED, ENGINES_PINNED, OPTIONAL_PINNED, QUICKSTART_PINNED, type ToolboxOrigins } from './pinned-programs.ts'
 
 /** The PostgreSQL major version of each Debian release. */
 const POSTGRES_BY_RELEASE: Readonly<Record<string, number>> = { bookworm: 15, trixie: 17, forky: 18 }
@@ -77,11 +77,10 @@ const CONTAINER_DEBIAN = {
   curl: ['curl'],
 } as const
 
-/** Programs from a newer Debian release. Maps each name to the release, the package and the path in the package. */
+/** Programs from a stable Debian release, whose versions do not change. Maps each name to the release, the package and the path in the package. */
 const ENGINES_RELEASES = {
-  'nats-server': ['forky', 'nats-server', 'usr/sbin/nats-server'],
   // The resolver library of Debian 12's PgBouncer can only query port 53, and the toolbox's DNS server uses an unprivileged port.
-  pgbouncer: ['forky', 'pgbouncer', 'usr/sbin/pgbouncer'],
+  pgbouncer: ['trixie', 'pgbouncer', 'usr/sbin/pgbouncer'],
 } as const
 
 /** Optional programs from other Debian releases: other versions of PostgreSQL, pgBackRest, age and RocksDB, and the Valkey server. */
@@ -163,7 +162,12 @@ const FALKORDB: readonly ToolboxProgram[] = ['falkordb-redis-server', 'falkordb-
 }))
 
 /** The programs for testing sources other than PostgreSQL (Redis, RocksDB, NATS and so on), SSH repositories, the web page and metrics. */
-export const ENGINES: readonly ToolboxProgram[] = [...debianPrograms(ENGINES_DEBIAN), ...releasePrograms(ENGINES_RELEASES), ...FALKORDB]
+export const ENGINES: readonly ToolboxProgram[] = [
+  ...debianPrograms(ENGINES_DEBIAN),
+  ...pinnedPrograms(ENGINES_PINNED),
+  ...releasePrograms(ENGINES_RELEASES),
+  ...FALKORDB,
+]
 
 const SLOW_SUITE_PACKAGES = [
   `${POSTGRES_PACKAGE}-cron`,
@@ -174,7 +178,7 @@ const SLOW_SUITE_PACKAGES = [
   'mmdebstrap',
 ]
 
-/** The programs that `npm test` needs, apart from a Vault server. All are available prebuilt. */
+/** The programs that `npm test` needs, apart from a Vault server. */
 export const FAST_SUITE: readonly ToolboxProgram[] = [...QUICKSTART_PROGRAMS, ...ENGINES].filter(
   ({ from }) => !('debian' in from && SLOW_SUITE_PACKAGES.includes(from.debian)),
 )

@@ -1,4 +1,4 @@
-/** Starts a local S3 server with TLS and a private CA: versitygw if it is installed, otherwise SeaweedFS. */
+/** Starts a local S3 server with TLS and a private CA: SeaweedFS or versitygw. */
 import { randomBytes } from 'node:crypto'
 import { existsSync, readFileSync } from 'node:fs'
 import { chmod, mkdir, writeFile } from 'node:fs/promises'
@@ -8,15 +8,18 @@ import { join } from 'node:path'
 import { CreateBucketCommand, DeleteBucketCommand, DeleteObjectCommand, ListObjectsV2Command, S3Client } from '@aws-sdk/client-s3'
 import type { Command } from '../../src/process/command.ts'
 import { type Certificate, createCertificate } from './certificate.ts'
-import { findProgram, lookUpProgram } from './find.ts'
+import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'
 import { type GatewayOptions, seaweedCommand } from './seaweedfs.ts'
 import { type Server, createServerDir, startServer } from './server.ts'
 
 const HEALTH_PATH = '/healthz'
 
+/** The environment variable that chooses the default server. The slow suite sets it to `versitygw`. */
+export const S3_PROGRAM_VARIABLE = 'HOLDFAST_TEST_S3'
+
 export interface S3Options {
-  /** The server program. Defaults to versitygw if it is installed, otherwise `weed` (SeaweedFS). */
+  /** The server program. Defaults to {@link S3_PROGRAM_VARIABLE}, or else `weed` (SeaweedFS), whatever else is installed. */
   program?: 'versitygw' | 'weed'
   /** Directory for objects and certificates, kept after `stop()`. Defaults to a temporary directory that `stop()` removes. */
   dir?: string
@@ -51,7 +54,7 @@ export interface S3Server extends Server {
  * @throws STORE_UNREACHABLE if the server exits during start-up.
  */
 export async function startS3(options: S3Options = {}): Promise<S3Server> {
-  const name = options.program ?? (lookUpProgram('versitygw') ? 'versitygw' : 'weed')
+  const name = options.program ?? process.env[S3_PROGRAM_VARIABLE] ?? 'weed'
   const program = findProgram(name)
   const { dir, remove } = await createServerDir(options.dir, 'holdfast-s3-')
   const tls = options.tls ?? true

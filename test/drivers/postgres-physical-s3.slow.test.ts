@@ -30,10 +30,9 @@ let point: Manifest
 let seen: string
 
 beforeAll(async () => {
-  s3 = await startS3()
   // SeaweedFS 4.18 does not work for pgBackRest's archive in a bucket with versioning.
-  if (lookUpProgram('versitygw')) thief = await createVersionedBucket(s3, 'wal', false)
-  else await s3.createBucket('wal')
+  s3 = await startS3({ program: 'versitygw' })
+  thief = await createVersionedBucket(s3, 'wal', false)
   source = await createPhysicalSource({
     cipherPass,
     live: true,
@@ -120,7 +119,7 @@ test('--as-of is refused if pgBackRest is too old', async ({ skip }) => {
   await expect(openView(new Date().toISOString()).pointInTime.window()).rejects.toMatchObject(refusal)
 })
 
-describe.skipIf(!lookUpProgram('versitygw'))('in a bucket with versioning', () => {
+describe('in a bucket with versioning', () => {
   const countRows = (driver: PhysicalDriver) =>
     withRestoredInstance(source, point, { driver, to: { latest: true } }, (_, rows) => rows('select count(*)::int as n from orders'))
   let earlier: string

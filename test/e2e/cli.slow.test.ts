@@ -3,7 +3,7 @@ import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { type Cleanup, createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
-import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
+import { findProgram } from '../../scripts/toolbox/find.ts'
 import { postgresCommand, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { unlinkShortPath } from '../../src/drivers/kit/scratch-dir.ts'
 import { withClient } from '../support/session.ts'
@@ -92,12 +92,8 @@ describe('doctor and apply', { timeout: 300_000 }, () => {
   })
 
   it('after apply, doctor passes the Temporal checks and reports the guarantees of the repository', async () => {
-    // Without versitygw the tests use SeaweedFS, which accepts uploads with a wrong checksum.
-    const strict = lookUpProgram('versitygw') !== undefined
-    const checks = await doctor(strict ? 0 : 3, '--only', 'temporal', '--only', 'repositories')
-    const lacking = checks.filter(({ ok }) => !ok)
-    expect(lacking.map(({ area }) => area)).toEqual(lacking.map(() => 'repositories'))
-    expect(lacking.map(({ name }) => name).includes('damaged uploads are refused')).toBe(!strict)
+    const checks = await doctor(0, '--only', 'temporal', '--only', 'repositories')
+    expect(checks.filter(({ ok }) => !ok)).toEqual([])
     expect(checks.filter(({ name }) => name === 'worker').map(({ object }) => object)).toEqual([
       'holdfast',
       'holdfast-data',

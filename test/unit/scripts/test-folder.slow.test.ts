@@ -51,6 +51,16 @@ it('removes the folders of killed test runs, but not those of live runs or unrel
   expect(readdirSync(folder).sort()).toEqual([`hf-${process.ppid}`, 'hf-else'].sort())
 })
 
+it.runIf(process.getuid?.() === 0)('unmounts what a killed test run left mounted, without deleting the files of a bind mount', async () => {
+  const [outer, kept] = [join(folder, `hf-${spawnSync('true').pid}`, 'a mount'), join(folder, 'kept')]
+  for (const path of [outer, join(kept, 'data')]) mkdirSync(path, { recursive: true })
+  await run({ program: 'mount', args: ['-t', 'tmpfs', 'tmpfs', outer] })
+  mkdirSync(join(outer, 'inner'))
+  await run({ program: 'mount', args: ['--bind', kept, join(outer, 'inner')] })
+  await removeAbandoned(folder).finally(() => spawnSync('umount', ['--recursive', outer]))
+  expect(readdirSync(folder, { recursive: true })).toEqual(['kept', 'kept/data'])
+})
+
 describe('the order of the test files', () => {
   it('is by folder, then by descending duration', async () => {
     const took: Record<string, number> = { 'drivers/short': 1, 'drivers/long': 3, 'e2e/one': 2, 'unit/a/long': 9 }

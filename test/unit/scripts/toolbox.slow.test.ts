@@ -3,12 +3,12 @@ import { createHash } from 'node:crypto'
 import { once } from 'node:events'
 import { chmodSync, cpSync, mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
 import { createServer as createHttpServer, type Server } from 'node:http'
-import { type AddressInfo, createServer } from 'node:net'
+import { type AddressInfo, createServer, Server as NetServer } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterEach, beforeEach, describe, expect, it } from 'vitest'
+import { afterEach, beforeEach, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { openRelease } from '../../../scripts/toolbox/debian-release.ts'
-import { ensureForFastTests, ensureForSlowTests } from '../../../scripts/toolbox/ensure.ts'
+import { ensureForFastTests, ensureForSlowTests, ensureToolbox } from '../../../scripts/toolbox/ensure.ts'
 import { findProgram, lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { freePort, freePortOn, reservePort } from '../../../scripts/toolbox/ports.ts'
 import { ENGINES, QUICKSTART_PROGRAMS, PROGRAMS } from '../../../scripts/toolbox/programs.ts'
@@ -158,6 +158,16 @@ describe('a free port', () => {
     expect(await reservePort(next)).toBe(true)
   })
 
+  it('is not probed while it is reserved, because its owner may be about to listen on it', async () => {
+    const reserved = (await freePort()) + 1
+    await reservePort(reserved)
+    const listen = vi.spyOn(NetServer.prototype, 'listen')
+    onTestFinished(() => listen.mockRestore())
+    const port = await freePort()
+    const wasBound = (port: number) => listen.mock.calls.some(([options]) => (options as { port?: number }).port === port)
+    expect([wasBound(port), wasBound(reserved)]).toEqual([true, false])
+  })
+
   it('cannot be requested for an address that this machine does not have', async () => {
     await expect(freePort('192.0.2.1')).rejects.toMatchObject({ code: 'NOT_FOUND', next: expect.stringContaining('ip address') })
   })
@@ -179,8 +189,10 @@ describe('a prebuilt program', () => {
     program('some-tool', '#!/bin/sh\necho of the release\n')
     execFileSync('tar', ['-czf', join(folder, 'archive.tar.gz'), '-C', folder, 'bin/some-tool'])
     const archive = readFileSync(join(folder, 'archive.tar.gz'))
+    let requests = 0
     server = createHttpServer((request, response) => {
       if (request.url === '/here') response.end(archive)
+      else if (request.url === '/third-time') response.writeHead(++requests < 3 ? 503 : 200).end(archive)
       else if (request.url === '/other') response.end('another file')
       else if (request.url !== '/silent') response.writeHead(404).end()
     })
@@ -201,6 +213,12 @@ describe('a prebuilt program', () => {
     program('go', '#!/bin/sh\nexit 1\n')
     process.env.PATH = `${join(folder, 'bin')}:${before.PATH}`
     expect(await install({ release: release('/here'), go: 'example.com/some-tool@v1' })).toBe('of the release\n')
+  })
+
+  it('is downloaded again after a failure', async () => {
+    const from = { pinned: { release: release('/third-time') } }
+    await ensureToolbox({ only: [{ name: 'some-tool', from, install: '' }], progress: () => {} })
+    expect(lookUpProgram('some-tool')).toBeDefined()
   })
 
   it.each(['/missing', '/other', '/silent'])('is built with Go if the release is unavailable: %s', async (path) => {
