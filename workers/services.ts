@@ -1,5 +1,6 @@
 /** Builds the services of a worker from the configuration: stores, catalogs, drivers, WAL archives and repository limits. */
 import { tmpdir } from 'node:os'
+import { resolve } from 'node:path'
 import type { Client } from '@temporalio/client'
 import {
   resolveLiveHost,
@@ -27,6 +28,7 @@ import { parseSizeBytes } from '../src/core/format.ts'
 import { errors, HoldfastError } from '../src/core/errors.ts'
 import { createLocalClock, isInWeeklyWindow, parseWeeklyWindow } from '../src/core/time-windows.ts'
 import { openSource, type Source } from '../src/drivers/source.ts'
+import type { OwnStorage } from '../src/drivers/kit/own-storage.ts'
 import { formatConnection, parseConnection } from '../src/postgres/client.ts'
 import { loadDriver } from '../src/drivers/registry.ts'
 import { createSemaphore } from '../src/repository/stream/semaphore.ts'
@@ -149,7 +151,22 @@ async function openConfiguredSource(
     archive: (archive, options) =>
       openWalArchive((options?.isPresent && config.present) || config, archive, { ...options, only: walRepository }),
     orchestrator: config.temporal,
+    ownStorage: listOwnStorage(config, login.config.host),
   })
+}
+
+/** Lists the storage that a source on `host` may contain. A worker without a host role can run on any machine. */
+function listOwnStorage(config: Config, host: string | undefined): OwnStorage {
+  const [repositories, sources] = [Object.values(config.repositories), Object.values(config.sources)]
+  const nearby = sources.filter((source) => host === undefined || (source.host ?? host) === host)
+  return {
+    repositories: repositories.flatMap((repository) => (repository.type === 'folder' ? [resolve(repository.path)] : [])),
+    scratchDirs: [...new Set(nearby.flatMap(({ scratchDir }) => (scratchDir ? [resolve(scratchDir)] : [])))],
+    buckets: repositories.flatMap((repository) =>
+      repository.type === 's3' ? [{ bucket: repository.bucket, prefix: repository.prefix }] : [],
+    ),
+    stanzas: sources.flatMap((source) => ('stanza' in source && source.stanza ? [source.stanza] : [])),
+  }
 }
 
 const resolveConfiguredConnection = async ({ config, secret }: SourceLogin): Promise<string> =>

@@ -5,6 +5,7 @@ import type { Artifact, DatabaseContent, EngineBackupReference, Inventory, Manif
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { FetchableWalArchive } from '../repository/wal/layout.ts'
+import type { OwnStorage } from './kit/own-storage.ts'
 
 /** The configuration of one source, and the services that its driver may use. */
 export interface SourceContext<C> {
@@ -22,6 +23,8 @@ export interface SourceContext<C> {
   archive?(name: string, options?: { includeReplicas?: boolean; isPresent?: boolean }): Promise<FetchableWalArchive>
   /** The Temporal server and namespace that Holdfast runs on, which a restore must never overwrite. */
   orchestrator: { address: string; namespace: string }
+  /** The configured repositories and scratch directories, which a backup must leave out and a restore must not change. */
+  ownStorage?: OwnStorage
 }
 
 /** The context of one operation on a source. If the operation fails after `signal` was aborted, Holdfast reports CANCELLED. */

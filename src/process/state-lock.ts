@@ -5,7 +5,8 @@ import { errors, messageOf } from '../core/errors.ts'
 import { ifMissing } from '../repository/stores/missing-files.ts'
 import { launch } from './launch.ts'
 
-const LOCK_FILE = 'up.lock'
+/** The file in the state directory that `holdfast up` locks. */
+export const STATE_LOCK_FILE = 'up.lock'
 
 /** The process that holds the lock. */
 export interface LockHolder {
@@ -31,7 +32,7 @@ export const resolveStateDir = (configFile: string, stateDir?: string): string =
  */
 export async function lockStateDir(dir: string): Promise<StateLock> {
   const file = await mkdir(dir, { recursive: true, mode: 0o700 })
-    .then(() => open(join(dir, LOCK_FILE), 'a', 0o600))
+    .then(() => open(join(dir, STATE_LOCK_FILE), 'a', 0o600))
     .catch((cause: unknown) => {
       const next = 'run holdfast up as the owner of this folder, or choose another folder with --state-dir'
       throw errors.permissionDenied(`Cannot write to the state folder ${dir}: ${messageOf(cause)}`, { object: dir, next, cause })
@@ -55,7 +56,7 @@ export async function lockStateDir(dir: string): Promise<StateLock> {
 
 /** Returns the process that holds the lock of a state directory, or undefined if the lock is free. */
 export async function findLockHolder(dir: string): Promise<LockHolder | undefined> {
-  const path = join(dir, LOCK_FILE)
+  const path = join(dir, STATE_LOCK_FILE)
   const file = await open(path, 'r').catch(ifMissing(undefined))
   if (!file || (await tryLock(file, ['--nonblock']).finally(() => file.close()))) return undefined
   const [, pid, pageUrl] = /^([1-9]\d*) (\S+)?$/.exec(await readFile(path, 'utf8')) ?? []

@@ -34,6 +34,12 @@ beforeEach(async () => {
 afterEach(() => store.remove())
 
 describe('a RocksDB restore in place', () => {
+  it('is refused if the store contains a repository', async () => {
+    await mkdir(join(store.path, 'backups'))
+    await writeFile(join(store.path, 'backups/holdfast-repository.json'), '{}')
+    await expect(live.check(manifest, await live.fingerprint())).rejects.toMatchObject({ message: expect.stringContaining('own storage') })
+  })
+
   it('is refused without the right fingerprint, and the error shows the correct command', async () => {
     const fingerprint = await live.fingerprint()
     const refused = {

@@ -55,8 +55,8 @@ async function syncBuckets(job: BackupJob<BucketSourceConfig>, sync: BucketSync)
   const time = new Date().toISOString()
   const warnings: string[] = []
   const base = await openBaseIndex(job.request, warnings)
-  const selectAndRecord = recordingSelection(config, omissions)
-  const isSelected = createKeyFilter(config)
+  const selectAndRecord = recordingSelection(job, omissions)
+  const isSelected = createKeyFilter(job)
   const copy = filterItems(listVersions(to), ({ isLatest, isDeleted }) => isLatest && !isDeleted)
   const rows = filterItems(joinByKey<KeyState>({ listed: listObjects(from), base, copy }), ({ key, listed }) =>
     listed ? selectAndRecord(key) : isSelected(key),

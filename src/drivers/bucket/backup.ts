@@ -57,7 +57,7 @@ export function backUpToRepository(job: BucketBackupJob): Promise<BackupOutput> 
     const state = await loadState(job)
     const omissions = createOmissions()
     omissions.add(VANISHED, state.vanished?.names ?? [], state.vanished?.count)
-    const isSelected = recordingSelection(config, omissions)
+    const isSelected = recordingSelection(job, omissions)
     const { lastKey } = state
     const remaining = filterItems(listObjects(bucket), ({ key }) => isSelected(key) && (!lastKey || compareKeys(key, lastKey) > 0))
     let streams = openBatch(job, state, segmentBytes)

@@ -84,7 +84,7 @@ export const inPlace: InPlace<BucketSourceConfig, undefined> = {
 async function compareWithListing(job: BucketRestoreJob, bucket: BucketClient): Promise<RestoreDiff> {
   const { config, options } = job
   const { mode } = resolveDestination(config, options)
-  const isSelected = createKeyFilter(config)
+  const isSelected = createKeyFilter(job)
   const wasSelected = recordedSelection(job.manifest)
   // Matches are tracked separately, because a requested key must exist in the recovery point. A match in the live bucket does not count.
   const inIndex = createRequestedKeys(options.parts)
@@ -150,10 +150,10 @@ async function applyRestore(job: InPlaceJob, bucket: BucketClient) {
  *
  * Omits live objects that were excluded from the backup, so that the restore does not delete them.
  */
-function joinIndexWithListing({ config, dir, manifest, options }: InPlaceJob, bucket: BucketClient) {
-  const isSelected = createRestoreFilter(config, options.parts)
-  const wasSelected = recordedSelection(manifest)
-  const rows = joinByKey<KeyState>({ entry: readIndexFile(getIndexPath(dir)), listed: listObjects(bucket) })
+function joinIndexWithListing(job: InPlaceJob, bucket: BucketClient) {
+  const isSelected = createRestoreFilter(job, bucket)
+  const wasSelected = recordedSelection(job.manifest)
+  const rows = joinByKey<KeyState>({ entry: readIndexFile(getIndexPath(job.dir)), listed: listObjects(bucket) })
   return filterItems(rows, ({ key, entry }) => isSelected(key) && (entry !== undefined || wasSelected(key)))
 }
 

@@ -33,7 +33,7 @@ export function preflight(job: BucketJob): Promise<PreflightResult> {
       sample.push(listed)
       if (sample.length === MAX_SAMPLED_KEYS) break
     }
-    const isSelected = createKeyFilter(config)
+    const isSelected = createKeyFilter(job)
     const selected = sample.filter(({ key }) => isSelected(key))
     const bytes = selected.reduce((sum, { size }) => sum + size, 0)
     const scope = sample.length === MAX_SAMPLED_KEYS ? ` in the first ${MAX_SAMPLED_KEYS} keys` : ''

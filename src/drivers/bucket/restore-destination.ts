@@ -84,7 +84,8 @@ export async function checkDestination(job: BucketRestoreJob): Promise<void> {
       object: copyTo.bucket,
       next,
     })
-  const isSelected = createRestoreFilter(config, options.parts)
+  // A bucket that is not the source's own is refused even if the restore would spare its repository.
+  const isSelected = createRestoreFilter(options.into === undefined ? job : { ...job, ownStorage: undefined }, destination)
   await withBucket(job, destination, async (bucket) => {
     for await (const { key } of listObjects(bucket)) {
       if (!isSelected(key)) continue

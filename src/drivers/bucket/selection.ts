@@ -3,7 +3,10 @@ import picomatch from 'picomatch'
 import { excludedBy, type OmissionCollector } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
 import { errors } from '../../core/errors.ts'
+import { createOwnKeyTest, NO_OWN_STORAGE, OWN_STORAGE } from '../kit/own-storage.ts'
+import type { BucketJob, BucketLocation } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
+import type { BucketRestoreJob } from './object-index.ts'
 
 // Keys may contain newlines and leading dots.
 const OPTIONS = { dot: true, flags: 's', nonegate: true } as const
@@ -16,7 +19,16 @@ function compilePattern(text: string): KeyFilter {
   return (key) => key === text || matches(key)
 }
 
-export function createKeyFilter({ include, exclude }: Pick<BucketSourceConfig, 'include' | 'exclude'>): KeyFilter {
+/** A source's settings, and the repositories that its bucket may contain. */
+type SelectionJob = Pick<BucketJob, 'config' | 'ownStorage'>
+
+/** Returns a filter for the keys that belong to a source. The keys of a repository never do. */
+export function createKeyFilter(job: SelectionJob): KeyFilter {
+  const [isSelected, isOwn] = [compileSettings(job.config), createOwnKeyTest(job.ownStorage ?? NO_OWN_STORAGE, job.config.bucket)]
+  return (key) => isSelected(key) && !isOwn(key)
+}
+
+function compileSettings({ include, exclude }: SelectionSettings): KeyFilter {
   const [included, excluded] = [include.map(compilePattern), exclude.map(compilePattern)]
   return (key) => (included.length === 0 || included.some((matches) => matches(key))) && !excluded.some((matches) => matches(key))
 }
@@ -30,26 +42,28 @@ export const selectionSettings = ({ prefix, include, exclude }: SelectionSetting
 export function recordedSelection({ consistency }: Manifest): KeyFilter {
   const settings = consistency['selection'] as SelectionSettings | undefined
   if (!settings) return () => true
-  const isSelected = createKeyFilter(settings)
+  const isSelected = compileSettings(settings)
   return (key) => key.startsWith(settings.prefix) && isSelected(key)
 }
 
 /** Returns a filter for the keys to back up. The filter records each rejected key in `omissions`. */
-export function recordingSelection(config: SelectionSettings, omissions: OmissionCollector): KeyFilter {
+export function recordingSelection(job: SelectionJob, omissions: OmissionCollector): KeyFilter {
+  const { config } = job
   if (config.prefix !== '') omissions.add(excludedBy('prefix'), [`all keys outside ${config.prefix}`])
-  const isSelected = createKeyFilter(config)
+  const [isSelected, matchesSettings] = [createKeyFilter(job), compileSettings(config)]
   return (key) => {
     if (isSelected(key)) return true
-    omissions.add(excludedBy('include or exclude'), [key])
+    omissions.add(matchesSettings(key) ? OWN_STORAGE : excludedBy('include or exclude'), [key])
     return false
   }
 }
 
-/** Returns a filter for keys that both the source configuration and the requested `parts` select. */
-export function createRestoreFilter(config: BucketSourceConfig, parts: readonly string[] | undefined): KeyFilter {
-  const isSelected = createKeyFilter(config)
-  const requested = createRequestedKeys(parts)
-  return (key) => isSelected(key) && requested.matches(key)
+/** Returns a filter for keys that both the source configuration and the requested `parts` select, except for a repository in `destination`. */
+export function createRestoreFilter(job: BucketRestoreJob, destination: Required<BucketLocation>): KeyFilter {
+  const isSelected = compileSettings(job.config)
+  const isOwn = createOwnKeyTest(job.ownStorage ?? NO_OWN_STORAGE, destination.config.bucket)
+  const requested = createRequestedKeys(job.options.parts)
+  return (key) => isSelected(key) && requested.matches(key) && !isOwn(destination.keyPrefix + key)
 }
 
 /** Creates a matcher for the key patterns that a restore requests in `parts`. If `parts` is undefined, every key matches. */

@@ -5,8 +5,9 @@ import { type ArchiveSection, archiveTree } from './archive.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { commitTree, findGitRepository, readGitState } from './git.ts'
 import { openEncryptedWriter, type StreamWriter } from './gpg.ts'
+import { openFileSelection, reportForeignFiles } from './own-folders.ts'
 import { type BytePath, formatPathList, MAX_LISTED_PATHS } from './paths.ts'
-import { createFileSelection, createWalkReport, selectionSettings } from './selection.ts'
+import { createWalkReport, type FileSelection, selectionSettings } from './selection.ts'
 import { END_OF_ARCHIVE, type TarWarnings } from './tar.ts'
 import { countEntry, createTreeCounts, formatIndexLine, IndexDigest } from './tree-index.ts'
 
@@ -16,10 +17,11 @@ type FilesBackupJob = BackupJob<FilesSourceConfig>
 export async function backup(job: FilesBackupJob): Promise<BackupOutput> {
   const { config } = job
   const repository = await findGitRepository(config.root, job.signal)
-  const gitWarnings = repository && config.git.commit ? await commitTree(config, repository, job.request.id) : []
+  const selection = await openFileSelection(job)
+  const gitWarnings = repository && config.git.commit ? await commitTree(config, selection, repository, job.request.id) : []
   const git = repository && (await readGitState(repository))
   const time = new Date().toISOString()
-  const { artifacts, counts, digest, warnings, omissions } = await storeTree(job)
+  const { artifacts, counts, digest, warnings, omissions } = await storeTree(job, selection)
   const inventory: Inventory = { tree: counts, index: { digest } }
   if (git) inventory['git'] = git
   return {
@@ -45,7 +47,7 @@ const PROGRESS_BYTES = 8 * 1024 * 1024
 const PROGRESS_FILES = 2000
 
 /** Uploads the archive and its index at the same time. */
-async function storeTree(job: FilesBackupJob) {
+async function storeTree(job: FilesBackupJob, selection: FileSelection) {
   const { root, include = [] } = job.config
   job.onProgress({ phase: 'tree', bytes: 0 })
   const tree = openWriter(job, 'tree.tar', 'tree', SEGMENT_BYTES)
@@ -60,7 +62,7 @@ async function storeTree(job: FilesBackupJob) {
       root,
       report,
       signal: job.signal,
-      selection: createFileSelection(job.config),
+      selection,
       isStored: (identity) => tree.has(identity) && index.has(identity),
       onWarnings: (warnings) => changed.add(warnings),
     })
@@ -77,6 +79,7 @@ async function storeTree(job: FilesBackupJob) {
     }
     tree.append(END_OF_ARCHIVE)
     const artifacts = (await Promise.all([tree.end(), index.end()])).flat()
+    await reportForeignFiles(root, selection, report)
     const warnings = changed.listWarnings()
     const unmatched = include.filter((pattern) => !report.matched.has(pattern))
     if (unmatched.length > 0) warnings.push(`no file matches these include patterns: ${unmatched.join(', ')}`)

@@ -4,7 +4,8 @@ import { readChunks } from '../../process/watchdog.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
 import { filterItems } from '../kit/sorted-index.ts'
 import { filterRequestedEntries, resolveRequestedPaths, type TreeReadJob } from './extract.ts'
-import { formatPath, toFsPath } from './paths.ts'
+import { isOwnFolder } from './own-folders.ts'
+import { type BytePath, formatPath, isWithin, toFsPath } from './paths.ts'
 import { SecretScanner } from './secrets.ts'
 import {
   createWalkReport,
@@ -52,8 +53,14 @@ export async function createComparison(
 /** Yields the effect of the restore on each path except the root, with each directory before its contents. */
 export async function* listChanges({ root, selection, recorded, requested, readIndex }: TreeComparison): AsyncGenerator<TreeChange> {
   const live = (await statIfExists(root, '.')) && filterItems(statTree(root, selection), ({ path }) => requested.isExtracted(path))
+  let ownFolder: BytePath | undefined
   for await (const { key, expected, actual } of joinTrees(filterRequestedEntries(readIndex(), requested), live)) {
-    if (key === '.') continue
+    if (key === '.' || (ownFolder !== undefined && isWithin(key, ownFolder))) continue
+    // The recovery point has a path that is now Holdfast's own storage.
+    if (!actual && (expected?.type === 'folder' || !key.includes('/')) && (await isOwnFolder(root, selection, key))) {
+      ownFolder = key
+      continue
+    }
     if (expected) yield await compareEntry(root, expected, actual)
     else if (actual && requested.isRequested(key)) {
       const isKept = (await wasOmitted(root, recorded, actual)) || (await isSecret(root, selection, actual))

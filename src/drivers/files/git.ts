@@ -5,9 +5,10 @@ import { join, relative } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { run, type RunResult } from '../../process/run.ts'
 import type { FilesSourceConfig } from './config.ts'
+import { isInOwnFolder } from './own-folders.ts'
 import { type BytePath, formatPathList, fromText, toBytes, toText } from './paths.ts'
 import { detectSecret, MAX_BUFFERED_SCAN_BYTES } from './secrets.ts'
-import { createFileSelection, isSelectedByName } from './selection.ts'
+import { type FileSelection, isSelectedByName } from './selection.ts'
 
 const TIMEOUT_MS = 120_000
 /** Environment for git that disables credential prompts, because backups run unattended. */
@@ -68,15 +69,19 @@ async function listChangedPaths({ root, top, git }: GitRepository): Promise<Byte
 }
 
 /** Commits the changed files of the source, and pushes if `git.push` is set. Returns warnings for files with secrets and a failed push. */
-export async function commitTree(config: FilesSourceConfig, repository: GitRepository, id: string): Promise<string[]> {
+export async function commitTree(
+  config: FilesSourceConfig,
+  selection: FileSelection,
+  repository: GitRepository,
+  id: string,
+): Promise<string[]> {
   const { git } = repository
   const { message, push } = config.git
-  // Apply the same rules as the backup, because a pushed secret cannot be taken back.
-  const selection = createFileSelection(config)
   const paths: BytePath[] = []
   const secrets: BytePath[] = []
   for (const path of await listChangedPaths(repository)) {
-    if (!isSelectedByName(selection, path, 'file')) continue
+    // Apply the same rules as the backup, because a pushed secret cannot be taken back.
+    if (!isSelectedByName(selection, path, 'file') || (await isInOwnFolder(config.root, selection, path))) continue
     if (selection.isScanned(path) && (await mayContainSecret(join(config.root, toText(path))))) secrets.push(path)
     else paths.push(path)
   }

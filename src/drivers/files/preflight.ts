@@ -6,19 +6,21 @@ import { requiredCheck, warningCheck } from '../kit/checks.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { findGitRepository } from './git.ts'
 import { gpgCommand } from './gpg.ts'
-import { createFileSelection, createWalkReport, walkTree } from './selection.ts'
+import { openFileSelection } from './own-folders.ts'
+import { createWalkReport, walkTree } from './selection.ts'
 
 /** Maximum number of files to inspect in the checks before a backup. The limit keeps the checks fast for a large directory tree. */
 const MAX_SAMPLED_FILES = 50_000
 
-export async function preflight({ config, signal, onProgress }: Job<FilesSourceConfig>): Promise<PreflightResult> {
+export async function preflight(job: Job<FilesSourceConfig>): Promise<PreflightResult> {
+  const { config, signal, onProgress } = job
   onProgress({ phase: 'preflight' })
   const { root, include, gpg } = config
   const versions = { tar: await getTarVersion(signal) }
   const report = createWalkReport()
   let files = 0
   let estimateBytes = 0
-  for await (const { stat } of walkTree(root, createFileSelection(config), report)) {
+  for await (const { stat } of walkTree(root, await openFileSelection(job), report)) {
     signal.throwIfAborted()
     if (!stat.isFile()) continue
     files += 1

@@ -8,8 +8,9 @@ import { recordChange } from '../kit/confirm-in-place.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { createComparison, listChanges } from './diff.ts'
 import { extractTree, getTreePath, requireSpace, streamIndex } from './extract.ts'
+import { openFileSelection } from './own-folders.ts'
 import { formatPath, isWithin } from './paths.ts'
-import { createFileSelection, SELECT_ALL } from './selection.ts'
+import { SELECT_ALL } from './selection.ts'
 import { identifyDestination, inspectDestination, removeEmptyKeptDir, removeStagingDir, stageTree } from './staging.ts'
 import { commitStagedTree, requireEmpty, resolveMode } from './swap.ts'
 
@@ -74,7 +75,7 @@ export const inPlace: InPlace<FilesSourceConfig, string> = {
 
   async diff(job) {
     const { root } = await inspectDestination(job.config.root)
-    const comparison = await createComparison(job, root, createFileSelection(job.config), () => streamIndex(job))
+    const comparison = await createComparison(job, root, await openFileSelection(job), () => streamIndex(job))
     const diff: RestoreDiff = { target: root, added: 0, changed: 0, removed: 0, same: 0, changes: [] }
     for await (const { change, entry, reason } of listChanges(comparison)) {
       if (change === 'kept' || (change === 'removed' && resolveMode(job.options) !== 'replace')) continue
@@ -88,6 +89,6 @@ export const inPlace: InPlace<FilesSourceConfig, string> = {
     return { database: destination.root, staged: await stageTree(job, destination), bytes: job.manifest.sizeBytes }
   },
 
-  commit: (job, token) => commitStagedTree(job, job.config.root, createFileSelection(job.config), token),
+  commit: async (job, token) => commitStagedTree(job, job.config.root, await openFileSelection(job), token),
   rollback: async ({ config, manifest }) => removeStagingDir(await inspectDestination(config.root), manifest.id),
 }

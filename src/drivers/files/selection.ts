@@ -21,6 +21,7 @@ import {
   toFsPath,
 } from './paths.ts'
 import { secretNameReason } from './secrets.ts'
+import { OWN_STORAGE } from '../kit/own-storage.ts'
 import type { TarMemberType } from '../kit/tar-reader.ts'
 
 export interface FileSelection {
@@ -28,6 +29,8 @@ export interface FileSelection {
   include?: PathPatterns
   /** Returns the reason for excluding a path and its descendants from the backup, or undefined if the path is not excluded. */
   findExclusion(path: BytePath, type: TarMemberType | undefined): OmissionReason | undefined
+  /** True if the path is Holdfast's own storage. `has` tells whether it is a directory with a file of that name. */
+  isOwnStorage?(path: BytePath, has: (name: string) => boolean): boolean
   /** True if the file's content must be scanned for secrets. */
   isScanned(path: BytePath): boolean
   /** The accepted range of modification times, in nanoseconds since the Unix epoch. */
@@ -88,9 +91,11 @@ export interface WalkReport {
   omissions: OmissionCollector
   /** The `include` patterns that matched at least one path. */
   matched: Set<string>
+  /** The paths that were left out as Holdfast's own storage. */
+  ownFolders: BytePath[]
 }
 
-export const createWalkReport = (): WalkReport => ({ omissions: createOmissions(), matched: new Set() })
+export const createWalkReport = (): WalkReport => ({ omissions: createOmissions(), matched: new Set(), ownFolders: [] })
 
 /** A selected path and its `lstat` result. */
 export interface WalkedPath {
@@ -106,6 +111,7 @@ interface WalkFrame {
   /** True if an `include` pattern matches the directory or one of its ancestors, so that all its contents are included. */
   isIncluded: boolean
   isYielded?: boolean
+  hasFile(name: string): boolean
 }
 
 /**
@@ -138,8 +144,12 @@ export async function* walkTree(root: string, selection: FileSelection, report =
       continue
     }
     if (pattern !== undefined) report.matched.add(pattern)
-    if (type === 'folder') {
-      const opened = await openFolder(root, path, isIncluded)
+    const isOwn = (type === 'folder' || frames.length === 1) && selection.isOwnStorage?.(path, () => false)
+    const opened = type === 'folder' && !isOwn ? await openFolder(root, path, isIncluded) : undefined
+    if (isOwn || (opened && selection.isOwnStorage?.(path, opened.hasFile))) {
+      omit(OWN_STORAGE)
+      report.ownFolders.push(path)
+    } else if (type === 'folder') {
       if (opened) frames.push(opened)
       else omit(VANISHED)
       // Any other directory is yielded only if it has a selected file.
@@ -223,7 +233,7 @@ async function openFolder(root: string, path: BytePath, isIncluded: boolean): Pr
     } finally {
       entries.closeSync()
     }
-    return { folder: { path, stat, seenAt }, names: names.sort().values(), isIncluded }
+    return { folder: { path, stat, seenAt }, names: names.sort().values(), isIncluded, hasFile: (name) => names.includes(`${name}\0f`) }
   } catch (error) {
     if (isMissingPathError(error)) return undefined
     throw unreadablePathError(root, path, error)

@@ -11,9 +11,10 @@ import { resolveRunAsUser } from '../../process/launch.ts'
 import { run } from '../../process/run.ts'
 import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 
-const MARKER_FILE = '.holdfast-scratch'
+/** The file that identifies the scratch directory of a restore. */
+export const SCRATCH_MARKER_FILE = '.holdfast-scratch'
 /** The file in a scratch directory that describes a restored instance, and says when it expires. */
-export const INSTANCE_RECORD_FILE = `${MARKER_FILE}.json`
+export const INSTANCE_RECORD_FILE = `${SCRATCH_MARKER_FILE}.json`
 
 /**
  * Creates an empty temporary directory with mode 0700, and deletes any contents from an earlier attempt. Adds a marker file that identifies
@@ -28,13 +29,13 @@ export async function createMarkedDir(dir: string, osUser?: string): Promise<voi
   await mkdir(dir, { recursive: true, mode: 0o700 })
   // The directory may have existed with wider permissions.
   await chmod(dir, 0o700)
-  await writeFile(join(dir, MARKER_FILE), 'Holdfast created this folder for a restore, and deletes it with everything in it.\n')
+  await writeFile(join(dir, SCRATCH_MARKER_FILE), 'Holdfast created this folder for a restore, and deletes it with everything in it.\n')
   const user = resolveRunAsUser(osUser)
   if (user) await chown(dir, user.uid, user.gid)
 }
 
 /** Returns true if the path is a scratch directory with a marker file. */
-export const isMarkedDir = (dir: string): Promise<boolean> => pathExists(join(dir, MARKER_FILE))
+export const isMarkedDir = (dir: string): Promise<boolean> => pathExists(join(dir, SCRATCH_MARKER_FILE))
 
 /** Creates a scratch directory with a marker file if the directory is missing. An existing scratch directory keeps its contents. */
 export async function ensureMarkedDir(dir: string): Promise<void> {
@@ -52,7 +53,7 @@ export async function removeMarkedDir(dir: string): Promise<void> {
   if (!(await pathExists(dir))) return
   // The record and the marker are removed last, so that a retry after a kill still recognizes the directory.
   // Node's `rm` would list all files in memory.
-  const contents = [resolve(dir), '-mindepth', '1', '-maxdepth', '1', '!', '-name', MARKER_FILE, '!', '-name', INSTANCE_RECORD_FILE]
+  const contents = [resolve(dir), '-mindepth', '1', '-maxdepth', '1', '!', '-name', SCRATCH_MARKER_FILE, '!', '-name', INSTANCE_RECORD_FILE]
   const runOnContents = (...command: string[]) => run({ program: 'find', args: [...contents, '-exec', ...command, '--', '{}', '+'] })
   await runOnContents('rm', '-rf').catch(async () => {
     // A scratch server may have removed the permissions of its folders.
@@ -72,7 +73,7 @@ export async function requireMarkedDir(dir: string): Promise<void> {
   const stats = await lstat(dir).catch(ifMissing(undefined))
   if (!stats) return
   const entries = stats.isDirectory() ? await readdir(dir) : undefined
-  if (!entries || (entries.length > 0 && !entries.includes(MARKER_FILE)))
+  if (!entries || (entries.length > 0 && !entries.includes(SCRATCH_MARKER_FILE)))
     throw errors.sourceUnfit(`Cannot use ${dir}: it has files that do not belong to a restore`, {
       object: dir,
       next: 'choose another scratchDir, or delete the folder if it is no longer needed',

@@ -30,6 +30,7 @@ import {
   stageDirectory,
   swapDirectory,
 } from '../kit/directory-swap.ts'
+import { requireNoOwnStorage } from '../kit/own-storage.ts'
 import { unlinkShortPath } from '../kit/scratch-dir.ts'
 import { switchWalAndAwaitArchive } from './archiver-health.ts'
 import { openPresentArchive, requireContinuableArchive } from './as-of.ts'
@@ -103,6 +104,7 @@ async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Prom
       next: 'restore the primary in place, then rebuild this standby',
     })
   await requireNoMountPoint(dataDir)
+  await requireNoOwnStorage(job.ownStorage, dataDir)
   await requireReplaceableLinks(dataDir)
   await requireSameMajorVersion(dataDir, manifest)
   await requireSpace(dirname(dataDir), manifest.sizeBytes, 'move the data directory to a larger disk')

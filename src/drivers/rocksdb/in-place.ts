@@ -20,6 +20,7 @@ import {
   tryStartService,
 } from '../kit/directory-swap.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
+import { requireNoOwnStorage } from '../kit/own-storage.ts'
 import { copySiteFiles, describeFiles, listSiteFiles } from '../kit/site-files.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 import { downloadStore } from './restore.ts'
@@ -46,6 +47,7 @@ export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
     const target = await toSwapTarget(job)
     await refuseSeparateWal(job)
     await requireNoMountPoint(target.path)
+    await requireNoOwnStorage(job.ownStorage, target.path)
     await requireFreeSpace(dirname(target.path), job.manifest.sizeBytes, `restore ${path}`)
     // A configured service or dependent application is stopped later, just before the swap.
     if (!service && applications.length === 0) await requireUnused(target)

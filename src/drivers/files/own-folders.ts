@@ -1,0 +1,78 @@
+/** Leaves Holdfast's own storage out of a source's tree. */
+import { readdir, realpath } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { basename, dirname, join } from 'node:path'
+import { errors } from '../../core/errors.ts'
+import type { OmissionReason } from '../../core/omissions.ts'
+import { REPOSITORY_ID_KEY } from '../../repository/stores/repository-id.ts'
+import type { SourceContext } from '../job.ts'
+import { hasOwnMarker, isPgBackRestKey, isPrivateFolder, listOwnFolders, NO_OWN_STORAGE } from '../kit/own-storage.ts'
+import type { FilesSourceConfig } from './config.ts'
+import { type BytePath, formatPath, isWithin, joinBytePath, listAncestors, toFsPath, toText } from './paths.ts'
+import { createFileSelection, type FileSelection, isSelectedByName, type WalkReport } from './selection.ts'
+
+/** Matches what Holdfast stores directly in a repository or a scratch directory, except for restored instances. */
+const OWN_NAME = /^(holdfast|\.?holdfast-[^.]*|holdfast-repository\.json|\.uploads)$/
+
+const listNames = (root: string, folder: BytePath): Promise<string[]> =>
+  readdir(toFsPath(root, folder), { encoding: 'latin1' }).catch(() => [])
+
+/**
+ * Returns the selection of a source, without Holdfast's own storage.
+ *
+ * @throws SOURCE_UNFIT if the root is inside a repository.
+ */
+export async function openFileSelection({ config, ownStorage = NO_OWN_STORAGE }: SourceContext<FilesSourceConfig>): Promise<FileSelection> {
+  const roots = [config.root, await realpath(config.root).catch(() => config.root)].map((root) => join(root, '.'))
+  const repository = ownStorage.repositories.find((path) => roots.some((root) => isWithin(root, join(path, 'holdfast'))))
+  if (repository !== undefined)
+    throw errors.sourceUnfit(`Cannot use ${config.root} as a source: it is inside the repository ${repository}`, {
+      object: config.root,
+      next: 'to copy backups to a second place, add replicas to their sources',
+    })
+  const folders = await listOwnFolders(ownStorage)
+  // The root and the system's temporary folder are never left out as a whole.
+  const shared = [...folders, tmpdir(), ...((await listNames(config.root, '.')).includes(REPOSITORY_ID_KEY) ? roots : [])]
+  const isOwnPath = (path: string, has: (name: string) => boolean) =>
+    (folders.includes(path) && path !== tmpdir()) ||
+    (shared.includes(dirname(path)) && OWN_NAME.test(basename(path))) ||
+    ['archive.info', 'backup.info'].some((name) => isPgBackRestKey(ownStorage, join(path, name)) && has(name))
+  return {
+    ...createFileSelection(config),
+    isOwnStorage: (path, has) => hasOwnMarker(has) || roots.some((root) => isOwnPath(join(root, toText(path)), has)),
+  }
+}
+
+/** Returns true if the path is one of Holdfast's folders in the live tree. Does not check its ancestors. */
+export async function isOwnFolder(root: string, { isOwnStorage }: FileSelection, path: BytePath): Promise<boolean> {
+  if (!isOwnStorage) return false
+  if (isOwnStorage(path, () => false)) return true
+  const names = await listNames(root, path)
+  return isOwnStorage(path, (name) => names.includes(name))
+}
+
+/** Returns true if the path is or lies in one of Holdfast's folders. */
+export async function isInOwnFolder(root: string, selection: FileSelection, path: BytePath): Promise<boolean> {
+  for (const folder of [...listAncestors(path), path]) if (await isOwnFolder(root, selection, folder)) return true
+  return false
+}
+
+const FOREIGN_FILES: OmissionReason = {
+  cause: 'unavailable',
+  reason: "other files in a folder of Holdfast's own storage",
+  next: 'Move them out of that folder, or add them to exclude',
+}
+
+/** Matches the expected entries of a repository and a scratch directory. */
+const EXPECTED_NAME = /^(\.?holdfast($|-)|(pitr|rehearsal|restore|verify)-|(\.uploads|lost\+found)$)/
+
+/** Reports the user's files that were left out because they share a folder with a repository or with scratch files. */
+export async function reportForeignFiles(root: string, selection: FileSelection, { ownFolders, omissions }: WalkReport): Promise<void> {
+  for (const folder of ownFolders) {
+    const names = await listNames(root, folder)
+    const isStanza = names.includes('archive.info') || names.includes('backup.info')
+    if (isStanza || OWN_NAME.test(basename(folder)) || isPrivateFolder((name) => names.includes(name))) continue
+    const paths = names.filter((name) => !EXPECTED_NAME.test(name)).map((name) => joinBytePath(folder, name))
+    omissions.add(FOREIGN_FILES, paths.filter((path) => isSelectedByName(selection, path, 'folder')).map(formatPath))
+  }
+}
