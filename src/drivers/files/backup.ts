@@ -5,9 +5,10 @@ import { type ArchiveSection, archiveTree } from './archive.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { commitTree, findGitRepository, readGitState } from './git.ts'
 import { openEncryptedWriter, type StreamWriter } from './gpg.ts'
+import { formatMounts, listMounts } from './mounts.ts'
 import { openFileSelection, reportForeignFiles } from './own-folders.ts'
 import { type BytePath, formatPathList, MAX_LISTED_PATHS } from './paths.ts'
-import { createWalkReport, type FileSelection, selectionSettings } from './selection.ts'
+import { createWalkReport, type FileSelection, isSelectedByName, selectionSettings } from './selection.ts'
 import { END_OF_ARCHIVE, type TarWarnings } from './tar.ts'
 import { countEntry, createTreeCounts, formatIndexLine, IndexDigest } from './tree-index.ts'
 
@@ -21,12 +22,13 @@ export async function backup(job: FilesBackupJob): Promise<BackupOutput> {
   const gitWarnings = repository && config.git.commit ? await commitTree(config, selection, repository, job.request.id) : []
   const git = repository && (await readGitState(repository))
   const time = new Date().toISOString()
+  const mounts = (await listMounts(config.root)).filter((mount) => mount === '.' || isSelectedByName(selection, mount, 'folder'))
   const { artifacts, counts, digest, warnings, omissions } = await storeTree(job, selection)
   const inventory: Inventory = { tree: counts, index: { digest } }
   if (git) inventory['git'] = git
   return {
     artifacts,
-    consistency: { time, root: config.root, selection: selectionSettings(config), ...(git && { git }) },
+    consistency: { time, root: config.root, selection: selectionSettings(config), mounts: formatMounts(mounts), ...(git && { git }) },
     inventory,
     counts: { files: counts.files },
     sizeBytes: counts.bytes,

@@ -1,9 +1,11 @@
 /** Computes what a restore would change in a live directory tree, without modifying the tree. */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
+import { messageOf } from '../../core/errors.ts'
 import { readChunks } from '../../process/watchdog.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
 import { filterItems } from '../kit/sorted-index.ts'
 import { filterRequestedEntries, resolveRequestedPaths, type TreeReadJob } from './extract.ts'
+import { getRecordedMounts, listMounts } from './mounts.ts'
 import { isOwnFolder } from './own-folders.ts'
 import { type BytePath, formatPath, isWithin, toFsPath } from './paths.ts'
 import { SecretScanner } from './secrets.ts'
@@ -47,11 +49,28 @@ export async function createComparison(
   readIndex: () => AsyncIterable<TreeEntry>,
 ) {
   const requested = await resolveRequestedPaths(job.options.parts, readIndex)
-  return { root, selection, recorded: recordedSelection(job.manifest), requested, readIndex }
+  const isBelowRoot = (mount: BytePath) => mount !== '.'
+  const [mounts, recordedMounts] = [(await listMounts(root)).filter(isBelowRoot), getRecordedMounts(job.manifest).filter(isBelowRoot)]
+  return {
+    root,
+    selection,
+    recorded: recordedSelection(job.manifest),
+    requested,
+    readIndex,
+    mounts,
+    /** The backup has never seen the contents of these mounts, so a restore removes nothing from them. */
+    newMounts: mounts.filter((mount) => !recordedMounts.includes(mount)),
+    missingMounts: recordedMounts.filter((mount) => !mounts.includes(mount)),
+  }
 }
 
-/** Yields the effect of the restore on each path except the root, with each directory before its contents. */
-export async function* listChanges({ root, selection, recorded, requested, readIndex }: TreeComparison): AsyncGenerator<TreeChange> {
+/**
+ * Yields the effect of the restore on each path except the root, with each directory before its contents.
+ *
+ * @param readsContents - If false, a file of the right size counts as `same`. Never use that result to decide what to replace.
+ */
+export async function* listChanges(comparison: TreeComparison, readsContents = true): AsyncGenerator<TreeChange> {
+  const { root, selection, recorded, requested, readIndex, newMounts } = comparison
   const live = (await statIfExists(root, '.')) && filterItems(statTree(root, selection), ({ path }) => requested.isExtracted(path))
   let ownFolder: BytePath | undefined
   for await (const { key, expected, actual } of joinTrees(filterRequestedEntries(readIndex(), requested), live)) {
@@ -61,24 +80,27 @@ export async function* listChanges({ root, selection, recorded, requested, readI
       ownFolder = key
       continue
     }
-    if (expected) yield await compareEntry(root, expected, actual)
+    if (expected) yield await compareEntry(root, expected, actual, readsContents)
     else if (actual && requested.isRequested(key)) {
-      const isKept = (await wasOmitted(root, recorded, actual)) || (await isSecret(root, selection, actual))
+      const isKept =
+        newMounts.some((mount) => isWithin(key, mount)) ||
+        (await wasOmitted(root, recorded, actual)) ||
+        (await isSecret(root, selection, actual))
       yield { change: isKept ? 'kept' : 'removed', entry: actual }
     }
   }
 }
 
-async function compareEntry(root: string, entry: TreeEntry, walked: TreeEntry | undefined): Promise<TreeChange> {
+async function compareEntry(root: string, entry: TreeEntry, walked: TreeEntry | undefined, readsContents: boolean): Promise<TreeChange> {
   // The source may exclude a file now that the backup contains. It must be kept before it is overwritten, like any other.
-  const existing = walked ?? (entry.type === 'folder' ? undefined : await statEntry(root, entry.path))
+  const existing = walked ?? (await statEntry(root, entry.path))
   if (!existing) return { change: 'added', entry }
-  const reason = await describeEntryDifference(root, entry, existing)
+  const reason = (await describeEntryDifference(root, entry, existing)) ?? (readsContents ? await compareContents(root, entry) : undefined)
   return reason === undefined ? { change: 'same', entry } : { change: 'changed', entry, existing, reason }
 }
 
 /**
- * Describes how a live entry differs from the index, or returns undefined if it does not. A different modification time alone is ignored.
+ * Describes how the metadata of a live entry differs from the index, or returns undefined if it does not. A different modification time alone is ignored.
  */
 async function describeEntryDifference(root: string, expected: TreeEntry, actual: TreeEntry): Promise<string | undefined> {
   const isHardLink = expected.type === 'hard link'
@@ -89,12 +111,18 @@ async function describeEntryDifference(root: string, expected: TreeEntry, actual
     return `mode ${formatMode(actual.mode)} instead of ${formatMode(expected.mode)}`
   if (process.getuid?.() === 0 && (expected.uid !== actual.uid || expected.gid !== actual.gid))
     return `owner ${actual.uid}:${actual.gid} instead of ${expected.uid}:${expected.gid}`
+  return expected.type === 'file' && expected.size !== actual.size ? `${actual.size} bytes instead of ${expected.size}` : undefined
+}
+
+/** Reads every file, because a failing disk or an attacker changes contents without changing the size or the modification time. */
+async function compareContents(root: string, expected: TreeEntry): Promise<string | undefined> {
   if (expected.type !== 'file') return undefined
-  if (expected.size !== actual.size) return `${actual.size} bytes instead of ${expected.size}`
-  // Like rsync, assume that the content is unchanged if the size and the modification time (in nanoseconds) are equal.
-  if (expected.mtime === actual.mtime) return undefined
   const hasher = new Blake3Hasher()
-  for await (const bytes of readChunks(toFsPath(root, actual.path))) hasher.update(bytes)
+  try {
+    for await (const bytes of readChunks(toFsPath(root, expected.path))) hasher.update(bytes)
+  } catch (error) {
+    return `cannot be read: ${messageOf(error)}`
+  }
   return hasher.digest('hex') === expected.blake3 ? undefined : 'different contents'
 }
 
@@ -126,18 +154,19 @@ async function isSecret(root: string, selection: FileSelection, entry: TreeEntry
 }
 
 /**
- * Returns true if the live directory can be replaced as a whole with one rename. This is not possible if it contains files that the restore
- * must preserve, such as files that are excluded from backups or were not requested.
+ * Returns true if the live directory can be replaced as a whole with one rename. This is not possible if it contains anything that the
+ * restore must leave where it is, such as a mount, or files that are excluded from backups or were not requested.
  */
 export async function canReplaceWholeTree(comparison: TreeComparison): Promise<boolean> {
-  const walkReport = createWalkReport()
-  let all = 0
-  for await (const _ of statTree(comparison.root, SELECT_ALL, walkReport)) all += 1
-  // Start at 1, because `all` includes the root directory and the changes do not.
-  let seen = 1
-  for await (const { change } of listChanges(comparison)) {
+  if (comparison.mounts.length > 0) return false
+  // Start at 1, because the walk below includes the root directory and the changes do not.
+  let replaced = 1
+  for await (const { change } of listChanges(comparison, false)) {
     if (change === 'kept') return false
-    if (change !== 'added') seen += 1
+    if (change !== 'added') replaced += 1
   }
-  return seen === all && walkReport.omissions.list().length === 0
+  const walkReport = createWalkReport()
+  const everything = { ...SELECT_ALL, isOwnStorage: comparison.selection.isOwnStorage }
+  for await (const _ of statTree(comparison.root, everything, walkReport)) if (--replaced < 0) return false
+  return replaced === 0 && walkReport.omissions.list().length === 0
 }

@@ -15,6 +15,7 @@ import type { LiveTarget } from '../driver.ts'
 import { createMarkedDir, removeMarkedDir } from '../kit/scratch-dir.ts'
 import { filterItems } from '../kit/sorted-index.ts'
 import { extractTree, filterRequestedEntries, getTreePath, readIndexFile, type RequestedPaths, type TreeReadJob } from './extract.ts'
+import { listMounts } from './mounts.ts'
 import { compareTrees, hashTree } from './verify.ts'
 
 export interface TreeDestination {
@@ -41,7 +42,8 @@ export async function inspectDestination(path: string): Promise<TreeDestination>
       next: `mount it, or create it: mkdir -p ${dirname(root)}`,
     })
   const writable = await isAccessiblePath(dirname(root), constants.W_OK)
-  return { root, stat: found, workDir: found && (found.dev !== parent.dev || !writable) ? root : dirname(root) }
+  const isMountPoint = found?.dev !== parent.dev || (await listMounts(root)).includes('.')
+  return { root, stat: found, workDir: found && (isMountPoint || !writable) ? root : dirname(root) }
 }
 
 /**

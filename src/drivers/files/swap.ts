@@ -1,6 +1,6 @@
 /** Moves a staged tree into its destination, as a whole directory or file by file. A journal lets a retry resume after a crash. */
 import { constants } from 'node:fs'
-import { chmod, chown, copyFile, link, lstat, mkdir, readlink, rename, rmdir, stat, symlink } from 'node:fs/promises'
+import { chmod, chown, copyFile, link, lstat, mkdir, readlink, rename, rm, rmdir, stat, symlink } from 'node:fs/promises'
 import { basename } from 'node:path'
 import { errors, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
@@ -9,12 +9,24 @@ import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
 import type { InPlaceCommitResult } from '../driver.ts'
 import type { DriverRestoreOptions, RestoreJob } from '../job.ts'
 import { requireConfirmed } from '../kit/confirm-in-place.ts'
+import { requireNoOwnStorage } from '../kit/own-storage.ts'
 import { removeMarkedDir, syncFileSystem } from '../kit/scratch-dir.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { canReplaceWholeTree, createComparison, listChanges, type TreeComparison } from './diff.ts'
-import { getTreePath, readIndexFile } from './extract.ts'
-import { type BytePath, formatPath, getParent, toFsPath } from './paths.ts'
-import type { FileSelection } from './selection.ts'
+import { getIndexPath, getTreePath, readIndexFile } from './extract.ts'
+import { copyEntry, listMounts, moveEntry } from './mounts.ts'
+import {
+  type BytePath,
+  formatPath,
+  formatPathList,
+  getParent,
+  isWithin,
+  joinBytePath,
+  MAX_LISTED_PATHS,
+  toFsPath,
+  toText,
+} from './paths.ts'
+import { type FileSelection, isSelectedByName } from './selection.ts'
 import {
   ABSENT_SUFFIX,
   chooseKeptDir,
@@ -42,6 +54,8 @@ interface SwapPaths {
   tree: string
   /** The directory that receives replaced and removed files. */
   keptDir: string
+  /** The mount points below `root`. */
+  mounts: readonly BytePath[]
 }
 
 /**
@@ -64,11 +78,20 @@ export async function commitStagedTree(
   const { root } = destination
   const dir = getStagingDir(destination, manifest.id)
   const compare = () => createComparison(job, root, selection, () => readIndexFile(dir))
+  const finish = async (keptDir: string): Promise<InPlaceCommitResult> => {
+    const result = await describeSwap(root, keptDir)
+    if ((await readToken(dir)) !== token) return result
+    job.onProgress({ phase: 'compare' })
+    // An earlier attempt may have begun to remove the staging directory after its comparison.
+    const { notes = [], warnings } = (await pathExists(getIndexPath(dir))) ? await checkResult(job, await compare()) : {}
+    job.onProgress({ phase: 'clean up' })
+    await removeMarkedDir(dir)
+    return { ...result, notes: [...(result.notes ?? []), ...notes], warnings }
+  }
   let journal = await openSwapJournal(dir).read()
   if (!journal) {
     const completed = await findCompletedSwap(destination, basename(job.dir), confirm)
-    if (completed && (await readToken(dir)) === token) await removeMarkedDir(dir)
-    if (completed) return describeSwap(root, completed)
+    if (completed) return finish(completed)
     requireConfirmed(manifest, confirm, identifyDestination(destination))
     await requireToken(dir, token)
     const method = await chooseSwapMethod(job, destination, await compare())
@@ -79,14 +102,32 @@ export async function commitStagedTree(
   }
   await requireToken(dir, token)
   job.onProgress({ phase: 'swap' })
-  const paths = { root, tree: getTreePath(dir), keptDir: journal.keptDir }
+  const paths = { root, tree: getTreePath(dir), keptDir: journal.keptDir, mounts: await listMounts(root) }
   if (journal.method === 'rename') await swapWholeTree(job, paths, journal.confirmed)
   else await swapFileByFile(job, paths, await compare())
   // Remove the journal first. With a journal and a partly removed staging directory, a retry would fail although the swap is complete.
   await openSwapJournal(dir).remove()
-  job.onProgress({ phase: 'clean up' })
-  await removeMarkedDir(dir)
-  return describeSwap(root, journal.keptDir)
+  return finish(journal.keptDir)
+}
+
+/** Compares the live tree with the recovery point after the swap, and describes the mounts that differ from those of the backup. */
+async function checkResult({ signal }: SwapJob, comparison: TreeComparison): Promise<Pick<InPlaceCommitResult, 'notes' | 'warnings'>> {
+  const { root, newMounts, missingMounts } = comparison
+  const paths: BytePath[] = []
+  let count = 0
+  for await (const { change, entry } of listChanges(comparison)) {
+    signal.throwIfAborted()
+    if ((change === 'added' || change === 'changed') && ++count <= MAX_LISTED_PATHS) paths.push(entry.path)
+  }
+  const notes = [
+    ...newMounts.map((mount) => `${formatPath(mount)} was mounted after the backup, so nothing was removed from it`),
+    ...missingMounts.map((mount) => `${formatPath(mount)} is no longer a mount point. Mounting it again would hide its restored files`),
+  ]
+  const advice = `Stop the program that writes to ${root}, add it to applications in holdfast.yaml, and restore again`
+  return {
+    notes,
+    warnings: count > 0 ? [`after the restore, these files differ from the backup: ${formatPathList(paths, count)}. ${advice}`] : undefined,
+  }
 }
 
 /**
@@ -96,9 +137,26 @@ export async function commitStagedTree(
 async function chooseSwapMethod(job: SwapJob, destination: TreeDestination, comparison: TreeComparison): Promise<'rename' | 'files'> {
   const mode = resolveMode(job.options)
   if (mode === 'empty') await requireEmpty(destination, comparison)
+  if (destination.stat) await requireReplaceable(job, comparison)
   if (!comparison.requested.isWhole || destination.workDir === destination.root) return 'files'
   if (!destination.stat) return 'rename'
   return mode === 'replace' && (await canReplaceWholeTree(comparison)) ? 'rename' : 'files'
+}
+
+/** Throws SOURCE_UNFIT if the restore would move a mount or Holdfast's own storage away, to make room for another type of file. */
+async function requireReplaceable(job: SwapJob, comparison: TreeComparison): Promise<void> {
+  const { root, mounts } = comparison
+  for await (const { entry, existing } of listChanges(comparison, false)) {
+    if (!existing || existing.type === entry.type) continue
+    const path = `${root}/${formatPath(entry.path)}`
+    const mount = mounts.find((candidate) => isWithin(candidate, entry.path))
+    if (mount !== undefined)
+      throw errors.sourceUnfit(`Cannot replace ${path} with a ${entry.type}: ${root}/${formatPath(mount)} is a mount point`, {
+        object: path,
+        next: 'unmount it, or restore the other files with --part',
+      })
+    if (existing.type === 'folder') await requireNoOwnStorage(job.ownStorage, path)
+  }
 }
 
 /** Throws INPUT_INVALID if the restore would change or remove a file in the destination. */
@@ -145,7 +203,8 @@ async function swapFileByFile(job: SwapJob, paths: SwapPaths, comparison: TreeCo
     })
   })
   if (comparison.requested.isWhole && resolveMode(job.options) !== 'upsert') await applyRootModeAndOwner(comparison)
-  await syncFileSystem(root)
+  const usedMounts = comparison.mounts.filter((mount) => isSelectedByName(comparison.recorded, mount, 'folder'))
+  for (const path of [root, ...usedMounts.map((mount) => `${root}/${toText(mount)}`)]) await syncFileSystem(path)
   await writeRunMarker(keptDir, basename(job.dir))
 }
 
@@ -188,23 +247,35 @@ async function applyChanges(job: SwapJob, paths: SwapPaths, comparison: TreeComp
   // Remove directories last, deepest first. A directory that still has files outside the selection is not removed.
   for (const folder of removedFolders.reverse()) {
     await createKeptDir(paths, folder)
-    await rmdir(toFsPath(paths.root, folder)).catch(ignoreErrno('ENOTEMPTY', 'ENOENT', 'ENOTDIR'))
+    await rmdir(toFsPath(paths.root, folder)).catch(ignoreErrno('ENOTEMPTY', 'ENOENT', 'ENOTDIR', 'EBUSY'))
   }
 }
 
 async function moveIntoPlace(paths: SwapPaths, staged: TreeEntry, existing: TreeEntry | undefined): Promise<void> {
   const [from, to] = [toFsPath(paths.tree, staged.path), toFsPath(paths.root, staged.path)]
-  // The entry was already moved, with its parent directory or by an earlier attempt.
-  if (!(await pathExists(from))) return
+  // A missing entry was already moved, with its parent directory or by an earlier attempt.
+  const isStaged = await pathExists(from)
   if (staged.type === 'folder' && existing?.type === 'folder') return applyModeAndOwner(to, staged)
-  if (existing) await saveReplacedEntry(paths, staged, existing)
-  await rename(from, to).catch((error: NodeJS.ErrnoException) => {
-    if (error.code !== 'EXDEV') throw error
-    throw errors.sourceUnfit(
-      `Cannot restore ${paths.root}/${formatPath(staged.path)} in place: it is on a different file system than ${paths.root}`,
-      { object: paths.root, next: 'restore into a new folder, and copy the files that you need from there' },
-    )
+  if (existing && isStaged) await saveReplacedEntry(paths, staged, existing)
+  // The link's target may have been intact, and then is not the staged file.
+  if (staged.type === 'hard link') return replaceEntry(paths, staged, (partial) => link(toFsPath(paths.root, staged.target ?? ''), partial))
+  if (!isStaged) return
+  await rename(from, to).catch(async (error: NodeJS.ErrnoException) => {
+    if (error.code !== 'EXDEV' && error.code !== 'EBUSY') throw error
+    // A file that is a mount point itself can only be overwritten.
+    if (paths.mounts.includes(staged.path)) return copyEntry(from, to)
+    await replaceEntry(paths, staged, (partial) => copyEntry(from, partial))
   })
+}
+
+/** Creates an entry under a temporary name in its live directory, and renames it into place. */
+async function replaceEntry({ root }: SwapPaths, { path }: TreeEntry, create: (partial: string) => Promise<void>): Promise<void> {
+  const partial = toFsPath(root, joinBytePath(getParent(path), '.holdfast_restore_partial'))
+  const remove = () => rm(partial, { recursive: true, force: true })
+  await remove()
+  await create(partial)
+    .then(() => rename(partial, toFsPath(root, path)))
+    .finally(remove)
 }
 
 /**
@@ -228,7 +299,7 @@ async function saveReplacedEntry(paths: SwapPaths, staged: TreeEntry, existing: 
 async function moveToKeptDir(paths: SwapPaths, path: BytePath): Promise<void> {
   const to = await prepareKeptPath(paths, path)
   // The path may already have been moved with its parent directory.
-  await rename(toFsPath(paths.root, path), to).catch(ifMissing(undefined))
+  await moveEntry(toFsPath(paths.root, path), to).catch(ifMissing(undefined))
 }
 
 /** Returns the location at which the old version of `path` is kept, and creates the parent directories. */
