@@ -277,14 +277,36 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
     const recordedLabels = await listLabels(services, { source, repository })
     const artifacts = createArtifactSource({ store, identityFile: encryption.identityFile, findHeaders: catalog.headers(), signal })
     const previousCheckpoint = checkpoint && { checkpoint, source: artifacts }
+    const readPrevious = async () => {
+      const [previous] = (await catalog.listEarlierPoints(source, id)).toSorted(newestFirst)
+      return previous && (previous.id === base?.id ? base : catalog.findManifest(source, previous.id))
+    }
     const output = await driver.backup(
       context,
-      { id, kind, attempt, recordedLabels, saveCheckpoint, previousCheckpoint, base, baseSource: base && artifacts, snapshot },
+      {
+        id,
+        kind,
+        attempt,
+        recordedLabels,
+        saveCheckpoint,
+        previousCheckpoint,
+        base,
+        baseSource: base && artifacts,
+        readPrevious,
+        snapshot,
+      },
       sink,
     )
     const chunkIndex =
       driver.isIncremental || output.sizeBytes >= MIN_DELTA_SOURCE_BYTES ? await sink.storeChunkIndex(output.artifacts) : undefined
-    return { ...output, chunkIndex, warnings: warning ? [warning, ...output.warnings] : output.warnings, note, versions, startedAt }
+    return {
+      ...output,
+      chunkIndex,
+      warnings: warning ? [warning, ...output.warnings] : output.warnings,
+      note: note ?? output.note,
+      versions,
+      startedAt,
+    }
   })
 }
 

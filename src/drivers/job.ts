@@ -122,6 +122,8 @@ export interface BackupRequest {
   base?: Manifest
   /** Reads the artifacts of the base recovery point. Fails with KEY_MISSING on a worker that has no age identity to decrypt them. */
   baseSource?: ArtifactSource
+  /** Reads the manifest of the source's newest recovery point, to find what has disappeared since. */
+  readPrevious?(): Promise<Manifest | undefined>
   /** The snapshot to upload, as returned by `Snapshots.create`. Absent if the driver takes no snapshots. */
   snapshot?: SnapshotHandle
   /**
@@ -162,6 +164,8 @@ export interface BackupOutput {
   warnings: string[]
   /** The source data that the backup left out. Collect the omissions with `createOmissions`, and do not repeat them in `warnings`. */
   omissions?: Omission[]
+  /** Information about how the backup was taken, which does not affect the outcome of the run. */
+  note?: string
 }
 
 /** Options that narrow or redirect a restore. A driver refuses unsupported options with INPUT_INVALID. */

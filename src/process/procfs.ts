@@ -52,6 +52,24 @@ export async function readOwner(pid: number): Promise<{ uid: number; gid: number
   return typeof found === 'object' ? { uid: found.uid, gid: found.gid } : undefined
 }
 
+/** The files that a process can change through a shared memory mapping. */
+export interface MappedFiles {
+  /** Without device numbers, which differ from those of `stat` on overlayfs and Btrfs. */
+  inodes: ReadonlySet<bigint>
+  /** The start of the scan, in milliseconds since the Unix epoch. */
+  listedAt: number
+}
+
+/** Lists the shared, writable mappings of all processes that the worker may inspect. See proc_pid_maps(5). */
+export async function listMappedFiles(): Promise<MappedFiles> {
+  const [inodes, listedAt] = [new Set<bigint>(), Date.now()]
+  for (const pid of await listPids()) {
+    const maps = await readProc(readFile(`/proc/${pid}/maps`, 'latin1'))
+    if (typeof maps === 'string') for (const [, inode = 0] of maps.matchAll(/^\S+ .w.s \S+ \S+ (\d+)/gm)) inodes.add(BigInt(inode))
+  }
+  return { inodes, listedAt }
+}
+
 /**
  * Reads the /proc entries of other users' processes. Runs `program` once for each user who owns any of `pids`, as that user. Does nothing
  * unless the worker is root.

@@ -1,13 +1,29 @@
 /** Tests the files driver where names and timestamps mislead: mounts, links that leave the root, and changes that keep the times. */
-import { execFileSync } from 'node:child_process'
+import { execFileSync, spawn } from 'node:child_process'
+import { once } from 'node:events'
 import { writeFileSync } from 'node:fs'
-import { link, mkdir, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
+import { link, mkdir, readdir, readFile, rm, stat, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { afterEach, describe, expect, it } from 'vitest'
+import { afterEach, describe, expect, it, onTestFinished } from 'vitest'
+import { omissionLines } from '../../src/core/omissions.ts'
+import type { Manifest } from '../../src/core/records.ts'
 import { listMountPoints } from '../../src/drivers/kit/directory-swap.ts'
-import { contextFor } from '../conformance/driver.ts'
-import { diff, dir, driverOf, live, put, requestFor, restoreOver, root, take, text, useFolder } from '../support/files/in-place.ts'
-import { setAttribute } from '../support/files/tree.ts'
+import { contextFor, nextRequest, takePoint } from '../conformance/driver.ts'
+import {
+  diff,
+  dir,
+  driverOf,
+  live,
+  put,
+  repository,
+  requestFor,
+  restoreOver,
+  root,
+  take,
+  text,
+  useFolder,
+} from '../support/files/in-place.ts'
+import { setAttribute, waitUntilSettled } from '../support/files/tree.ts'
 
 useFolder()
 afterEach(async () => {
@@ -109,5 +125,64 @@ describe.runIf(process.getuid?.() === 0)('a restore in place of a folder with mo
     await mountTmpfs('x/volume')
     await expect((await restoreOver(manifest)).swap()).rejects.toMatchObject({ message: expect.stringContaining('is a mount point') })
     expect([await text('a'), await listMountPoints(dir)]).toEqual(['changed', [at('x/volume')]])
+  })
+})
+
+describe('a backup', () => {
+  const takeAfter = async (previous?: Manifest, config: object = {}) => {
+    await waitUntilSettled(root)
+    const base = previous?.chunkIndex ? previous : undefined
+    return takePoint(driverOf(config), repository, { ...nextRequest(), base, readPrevious: async () => previous })
+  }
+
+  it('lists the links that lead out of the root, also as a delta', async () => {
+    await put('site/a')
+    const links = { 'site/uploads': '/mnt/uploads', 'site/up': '../../sibling', 'site/b': 'a', c: at('site/a'), d: '../root/site' }
+    for (const [name, target] of Object.entries(links)) await symlink(target, at(name))
+    const full = await takeAfter()
+    const names = [`site/up -> ${dir}/sibling`, 'site/uploads -> /mnt/uploads']
+    for (const { omissions } of [full, await takeAfter(full)]) expect(omissions).toMatchObject([{ cause: 'unsupported', names }])
+  })
+
+  it('reads a file again that was changed through a mapping, even if that mapping has ended', async () => {
+    for (const name of ['mapped', 'other']) await put(name)
+    const script = `import mmap, os, sys
+memory = mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0)
+memory[0:1] = b'1'
+print(flush=True)
+sys.stdin.read()
+memory[0:1] = b'2'`
+    const writer = spawn('python3', ['-c', script, at('mapped')], { stdio: ['pipe', 'pipe', 'inherit'] })
+    onTestFinished(() => void writer.kill())
+    await once(writer.stdout, 'data')
+    const full = await takeAfter()
+    writer.stdin.end()
+    await once(writer, 'exit')
+    const delta = await takeAfter(full)
+    expect([await text('mapped'), delta.consistency['unreadFiles']]).toEqual(['2apped', 1])
+    expect(await diff(delta)).toMatchObject({ changed: 0, same: 2 })
+  })
+
+  it('reads every file if trustTimestamps is false', async () => {
+    await put('a')
+    const full = await takeAfter()
+    const deltas = [await takeAfter(full), await takeAfter(full, { trustTimestamps: false })]
+    expect(deltas.map(({ consistency }) => consistency['unreadFiles'])).toEqual([1, 0])
+  })
+
+  it.runIf(process.getuid?.() === 0)('lists a new mount once, and warns about a missing mount until it is back', async () => {
+    await put('a')
+    const first = await takeAfter()
+    await mountTmpfs('volume')
+    const mounted = await takeAfter(first)
+    expect(omissionLines(mounted.omissions)).toEqual([expect.stringMatching(/^left out \(any files that are hidden .*\): volume$/)])
+    execFileSync('umount', [at('volume')])
+    const missing = await takeAfter(await takeAfter(mounted))
+    expect(omissionLines(missing.omissions)).toEqual([expect.stringMatching(/^warning: .* no longer mounted\): volume\. Mount/)])
+    await mountTmpfs('volume')
+    await put('volume/theirs')
+    expect((await takeAfter(missing)).omissions).toEqual([])
+    await (await restoreOver(missing)).swap()
+    expect(await text('volume/theirs')).toBe('volume/theirs')
   })
 })

@@ -2,7 +2,7 @@
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { existsSync } from 'node:fs'
-import { chmod, chown, copyFile, mkdir, mkdtemp, readdir, readFile, rm, stat, symlink, truncate, writeFile } from 'node:fs/promises'
+import { chmod, chown, copyFile, link, mkdir, mkdtemp, readdir, readFile, rm, stat, symlink, truncate, writeFile } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { Readable } from 'node:stream'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
@@ -293,4 +293,19 @@ describe('a restore in place', () => {
     await commit()
     expect(await querySqlite(path, COUNT, 'PRAGMA page_size')).toBe('2000\n4096')
   })
+})
+
+it('refuses a database whose application keeps the WAL under another name, and accepts it once that WAL is gone', async () => {
+  const { root, path, backup, source } = await createDatabase()
+  const request = { context: contextFor(), manifest: await backup(), artifacts: artifacts() }
+  const otherName = join(root, 'in-container.db')
+  await link(path, otherName)
+  const application = connect(otherName)
+  await application.query(CHANGE)
+  const refusal = { code: 'SOURCE_UNFIT', message: expect.stringContaining(`process ${application.child.pid} uses it under another name`) }
+  await expect(backup()).rejects.toMatchObject(refusal)
+  await expect(source.inPlace?.preview(request)).rejects.toMatchObject(refusal)
+  application.child.stdin.end()
+  await once(application.child, 'exit')
+  expect(await backup()).toMatchObject({ inventory: { 'table accounts': { rows: 10 } } })
 })

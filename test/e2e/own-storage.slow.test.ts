@@ -5,9 +5,12 @@ import { PutObjectCommand } from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
 import type { OpenSample, SampleSource } from '../../scripts/sources/sample.ts'
+import { loadConfig } from '../../src/config/load.ts'
+import { createSilentContext } from '../../src/core/progress.ts'
 import type { PointSummary } from '../../src/core/records.ts'
+import { createServices } from '../../workers/services.ts'
 import { openShop, type Shop } from '../support/bucket.ts'
-import { answer, refusal } from '../support/cli.ts'
+import { answer } from '../support/cli.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 
 let shop: Shop
@@ -42,9 +45,9 @@ async function restoreFirstOfTwo(source: string, change: () => Promise<unknown>)
   const first = await stack.run('backup', { source })
   await change()
   const second = await stack.run('backup', { source })
-  const args = on('restore', source, first.id, '--in-place')
-  const { details } = await refusal([...args, '--confirm', 'unknown'])
-  await answer([...args, '--confirm', String(details?.['fingerprint'])])
+  const services = createServices(await loadConfig(stack.configFile), stack.client)
+  const confirm = await (await services.driver(source)).inPlace?.fingerprint(createSilentContext()).finally(() => services.close())
+  await answer(on('restore', source, first.id, '--in-place', '--confirm', confirm ?? ''))
   expect((await listPoints(source)).map(({ kind }) => kind).sort()).toEqual(['manual', 'manual', 'pre_restore'])
   for (const { id } of [first, second]) expect(await answer(on('verify', source, id))).toMatchObject({ ok: true })
   return first
@@ -53,7 +56,9 @@ async function restoreFirstOfTwo(source: string, change: () => Promise<unknown>)
 it('a restore of a bucket keeps the repository in that bucket, and restores the objects beside it', async () => {
   await putObject('backups/notes.txt', 'old')
   const { omissions } = await restoreFirstOfTwo('photos', () => putObject('backups/notes.txt', 'new'))
-  expect(omissions).toMatchObject([{ reason: "Holdfast's own storage", names: expect.arrayContaining(['backups/holdfast-repository.json']) }])
+  expect(omissions).toMatchObject([
+    { reason: "Holdfast's own storage", names: expect.arrayContaining(['backups/holdfast-repository.json']) },
+  ])
   expect(await shop.text('backups/notes.txt')).toBe('old')
 })
 

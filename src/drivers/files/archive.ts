@@ -6,6 +6,7 @@
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
 import { VANISHED } from '../../core/omissions.ts'
+import type { MappedFiles } from '../../process/procfs.ts'
 import { noteProgress } from '../../process/watchdog.ts'
 import { hashZeros } from '../kit/tar-reader.ts'
 import { type BytePath, formatPath } from './paths.ts'
@@ -20,6 +21,8 @@ export interface TreeArchiveOptions extends TarOptions {
   report?: WalkReport
   /** Returns true if the member with this identity is already stored. By default, all files are read. */
   isStored?(identity: string): boolean
+  /** These files get no identity, because a write to a mapped page that is already dirty changes no timestamp. */
+  mappedFiles?: MappedFiles
 }
 
 /** A tar member, or a section of a large member. */
@@ -74,11 +77,13 @@ interface PlannedPath {
   secret?: string
 }
 
-function planPath({ selection, linkTargets, isStored }: Archive, walked: WalkedPath): PlannedPath {
+function planPath({ selection, linkTargets, isStored, mappedFiles }: Archive, walked: WalkedPath): PlannedPath {
   const { path, stat } = walked
   const entry = entryFromStat(path, stat)
   const isScanned = entry.type === 'file' && selection.isScanned(path)
-  const identity = getIdentity(walked, isScanned)
+  // A file that changed after the mappings were listed may have been mapped since.
+  const seenAt = Math.min(walked.seenAt, mappedFiles?.listedAt ?? walked.seenAt)
+  const identity = mappedFiles?.inodes.has(stat.ino) && stat.isFile() ? undefined : getIdentity({ path, stat, seenAt }, isScanned)
   // The creation time tells a recycled inode number from the deleted file that had it.
   const inode = entry.type === 'file' && stat.nlink > 1n ? `${stat.dev}:${stat.ino}:${stat.birthtimeNs}` : undefined
   if (inode !== undefined) {

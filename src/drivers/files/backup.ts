@@ -1,14 +1,18 @@
 /** Backs up a directory tree as a tar archive, an index and summary counts. The artifacts are streamed without temporary files. */
+import { readlink, realpath } from 'node:fs/promises'
+import { resolve } from 'node:path'
+import type { OmissionReason } from '../../core/omissions.ts'
 import type { Inventory } from '../../core/records.ts'
+import { listMappedFiles } from '../../process/procfs.ts'
 import type { BackupJob, BackupOutput } from '../job.ts'
 import { type ArchiveSection, archiveTree } from './archive.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { commitTree, findGitRepository, readGitState } from './git.ts'
 import { openEncryptedWriter, type StreamWriter } from './gpg.ts'
-import { formatMounts, listMounts } from './mounts.ts'
+import { compareMounts } from './mounts.ts'
 import { openFileSelection, reportForeignFiles } from './own-folders.ts'
-import { type BytePath, formatPathList, MAX_LISTED_PATHS } from './paths.ts'
-import { createWalkReport, type FileSelection, isSelectedByName, selectionSettings } from './selection.ts'
+import { type BytePath, formatPath, formatPathList, getParent, isWithin, MAX_LISTED_PATHS, toFsPath, toText } from './paths.ts'
+import { createWalkReport, type FileSelection, selectionSettings, type WalkReport } from './selection.ts'
 import { END_OF_ARCHIVE, type TarWarnings } from './tar.ts'
 import { countEntry, createTreeCounts, formatIndexLine, IndexDigest } from './tree-index.ts'
 
@@ -22,19 +26,25 @@ export async function backup(job: FilesBackupJob): Promise<BackupOutput> {
   const gitWarnings = repository && config.git.commit ? await commitTree(config, selection, repository, job.request.id) : []
   const git = repository && (await readGitState(repository))
   const time = new Date().toISOString()
-  const mounts = (await listMounts(config.root)).filter((mount) => mount === '.' || isSelectedByName(selection, mount, 'folder'))
-  const { artifacts, counts, digest, warnings, omissions } = await storeTree(job, selection)
+  const report = createWalkReport()
+  const mounts = await compareMounts(config.root, selection, await job.request.readPrevious?.(), report.omissions)
+  const { artifacts, counts, digest, warnings, unreadFiles } = await storeTree(job, selection, report)
+  const readAll = `To read every file, set sources.${job.source}.trustTimestamps to false`
   const inventory: Inventory = { tree: counts, index: { digest } }
   if (git) inventory['git'] = git
   return {
     artifacts,
-    consistency: { time, root: config.root, selection: selectionSettings(config), mounts: formatMounts(mounts), ...(git && { git }) },
+    consistency: { time, root: config.root, selection: selectionSettings(config), ...mounts, unreadFiles, ...(git && { git }) },
     inventory,
     counts: { files: counts.files },
     sizeBytes: counts.bytes,
     fileCount: counts.files,
     warnings: [...gitWarnings, ...warnings],
-    omissions,
+    omissions: report.omissions.list(),
+    note:
+      unreadFiles > 0
+        ? `${unreadFiles} of ${counts.files} files were not read, because their timestamps are unchanged. ${readAll}`
+        : undefined,
   }
 }
 
@@ -49,23 +59,26 @@ const PROGRESS_BYTES = 8 * 1024 * 1024
 const PROGRESS_FILES = 2000
 
 /** Uploads the archive and its index at the same time. */
-async function storeTree(job: FilesBackupJob, selection: FileSelection) {
-  const { root, include = [] } = job.config
+async function storeTree(job: FilesBackupJob, selection: FileSelection, report: WalkReport) {
+  const { root, include = [], trustTimestamps } = job.config
+  const findOutsideTarget = await openLinkCheck(root)
+  const mappedFiles = await listMappedFiles()
   job.onProgress({ phase: 'tree', bytes: 0 })
   const tree = openWriter(job, 'tree.tar', 'tree', SEGMENT_BYTES)
   const index = openWriter(job, 'index.jsonl', 'index')
-  const report = createWalkReport()
   const changed = new ChangedFiles()
   const digest = new IndexDigest()
   const counts = createTreeCounts()
   let reported = { ...counts }
+  let unreadFiles = 0
   try {
     const sections = archiveTree({
       root,
       report,
       signal: job.signal,
       selection,
-      isStored: (identity) => tree.has(identity) && index.has(identity),
+      mappedFiles,
+      isStored: (identity) => trustTimestamps && tree.has(identity) && index.has(identity),
       onWarnings: (warnings) => changed.add(warnings),
     })
     for await (const section of sections) {
@@ -75,6 +88,8 @@ async function storeTree(job: FilesBackupJob, selection: FileSelection) {
       await index.drain()
       digest.add(section.entry)
       countEntry(counts, section.entry)
+      if (section.isStored && section.entry.type === 'file') unreadFiles += 1
+      if (section.entry.type === 'link') report.omissions.add(OUTSIDE_LINK, await findOutsideTarget(section.entry.path))
       if (counts.bytes - reported.bytes <= PROGRESS_BYTES && counts.files - reported.files <= PROGRESS_FILES) continue
       reported = { ...counts }
       job.onProgress({ phase: 'tree', bytes: counts.bytes })
@@ -86,10 +101,26 @@ async function storeTree(job: FilesBackupJob, selection: FileSelection) {
     const unmatched = include.filter((pattern) => !report.matched.has(pattern))
     if (unmatched.length > 0) warnings.push(`no file matches these include patterns: ${unmatched.join(', ')}`)
     if (counts.files === 0) warnings.push('there was no file to back up')
-    return { artifacts, counts, digest: digest.hex(), warnings, omissions: report.omissions.list() }
+    return { artifacts, counts, digest: digest.hex(), warnings, unreadFiles }
   } catch (error) {
     await Promise.all([tree.abort(error), index.abort(error)])
     throw error
+  }
+}
+
+const OUTSIDE_LINK: OmissionReason = {
+  cause: 'unsupported',
+  reason: 'the targets of links that lead out of the root',
+  next: 'To back up a target, add a source for it',
+}
+
+/** Returns a function that describes a link as `name -> target` if its target is outside `root`, and otherwise returns nothing. */
+async function openLinkCheck(root: string): Promise<(link: BytePath) => Promise<string[]>> {
+  const roots = [resolve(root), await realpath(root).catch(() => root)]
+  return async (link) => {
+    const text = await readlink(toFsPath(root, link)).catch(() => '')
+    const target = resolve(roots.at(-1) ?? root, toText(getParent(link)), text)
+    return roots.some((folder) => isWithin(target, folder)) ? [] : [`${formatPath(link)} -> ${target}`]
   }
 }
 

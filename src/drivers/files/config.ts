@@ -32,6 +32,10 @@ export const filesSource = z.strictObject({
   exclude: globs.default([]).describe('files to exclude, in the same syntax as include'),
   maxAge: duration.optional().describe('back up only files modified within this period, like 30d'),
   minAge: duration.optional().describe('back up only files unmodified for this period, such as rotated logs'),
+  trustTimestamps: z
+    .boolean()
+    .default(true)
+    .describe('skip files whose size and timestamps are unchanged; if false, a delta reads every file'),
   secrets: z
     .strictObject({
       exclude: globs.default(SECRET_NAMES).describe('file names to exclude because they contain secrets'),

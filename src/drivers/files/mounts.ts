@@ -1,10 +1,12 @@
 /** Tracks the mount points in a source's tree, and moves files across them. */
-import { realpath, rename, rm } from 'node:fs/promises'
+import { readdir, realpath, rename, rm } from 'node:fs/promises'
 import { relative } from 'node:path'
+import type { OmissionCollector, OmissionReason } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import { listMountPoints } from '../kit/directory-swap.ts'
-import { type BytePath, fromText, toText } from './paths.ts'
+import { type BytePath, formatPath, fromText, toFsPath, toText } from './paths.ts'
+import { type FileSelection, isSelectedByName } from './selection.ts'
 
 /** Lists the mount points in a tree, including bind mounts. The result has `.` if the root itself is one. */
 export async function listMounts(root: string): Promise<BytePath[]> {
@@ -13,11 +15,38 @@ export async function listMounts(root: string): Promise<BytePath[]> {
   return [...mounts].map((mount) => fromText(relative(resolved, mount) || '.'))
 }
 
-/** Returns the value of `consistency.mounts` in a manifest. */
-export const formatMounts = (mounts: readonly BytePath[]): string[] => mounts.map(toText)
+/** Returns the mount points that a backup read, or with `missingMounts` those that it expected and did not find. */
+export const getRecordedMounts = ({ consistency }: Manifest, field: 'mounts' | 'missingMounts' = 'mounts'): BytePath[] =>
+  ((consistency[field] ?? []) as string[]).map(fromText)
 
-/** Returns the mount points that a backup recorded. */
-export const getRecordedMounts = ({ consistency }: Manifest): BytePath[] => ((consistency['mounts'] ?? []) as string[]).map(fromText)
+const UNMOUNTED: OmissionReason = {
+  cause: 'unavailable',
+  reason: 'file systems that an earlier backup read, and that are no longer mounted',
+  next: 'Mount them again, or remove or exclude their folders',
+}
+const COVERED: OmissionReason = { cause: 'unsupported', reason: 'any files that are hidden by a mount that is new since the last backup' }
+
+/**
+ * Records an omission for each mount that came or went since the `previous` backup. A missing mount is reported again by each backup for as
+ * long as its folder is empty.
+ *
+ * @returns The fields for the manifest's `consistency`.
+ */
+export async function compareMounts(root: string, selection: FileSelection, previous: Manifest | undefined, omissions: OmissionCollector) {
+  const isSelected = (mount: BytePath) => mount === '.' || isSelectedByName(selection, mount, 'folder')
+  const mounts = (await listMounts(root)).filter(isSelected)
+  const missing: BytePath[] = []
+  if (previous?.consistency['root'] === root) {
+    const [read, stillExpected] = [getRecordedMounts(previous), getRecordedMounts(previous, 'missingMounts')]
+    for (const mount of [...read, ...stillExpected].filter((path) => isSelected(path) && !mounts.includes(path))) {
+      const names = await readdir(toFsPath(root, mount)).catch(() => undefined)
+      if (read.includes(mount) || names?.length === 0) missing.push(mount)
+    }
+    omissions.add(UNMOUNTED, missing.map(formatPath))
+    omissions.add(COVERED, mounts.filter((mount) => !read.includes(mount) && !stillExpected.includes(mount)).map(formatPath))
+  }
+  return { mounts: mounts.map(toText), missingMounts: missing.map(toText) }
+}
 
 /** Copies a file or a tree with all attributes. The paths go through stdin, because they need not be valid UTF-8. */
 export async function copyEntry(from: string, to: string): Promise<void> {

@@ -10,7 +10,7 @@ import { requireManifestPart, sumFacts } from '../kit/manifest.ts'
 import { createMarkedDir, removeMarkedDir } from '../kit/scratch-dir.ts'
 import { type SqliteConfig, sqlCheckSchema } from './config.ts'
 import { inPlace } from './in-place.ts'
-import { copyDatabase, inspectDatabase } from './live-database.ts'
+import { copyDatabase, inspectDatabase, requireSharedWal } from './live-database.ts'
 import { runSqlite, type SqliteJob } from './sqlite3.ts'
 import { DATABASE_PART, readInventory, verifyCopy } from './verify.ts'
 
@@ -25,6 +25,7 @@ export const driver: Driver<SqliteConfig> = {
   inPlace,
 
   async preflight(job) {
+    await requireSharedWal(job.config.path)
     const { version, isWal, bytes } = await inspectDatabase(job)
     const detail = isWal ? 'WAL' : `rollback journal: a backup blocks writers for up to ${job.config.maxWriterPause}`
     const journalMode = adviceCheck('journal mode', isWal, detail, 'run PRAGMA journal_mode=WAL, if the application supports it')

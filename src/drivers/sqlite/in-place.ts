@@ -16,7 +16,7 @@ import { requireFreeSpace } from '../kit/free-space.ts'
 import { requireManifestPart } from '../kit/manifest.ts'
 import { createMarkedDir, removeMarkedDir, syncFileSystem } from '../kit/scratch-dir.ts'
 import type { SqliteConfig } from './config.ts'
-import { copyDatabase, inspectDatabase, requireNotOpen, statDatabase } from './live-database.ts'
+import { copyDatabase, inspectDatabase, requireNotOpen, requireSharedWal, statDatabase } from './live-database.ts'
 import { immutableUri, runSqlite, type SqliteJob } from './sqlite3.ts'
 import { DATABASE_PART, verifyCopy } from './verify.ts'
 
@@ -38,6 +38,7 @@ export const inPlace: InPlace<SqliteConfig, { restoreId: string }> = {
     const dir = dirname(path)
     if (!(await pathExists(dir)))
       throw errors.sourceUnfit(`Cannot restore ${path}: its directory does not exist`, { object: dir, next: `mount or create ${dir}` })
+    await requireSharedWal(path)
     await requireFreeSpace(dir, 2 * job.manifest.sizeBytes + ((await statDatabase(path))?.size ?? 0), `restore ${path}`)
   },
 

@@ -1,12 +1,13 @@
 /** Inspects and copies a database that other processes may be using. */
 import type { Stats } from 'node:fs'
-import { readdir, readlink, stat, writeFile } from 'node:fs/promises'
+import { open, readdir, readlink, realpath, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname } from 'node:path'
 import { pathToFileURL } from 'node:url'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
 import { DENIED, listPids, readProc } from '../../process/procfs.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { listMountPoints } from '../kit/directory-swap.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
 import { runSqlite, type SqliteJob } from './sqlite3.ts'
 
@@ -82,4 +83,54 @@ async function refersTo(descriptor: string, path: string, file: Stats | undefine
   // A process in a container may see the same file under another directory.
   const opened = await readProc(stat(descriptor))
   return opened !== DENIED && opened?.dev === file.dev && opened.ino === file.ino
+}
+
+/**
+ * Throws SOURCE_UNFIT if the application keeps the database's WAL in another place than the worker would. That happens if it opens the file
+ * under another name: by a hard link, or in a container that has only this file mounted. Commits in that WAL are invisible to the worker.
+ * Call this before SQLite opens the file.
+ *
+ * @see https://www.sqlite.org/howtocorrupt.html, section "Multiple links to the same file"
+ */
+export async function requireSharedWal(configuredPath: string): Promise<void> {
+  const file = await statDatabase(configuredPath)
+  if (!file) return
+  const path = await realpath(configuredPath)
+  if (!(await isInWalMode(path))) return
+  const pid = await findUserOfOtherWal(path, file)
+  if (pid === undefined && !(await listMountPoints(path)).includes(path)) return
+  const reason =
+    pid === undefined ? 'only this file is mounted, without its WAL' : `process ${pid} uses it under another name, with its own WAL`
+  throw errors.sourceUnfit(`Cannot use ${configuredPath}: ${reason}`, {
+    object: configuredPath,
+    next: "give the application and the worker the database's whole directory instead of the single file, and use the same file name in both",
+  })
+}
+
+/** Byte 18 of the header is the write version, which is 2 in WAL mode. */
+async function isInWalMode(path: string): Promise<boolean> {
+  const handle = await open(path)
+  const { buffer } = await handle.read(Buffer.alloc(1), 0, 1, 18).finally(() => handle.close())
+  return buffer[0] === 2
+}
+
+async function findUserOfOtherWal(path: string, file: Stats): Promise<number | undefined> {
+  const identify = async (name: string) => {
+    const stats = await readProc(stat(name))
+    return stats && stats !== DENIED ? `${stats.dev} ${stats.ino} ${stats.birthtimeMs}` : undefined
+  }
+  for (const pid of await listPids()) {
+    const names = await readProc(readdir(`/proc/${pid}/fd`))
+    const descriptors = (Array.isArray(names) ? names : []).map((name) => `/proc/${pid}/fd/${name}`)
+    const targets = await Promise.all(descriptors.map((descriptor) => readProc(readlink(descriptor))))
+    for (const [index, target] of targets.entries()) {
+      if (typeof target !== 'string' || !target.endsWith('-wal')) continue
+      const [wal = '', database] = [descriptors[index], descriptors[targets.indexOf(target.slice(0, -4))]]
+      if (!database || (await identify(database)) !== `${file.dev} ${file.ino} ${file.birthtimeMs}`) continue
+      // The application may close the database and create a new WAL at any time, so its descriptor is checked before and after.
+      const [before, own, after] = [await identify(wal), await identify(`${path}-wal`), await identify(wal)]
+      if (before !== undefined && before === after && before !== own && (await readProc(readlink(wal))) === target) return pid
+    }
+  }
+  return undefined
 }

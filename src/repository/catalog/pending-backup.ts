@@ -61,8 +61,6 @@ export type StagedBackup = BackupOutput & {
   completedAt?: string
   imported?: Manifest['imported']
   chunkIndex?: Manifest['chunkIndex']
-  /** The routine reason why the backup is not a delta. */
-  note?: string
 }
 
 type BackupAttempt = { source: string; id: string; attempt: number }
