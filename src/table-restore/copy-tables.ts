@@ -115,14 +115,20 @@ async function planAndWrite(sessions: TableRestoreSessions, tables: readonly Tab
   const allRows = planned.flatMap(({ selections }) => selections)
   if (isSuperuser) await requireLiveDiskSpace(sessions, allRows)
   // Up to this line, the live database was only read.
-  if (isSuperuser || !triggers) await live.query(NO_EVENT_TRIGGERS)
+  if (isSuperuser) await live.query(NO_EVENT_TRIGGERS)
+  const altersTriggers = !isSuperuser && !triggers && (await live.query(NO_EVENT_TRIGGERS).then(() => false, isPermissionDenied))
   const all: PreparedTable[] = []
   for (const { selections, ...table } of planned)
     all.push({ ...table, rows: await Array.fromAsync(selections, (rows) => stageRows(sessions, rows)) })
   for (const { plan } of all) await advanceSequences(sessions, plan)
   const warnings = [...related.tables.map(({ loss }) => `${loss}, and was not copied back`), ...related.warnings]
   const relatedTables = related.tables.length > 0 ? related.tables.map(({ table }) => table.name) : undefined
-  return writeTables(live, all, { ...options, isSuperuser, losses: { warnings, relatedTables } })
+  return writeTables(live, all, { ...options, isSuperuser, altersTriggers, losses: { warnings, relatedTables } })
+}
+
+function isPermissionDenied(error: pg.DatabaseError): true {
+  if (error.code !== '42501') throw error
+  return true
 }
 
 /** The next step to suggest if the live database rejects the restored rows, keyed by SQLSTATE. */

@@ -17,6 +17,8 @@ export interface StagedRows {
   count: number
   /** The statement that inserts the staged rows into the target table. */
   insert: string
+  /** A query that returns one row for each staged row that the open transaction has not written to the target table with the same values. */
+  findDifferences: string
   partitionChanges?: PartitionChanges | undefined
 }
 
@@ -69,8 +71,11 @@ export async function stageRows({ restored, live }: TableRestoreSessions, rows: 
   )
   const values = `select (r).* from (select line::${lines}_row as r from ${lines} offset 0) parsed`
   const columnList = names.length > 0 ? `(${names.join(', ')})` : ''
+  const digest = `hashtextextended(${buildRowTextSql(names)} collate "C", 0)`
   return {
     count,
+    // The age of a row is at most zero if this transaction, a subtransaction or a later transaction wrote it.
+    findDifferences: `select ${digest} from (${values}) t except all select ${digest} from ${name} t where age(t.xmin) <= 0`,
     partitionChanges,
     insert: `insert into ${name} ${columnList} overriding system value ${values}${isMerged ? ' on conflict do nothing' : ''}`,
   }

@@ -15,6 +15,7 @@ import { applyGrants } from './privileges.ts'
 import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from './run-as-owner.ts'
 import { LIVE_LOCK_TIMEOUT } from './sessions.ts'
 import type { StagedRows } from './stage-rows.ts'
+import { changedRowsError, disableTriggers, listLiveTriggers, requireNoRelatedInserts } from './triggers.ts'
 
 export type CopiedTables = Omit<CopyBackResult, 'source' | 'instance'>
 
@@ -24,7 +25,7 @@ export interface PreparedTable extends TableDdl {
 }
 
 export interface TransactionOptions {
-  /** If false, triggers do not fire for the inserted rows. Disabling triggers requires a superuser. */
+  /** If false, triggers do not fire for the inserted rows. */
   triggers: boolean
   /** Path of the file that records the transaction ID before the commit. All attempts of a run must use the same path. */
   receipt: string
@@ -34,6 +35,8 @@ export interface TransactionOptions {
 
 interface WriteTablesOptions extends TransactionOptions {
   isSuperuser: boolean
+  /** True if the session cannot turn triggers off, so that they must be disabled on the tables. */
+  altersTriggers: boolean
   /** The losses in other tables. They are part of the receipt, because a retry after the commit could no longer detect them. */
   losses: Pick<CopiedTables, 'warnings' | 'relatedTables'>
 }
@@ -54,7 +57,15 @@ export async function writeTables(live: Client, all: readonly PreparedTable[], o
       revokes.push(...(await grantTemporarySchemaAccess(live, getTargetOwner(plan), [plan.target, ...relations], privileges)))
     await runAsOwner(live, getTargetOwner(plan), beforeRows, { isDefinition: true })
   }
+  const enableTriggers = options.altersTriggers
+    ? await disableTriggers(
+        live,
+        all.map(({ plan }) => plan),
+      )
+    : []
   const copied = await insertRows(live, all, options)
+  for (const sql of enableTriggers) await live.query(sql)
+  if (options.triggers) await requireSameRows(live, all, options)
   for (const table of all) {
     await runAsOwner(live, getTargetOwner(table.plan), table.afterRows, { isDefinition: true })
     copied.warnings.push(...table.warnings, ...(await applyGrants(live, table)))
@@ -75,10 +86,7 @@ async function insertRows(live: Client, all: readonly PreparedTable[], { isSuper
   for (const [at, { plan, rows }] of all.entries()) {
     const { table, target, way: method } = plan
     const owner = getTargetOwner(plan)
-    const options = {
-      enableTriggers: isSuperuser && triggers,
-      bypassPolicies: isSuperuser && method === 'merge' && plan.existing.forcesPolicies,
-    }
+    const options = { enableTriggers: isSuperuser && triggers, bypassPolicies: isSuperuser && forcesPolicies(plan) }
     let inserted = 0
     for (const { insert, partitionChanges } of rows) {
       const run = () => runAsOwner(live, owner, [insert], options)
@@ -88,11 +96,25 @@ async function insertRows(live: Client, all: readonly PreparedTable[], { isSuper
     // Fire deferred triggers as late as possible, because deferred foreign keys may form a cycle.
     if (owners[at + 1] !== owner) await fireDeferredTriggers(live, owner, options)
     const skipped = rows.reduce((sum, { count }) => sum + count, 0) - inserted
-    const reason = 'a live row has the same unique value, or a trigger skipped the row'
+    const reason = 'a live row has the same unique value'
     if (skipped > 0) copied.warnings.push(`${plural(skipped, 'row')} of ${target} could not be inserted: ${reason}. ${INTO_HINT}`)
     copied.tables.push({ name: table.name, target, method, rows: inserted })
   }
   return copied
+}
+
+const forcesPolicies = (plan: TableRestorePlan): boolean => plan.way === 'merge' && plan.existing.forcesPolicies
+
+/** Throws SOURCE_UNFIT unless the live tables have every restored row with its original values. Only a trigger can change a value. */
+async function requireSameRows(live: Client, all: readonly PreparedTable[], { isSuperuser, losses }: WriteTablesOptions): Promise<void> {
+  const triggers = all.flatMap(({ plan }) => listLiveTriggers(plan))
+  if (triggers.length === 0) return
+  for (const { plan, rows } of all)
+    for (const { findDifferences } of rows) {
+      const count = await runAsOwner(live, getTargetOwner(plan), [findDifferences], { bypassPolicies: isSuperuser && forcesPolicies(plan) })
+      if (count > 0) throw changedRowsError(plan.target, count, triggers)
+    }
+  await requireNoRelatedInserts(live, losses.relatedTables ?? [], triggers)
 }
 
 /**

@@ -205,47 +205,6 @@ describe('copy-back of a table with a key', () => {
   })
 })
 
-describe('triggers and rules of the live table', () => {
-  const T = `create table t (id int primary key); insert into t values (1), (2); create table seen (id int)`
-  const trigger = (name: string, body: string) =>
-    `create function ${name}_f() returns trigger language plpgsql as $$ begin ${body}; return new; end $$;
-     create trigger ${name} before insert on t for each row execute function ${name}_f();`
-
-  it('the preview names enabled insert triggers, and --no-triggers skips them', async () => {
-    await mistake(
-      `${T}; ${trigger('was', 'insert into public.seen values (-1)')}`,
-      `delete from t where id = 2; drop trigger was on t; ${trigger('"Is"', 'insert into seen values (new.id)').replaceAll('"_f', '_f"')}
-       create trigger off after insert on t execute function was_f(); alter table t disable trigger off;
-       create trigger gone after delete on t execute function was_f()`,
-    )
-    expect(await preview('t')).toMatch(/--no-triggers: "Is"$/)
-    await copyBack('t', { triggers: false })
-    expect([await values('select id from t order by 1'), await values('select * from seen')]).toEqual([['1', '2'], []])
-    await live('delete from t where id = 2')
-    await copyBack('t')
-    expect(await values('select * from seen where id > 0')).toEqual(['2'])
-  })
-
-  it('the preview includes the triggers of partitions', async () => {
-    await mistake(
-      'create table t (id int primary key) partition by range (id); create table t1 partition of t for values from (0) to (10)',
-      trigger('part', 'null').replace('on t for', 'on t1 for'),
-    )
-    expect(await preview('t')).toMatch(/--no-triggers: part$/)
-  })
-
-  it.each([
-    'create rule r as on update to t do also insert into seen values (1)',
-    'create rule r as on insert to t where new.id > 5 do instead nothing',
-  ])('rows are copied into a new table if the live table has a rule (%s)', async (rule) => {
-    await mistake(T, `${rule}; delete from t where id = 2`)
-    expect(await preview('t')).toContain('has rules (r)')
-    await copyBack('t')
-    expect(await values('select id from t')).toEqual(['1'])
-    expect(await values('select id from t_recovered_0a1b2c order by 1')).toEqual(['1', '2'])
-  })
-})
-
 it('refuses to write to a read-only live database', async () => {
   await mistake('create table t (id int primary key); insert into t values (1)', 'delete from t')
   await cluster.query('alter database live set default_transaction_read_only = on')

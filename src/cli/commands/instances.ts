@@ -27,7 +27,7 @@ export function addInstanceCommands(program: CliCommand): void {
     .addOption(
       new Option('--only-dependents', 'recreate only those objects, for tables that exist again').conflicts(['withDependents', 'into']),
     )
-    .option('--no-triggers', 'skip triggers and foreign key checks; needs a superuser')
+    .option('--no-triggers', 'skip triggers; a superuser also skips foreign key checks')
     .option(...CREDENTIALS_OPTION)
     .option('--yes', 'do not show a preview and ask')
     .option(...REASON_OPTION)
