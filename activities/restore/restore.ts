@@ -194,7 +194,7 @@ function getDataTime(
   lastCommit?: string,
 ): string | undefined {
   if (options.toSequence !== undefined) return undefined
-  return options.to === 'latest' ? lastCommit : (options.to ?? manifest.consistency.time)
+  return options.to === 'latest' ? lastCommit : (options.to ?? manifest.consistency.dataTime ?? manifest.consistency.time)
 }
 
 function requireTableRestoreSupport(config: SourceConfig, source: string, target: RestoreTarget): void {

@@ -79,7 +79,7 @@ export function renderQuickstartConfig(parts: QuickstartConfigInputs, adjust: (c
       ...Object.fromEntries(
         Object.entries(parts.samples).map(([name, { driver, config }]) => [
           name,
-          { driver, repository: 'hot', scratchDir: common.scratchDir, ...config },
+          { driver, repository: 'hot', scratchDir: common.scratchDir, freshness: 'off', ...config },
         ]),
       ),
     },

@@ -1,5 +1,6 @@
 /** Lookups in the configuration: entries by name, and the repositories and WAL archives that belong to a source. */
 import { errors } from '../core/errors.ts'
+import { kindOfSchedule } from '../core/ids.ts'
 import { ENTRY_RANGE_PATTERN } from '../core/wal-entry-ranges.ts'
 import { listPgbackrestRepositories, type PgbackrestRepository } from '../drivers/postgres-physical/pgbackrest/repositories.ts'
 import type { Config, DrillConfig, SourceConfig } from './schema.ts'
@@ -149,4 +150,14 @@ export function listArchiveRepositories(config: Pick<Config, 'sources' | 'archiv
     listReplicaTargets(source).flatMap(({ to }) => (listReplicatedArchives(config, source, to).includes(archive) ? [to] : [])),
   )
   return [...new Set([...(primary === undefined ? [] : [primary]), ...replicas])]
+}
+
+/** Returns true if no schedule backs up the source and no limit would notice that, unless `freshness: off` says that this is intended. */
+export function isUnscheduled(config: Pick<Config, 'sources' | 'sets'>, name: string): boolean {
+  const source = getSourceConfig(config, name)
+  if (source.freshness !== undefined || source.objectives?.rpo !== undefined || ('every' in source && source.every)) return false
+  const isInScheduledSet = Object.values(config.sets).some(
+    ({ schedule, sources }) => schedule && sources.some((member) => (typeof member === 'string' ? member : member.name) === name),
+  )
+  return !isInScheduledSet && !Object.keys(source.schedules).some(kindOfSchedule)
 }

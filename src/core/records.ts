@@ -192,6 +192,8 @@ export const manifestSchema = defineRecord('manifest', {
   reference: referenceSchema.optional(),
   consistency: z.looseObject({
     time: isoTime,
+    /** Set if the source is a replica: the moment up to which it had the writes of its primary. */
+    dataTime: isoTime.optional(),
     lsn: z.string().optional(),
     timeline: z.number().int().optional(),
     systemId: z.string().optional(),
@@ -304,6 +306,8 @@ export interface PointSummary
    * recovery point, the value is `createdAt`. Otherwise the value comes from the manifest.
    */
   shrinkAcceptedUpTo?: string
+  /** As in the manifest's `consistency`. Use {@link getDataTime}. */
+  dataTime?: string
   /** Number of items that the backup left out, if any. The manifest names them. */
   omitted?: number
   /** Number of items that the backup left out because they could not be read, if any. */
@@ -332,3 +336,7 @@ export interface PointSummary
   /** IDs of the keys that signed the recovery point's manifest, verifications and holds. */
   signers?: string[]
 }
+
+/** Returns the moment (ISO 8601) that the data of a recovery point is from. For a replica, that can be long before the backup. */
+export const getDataTime = ({ dataTime, createdAt }: Pick<PointSummary, 'dataTime' | 'createdAt'>): string =>
+  dataTime !== undefined && Date.parse(dataTime) < Date.parse(createdAt) ? dataTime : createdAt

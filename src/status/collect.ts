@@ -1,7 +1,8 @@
 /** Collects the status overview from the repositories and from Temporal, for the CLI, the web UI, the API, metrics and notifications. */
 import { mapConcurrently } from '../process/concurrency.ts'
-import { listSourceRepositories } from '../config/lookup.ts'
+import { isUnscheduled, listSourceRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
+import { getMaxBackupAge } from '../config/schema/source-common.ts'
 import { listGroupSources } from '../config/sites.ts'
 import { hasErrorCode, messageOf } from '../core/errors.ts'
 import { newestFirst } from '../core/select-point.ts'
@@ -90,7 +91,8 @@ export function createOverviewCollector({ config, services, client }: CollectorO
     // The list of the latest runs is limited, so an older failure may be missing from it.
     const runs = [...temporalState.runs, ...temporalState.failures]
     const sources = await mapConcurrently(Object.entries(config.sources), async ([source, settings]): Promise<SourceFacts> => {
-      const { driver, freshness, objectives, repository } = settings
+      const { driver, objectives, repository } = settings
+      const freshness = getMaxBackupAge(settings)
       const points = omitSecondBackups(bySource.get(source) ?? [], repository).toSorted(newestFirst)
       const group = findCurrentTimeline(config, source, temporalState)
       const inspections = await inspectWal(source, { now, unusable, group, isOffline: temporalState.temporal !== undefined })
@@ -106,6 +108,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
         ...(problem !== undefined && !wal && { lossSeconds: undefined }),
         withoutSite: assessSiteLoss(config, source, { listing, inspections, unusable, now }),
         repositories,
+        ...(isUnscheduled(config, source) && { isUnscheduled: true }),
         replicas: listing.replicas[source]?.filter(({ repository }) => !unreachable.has(repository)),
         notInPrimary: isOnlyInReplica ? repository : undefined,
         ...(repositories.every((name) => unreachable.has(name)) ? { isUnknown: true } : { windowProblem: problem }),

@@ -1,7 +1,7 @@
 /** Estimates the data loss and duration of a restore to a given time. Performs no I/O. */
 import type { RecoveryWindows } from '../core/pitr-plan.ts'
 import { newestFirst } from '../core/select-point.ts'
-import type { PointSummary } from '../core/records.ts'
+import { getDataTime, type PointSummary } from '../core/records.ts'
 
 export interface RecoveryPlan {
   /** The time that the restore reaches: the target time, or the creation time of an earlier recovery point. */
@@ -39,9 +39,9 @@ export function planRecoveryToTime(
   }
   const point = before.find(({ verified }) => verified) ?? before[0]
   if (!point) return undefined
-  const lost_seconds = (at - Date.parse(point.createdAt)) / 1000
+  const lost_seconds = (at - Date.parse(getDataTime(point))) / 1000
   return {
-    restores_to: point.createdAt,
+    restores_to: getDataTime(point),
     lost_seconds,
     ...time,
     verified: point.verified,

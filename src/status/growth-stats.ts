@@ -1,5 +1,6 @@
 /** Computes statistics and alerts for the recovery points of a source. Performs no I/O. */
 import type { SourceConfig } from '../config/schema.ts'
+import { getMaxBackupAge } from '../config/schema/source-common.ts'
 import { formatBytes, parseDurationSeconds, parseSizeBytes } from '../core/format.ts'
 import type { PointKind } from '../core/ids.ts'
 import { newestFirst } from '../core/select-point.ts'
@@ -78,10 +79,12 @@ const GB = 1024 ** 3
 function thresholdAlerts(
   stats: Omit<SourceStats, 'alerts'>,
   points: readonly PointSummary[],
-  { freshness, sizeLimit, autoVerify }: AlertThresholds,
+  thresholds: AlertThresholds,
   now: number,
 ): string[] {
   const { newest_backup: newest, total_stored_bytes: stored } = stats
+  const { sizeLimit, autoVerify } = thresholds
+  const freshness = getMaxBackupAge(thresholds)
   const alerts: string[] = []
   if (freshness !== undefined && (newest === null || (now - Date.parse(newest)) / 1000 > parseDurationSeconds(freshness)))
     alerts.push(`No backup in ${parseDurationSeconds(freshness) / 3600} hours!`)

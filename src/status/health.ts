@@ -48,6 +48,7 @@ export const REASONS = {
   backupStale: { health: 'stale', kind: 'stale', topic: 'source' },
   verificationStale: { health: 'stale', kind: 'stale', topic: 'source' },
   objectiveMissed: { health: 'missed', kind: 'missed', topic: 'source' },
+  backupUnscheduled: { health: 'degraded', kind: 'schedule', topic: 'unscheduled' },
   backupIncomplete: { health: 'degraded', kind: 'run', topic: 'omissions' },
   clockWrong: { health: 'unknown', kind: 'records', topic: 'clock' },
   walUnreadable: { health: 'unknown', kind: 'wal', topic: 'log' },
@@ -268,7 +269,11 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
   else yield { ...missed, ...(verified.id === newest ? backUpAndVerify : verify) }
 }
 
-function* contentReasons({ source, newest, unavailable, futureDated = [] }: SourceFacts): Generator<SourceReason> {
+function* contentReasons({ source, newest, unavailable, futureDated = [], isUnscheduled }: SourceFacts): Generator<SourceReason> {
+  if (isUnscheduled) {
+    const detail = `Add sources.${source}.schedules to holdfast.yaml. If you start its backups yourself, set freshness to their maximum age, or to off`
+    yield { code: 'backupUnscheduled', text: 'No schedule takes backups', detail, command: 'holdfast apply' }
+  }
   if (unavailable !== undefined) {
     const text = `The newest backup skipped ${plural(unavailable, 'item')} that could not be read`
     yield { code: 'backupIncomplete', text, command: `holdfast point show ${source} ${newest}` }

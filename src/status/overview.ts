@@ -29,6 +29,8 @@ export interface SourceFacts extends SourceStatus {
   driver: string
   /** The configured maximum age of the newest recovery point, such as `25h`. */
   freshness?: string
+  /** Set if the source has neither a backup schedule nor a limit for the age of its backups. */
+  isUnscheduled?: true
   /** The source's own repository, followed by its replica repositories. */
   repositories?: string[]
   /** The state of each replica repository that answered. */

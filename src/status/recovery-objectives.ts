@@ -7,7 +7,7 @@ import { formatDuration, parseDurationSeconds } from '../core/format.ts'
 import { getWindowEnd, type RecoveryWindows } from '../core/pitr-plan.ts'
 import { newestFirst } from '../core/select-point.ts'
 import { findUnclearedFailures } from '../core/verification-failures.ts'
-import type { PointSummary, Shrink } from '../core/records.ts'
+import { getDataTime, type PointSummary, type Shrink } from '../core/records.ts'
 import { findUnacceptedShrink } from '../core/shrink.ts'
 
 /** The status of one source. `newest` and `newestVerified` are the IDs of the newest and the newest verified recovery point. */
@@ -34,7 +34,7 @@ export function computeSourceStatus(source: string, all: readonly PointSummary[]
   const points = all.filter((point) => point.source === source).sort(newestFirst)
   const newest = points[0]
   const failed = findUnclearedFailures(points).map(({ id }) => id)
-  const age = newest && (now - Date.parse(newest.createdAt)) / 1000
+  const age = newest && (now - Date.parse(getDataTime(newest))) / 1000
   return {
     source,
     points: points.length,
@@ -83,7 +83,7 @@ export function computeObjectiveStatus({ objectives, verified, restoreSeconds, w
  * @param wal - The recoverable time ranges of the WAL archive, as of its last inspection. Archiving may have stopped since then.
  */
 function estimateLossSeconds(verified: PointSummary, wal: ObservedWindows | undefined, now: number): number {
-  const sincePoint = (now - Date.parse(verified.createdAt)) / 1000
+  const sincePoint = (now - Date.parse(getDataTime(verified))) / 1000
   const ends = (wal?.windows ?? []).filter(({ isBackupOnly }) => !isBackupOnly).toSorted((a, b) => getWindowEnd(b) - getWindowEnd(a))
   const [last] = ends
   if (!wal || !last) return sincePoint

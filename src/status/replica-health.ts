@@ -1,6 +1,7 @@
 /** Decides whether the replication to a repository is overdue, and which replicas there failed verification. */
 import type { ReplicaSettings } from '../config/lookup.ts'
 import type { SourceConfig } from '../config/schema.ts'
+import { getMaxBackupAge } from '../config/schema/source-common.ts'
 import { longestInterval, parseCalendar } from '../core/schedule-calendar.ts'
 import { findReplicaLagStart } from '../core/replication-policy.ts'
 import { parseDurationSeconds } from '../core/format.ts'
@@ -33,15 +34,17 @@ const DEFAULT_REPLICATION_DELAY = '1d'
 export function computeReplicaStatus(
   { to, kinds, schedule, pgbackrestConfig }: ReplicaSettings,
   source: string,
-  { repository, freshness = DEFAULT_REPLICATION_DELAY }: SourceConfig,
+  settings: SourceConfig,
   found: ReadonlyMap<string, readonly PointSummary[]>,
 ): ReplicaStatus {
   const pointsIn = (name: string) => (found.get(name) ?? []).filter((point) => point.source === source).sort(newestFirst)
   const points = pointsIn(to)
   const [newest] = points
   const failed = findUnclearedFailures(points).map(({ id }) => id)
-  const since = findReplicaLagStart(pointsIn(repository), points, kinds)
-  const allowedSeconds = parseDurationSeconds(freshness) + (schedule ? longestInterval(parseCalendar(schedule.calendar)) : 0)
+  const since = findReplicaLagStart(pointsIn(settings.repository), points, kinds)
+  const allowedSeconds =
+    parseDurationSeconds(getMaxBackupAge(settings) ?? DEFAULT_REPLICATION_DELAY) +
+    (schedule ? longestInterval(parseCalendar(schedule.calendar)) : 0)
   return {
     repository: to,
     points: points.length,

@@ -6,7 +6,7 @@ import type { ReadinessCheck } from '../contract/failover.ts'
 import type { WalInspections } from '../contract/recovery-windows.ts'
 import { formatDuration, formatList } from '../core/format.ts'
 import { getWindowEnd, type RecoveryWindow } from '../core/pitr-plan.ts'
-import type { PointSummary } from '../core/records.ts'
+import { getDataTime, type PointSummary } from '../core/records.ts'
 import { findUnclearedFailures } from '../core/verification-failures.ts'
 import type { GroupOverview } from './failover-groups.ts'
 import { listRecoveryPoints, type PointListing } from './list-points.ts'
@@ -66,7 +66,7 @@ export function assessSiteLoss(config: Config, source: string, observation: Sour
       const points = holders.flatMap(listPoints)
       const windows = Object.keys(inspections).filter(survives).flatMap(listWindows)
       const replayable = windows.filter((window) => !window.isBackupOnly && points.some((point) => contains(window, point)))
-      const end = Math.max(...points.map(({ createdAt }) => Date.parse(createdAt)), ...replayable.map(getWindowEnd))
+      const end = Math.max(...points.map((point) => Date.parse(getDataTime(point))), ...replayable.map(getWindowEnd))
       const [upTo, lossSeconds] = [new Date(end).toISOString(), Math.max(0, now - end) / 1000]
       const detail = `from ${formatList(holders)}, up to ${upTo} (${formatDuration(lossSeconds)} ago)`
       return { site, state: 'restorable', detail, upTo, lossSeconds }

@@ -51,7 +51,14 @@ it('backs up folders that only have similar names', async () => {
 })
 
 it('leaves out only the entries of a repository or scratch directory that is the root itself', async () => {
-  await putAll('holdfast.yaml', 'holdfast-repository.json', 'holdfast/v1/a', '.uploads/a', '.holdfast-worker-0/name', 'holdfast-sqlite-a-1/a')
+  await putAll(
+    'holdfast.yaml',
+    'holdfast-repository.json',
+    'holdfast/v1/a',
+    '.uploads/a',
+    '.holdfast-worker-0/name',
+    'holdfast-sqlite-a-1/a',
+  )
   for (const own of [{ repositories: [root] }, { scratchDirs: [root] }, {}]) expect(await take(open(own))).toMatchObject({ fileCount: 1 })
 })
 

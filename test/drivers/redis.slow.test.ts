@@ -148,6 +148,14 @@ describe('a Redis server monitored by Sentinel', () => {
     return infos.map((info) => /role:(\w+)/.exec(String(info))?.[1])
   }
 
+  it('records when a replica last heard from its master', async () => {
+    const take = (server: RedisServer) => takePoint(redisDriver(redisConfig(server.url, dir)), repository, nextRequest())
+    await expect.poll(() => ask(replica.url, 'INFO', 'replication')).toContain('master_link_status:up')
+    const { time, dataTime = '' } = (await take(replica)).consistency
+    expect(Date.parse(dataTime)).toBeLessThanOrEqual(Date.parse(time))
+    expect((await take(master)).consistency.dataTime).toBeUndefined()
+  })
+
   it('is restored in place after the printed command pauses Sentinel, and remains the only master', async () => {
     await fillRedis(master.url)
     const driver = redisDriver(redisConfig(master.url, dir))

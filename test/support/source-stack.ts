@@ -130,7 +130,9 @@ async function writeConfig({ dir, kept, address, samples, sets, more, sections }
   const { hot, encryption, signing } = kept
   const scratchDir = join(dir, 'scratch')
   await mkdir(scratchDir, { mode: 0o755 })
-  const sources = Object.entries(samples).map(([name, { driver, config }]) => [name, { driver, repository: 'hot', scratchDir, ...config }])
+  // The tests start every backup themselves.
+  const common = { repository: 'hot', scratchDir, freshness: 'off' }
+  const sources = Object.entries(samples).map(([name, { driver, config }]) => [name, { driver, ...common, ...config }])
   const file = join(dir, 'holdfast.yaml')
   const config = {
     temporal: { address },

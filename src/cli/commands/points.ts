@@ -211,6 +211,7 @@ function formatManifest(manifest: Manifest): Lines {
     `${formatBytes(manifest.sizeBytes)} in ${manifest.fileCount} files, ${formatBytes(manifest.storedBytes)} compressed and encrypted`,
     delta && `${delta}; a restore reads ${formatBytes(listStoredObjects(manifest).reduce((sum, { storedBytes }) => sum + storedBytes, 0))}`,
     `consistent at ${[consistency.lsn, consistency.restorePoint, consistency.time].filter(Boolean).join(', ')}`,
+    ...(consistency.dataTime ? [`read from a replica that had all writes up to ${consistency.dataTime}`] : []),
     reference && `engine ${reference.engine}: ${reference.label}, WAL ${reference.walStart} to ${reference.walStop}`,
     ...manifest.artifacts.map((artifact) => formatArtifact(artifact, manifest.id)),
     chunkIndex && `chunk index for later deltas: ${formatBytes(chunkIndex.storedBytes)}`,

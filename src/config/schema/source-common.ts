@@ -100,6 +100,17 @@ const deltas = z
   .prefault({})
   .describe('store only the changes since the last full backup, if the driver supports it')
 
+/** The `freshness` setting. Read it with `getMaxBackupAge`. */
+export const freshnessSchema = z
+  .string()
+  .regex(/^(\d+[smhd]|off)$/, 'write a duration as a number and s, m, h or d, like 15m, or off')
+  .describe(
+    'maximum age of the data in the newest backup before holdfast status warns, like 25h; off for a source that needs no regular backups',
+  )
+
+/** Returns the `freshness` of a source as a duration, or undefined if it has no limit. */
+export const getMaxBackupAge = ({ freshness }: { freshness?: string }): string | undefined => (freshness === 'off' ? undefined : freshness)
+
 /** The settings that all sources share. Every driver includes them in its source schema. */
 export const commonSourceFields = {
   host: taskHost.optional(),
@@ -117,7 +128,7 @@ export const commonSourceFields = {
     .regex(/^([1-9][0-9]?%|off)$/, 'must be a percentage from 1% to 99%, or off')
     .default('50%')
     .describe('a larger drop in rows, keys, files or bytes raises an incident and holds an earlier backup; like 90%, or off for a cache'),
-  freshness: duration.optional().describe('maximum age of the newest backup before holdfast status warns, like 25h'),
+  freshness: freshnessSchema.optional(),
   objectives: z
     .strictObject({
       rpo: duration

@@ -13,6 +13,7 @@ import { EXTENSIONS } from '../../postgres/extensions.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
 import { type RecordedSettings, readServerSettings, storeSettings } from '../../postgres/server-settings.ts'
 import { translateLockTimeout, withReaders } from '../../postgres/snapshot-readers.ts'
+import { readStandbyDataTime } from '../../postgres/standby-lag.ts'
 import { runAllOrStop } from '../../process/concurrency.ts'
 import type { BackupJob, BackupOutput } from '../job.ts'
 import { keepDirAlive, removeAbandonedDirs } from '../kit/scratch-dir.ts'
@@ -118,9 +119,10 @@ async function backUpSnapshot(
   const omissions = createOmissions()
   const { binDir } = await resolveDumpPrograms(config, monitor)
   const info = await readDatabaseInfo(monitor)
+  const standby = info.replica ? await readStandbyDataTime(monitor, signal) : undefined
 
   return withReaders(connection, { signal, applicationName }, async ({ clients: [reader], snapshot, time, lsn }) => {
-    const warnings = new Set<string>()
+    const warnings = new Set<string>(standby?.warnings)
     const onWarning = (warning: string) => {
       // The omissions name the skipped subscriptions.
       if (/subscriptions not dumped/.test(warning)) return
@@ -174,6 +176,7 @@ async function backUpSnapshot(
       inventory,
       consistency: {
         time,
+        dataTime: standby?.dataTime,
         lsn,
         snapshot,
         ...source,

@@ -71,6 +71,7 @@ async function backUpInDirectory(job: RedisBackupJob, dir: string): Promise<Back
   const snapshot = request.snapshot ?? (await snapshots.create(job, request))
   // A root worker changes the owner of a file that it loads, which must not affect the live server's file through a hard link.
   const clone = config.load && process.getuid?.() === 0 ? copyLargeFile : linkOrCopy
+  const heardAt = await withLiveServer(job, readLastMasterContact)
   if (snapshot['file'] === undefined) await fetchByReplication(job, rdbPath(dir))
   else await clone(String(snapshot['file']), rdbPath(dir))
   job.onProgress({ phase: 'check' })
@@ -88,12 +89,13 @@ async function backUpInDirectory(job: RedisBackupJob, dir: string): Promise<Back
   })
   const graphs = inventory && config.graphs.export ? await storeGraphs(job, dir, inventory, omissions) : []
 
+  const dataTime = heardAt === undefined ? undefined : new Date(Math.min(heardAt, savedAt.getTime())).toISOString()
   const stream = Readable.from(readChunks(rdbPath(dir), job.signal))
   const artifacts = [await sink.storeChunked({ part: RDB_PART, role: 'rdb', required: true, stream }), ...graphs]
   if (users) artifacts.push(await sink.storeBytes({ part: ACL_PART, role: ACL_PART, required: true, bytes: Buffer.from(users) }))
   return {
     artifacts,
-    consistency: { time: savedAt.toISOString(), databases: after.databases, usedMemory },
+    consistency: { time: savedAt.toISOString(), dataTime, databases: after.databases, usedMemory },
     inventory: { rdb, ...inventory },
     counts: { keys: rdb.keys, ...(inventory && { 'graph nodes': sumFacts(inventory, 'graph ', 'nodes') }) },
     sizeBytes: rdb.bytes,
@@ -101,6 +103,21 @@ async function backUpInDirectory(job: RedisBackupJob, dir: string): Promise<Back
     warnings: rdb.checksum === 'off' ? ['the server writes RDB files without a checksum (rdbchecksum no)'] : [],
     omissions: omissions.list(),
   }
+}
+
+/**
+ * Returns the time, in epoch milliseconds, at which a replica last heard from its master. An idle master sends a ping every ten seconds.
+ * Returns undefined for a master.
+ *
+ * @throws SOURCE_UNFIT if the replica has lost its master since the preflight.
+ */
+async function readLastMasterContact(live: RedisClient): Promise<number | undefined> {
+  const info = await readInfo(live, 'replication')
+  if (info['role'] !== 'slave') return undefined
+  if (info['master_link_status'] === 'up') return Date.now() - 1000 * Number(info['master_last_io_seconds_ago'])
+  throw errors.sourceUnfit('Cannot back up a replica that is disconnected from its master', {
+    next: 'back up the master, or repair the replication',
+  })
 }
 
 /** Records the data of the live server that a recovery point lacks, or holds only in a form that is not compared. */

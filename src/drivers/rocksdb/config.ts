@@ -1,8 +1,14 @@
 /** Configuration schema of the `rocksdb` driver. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
+import {
+  checkNameSchema,
+  commonSourceFields,
+  freshnessSchema,
+  buildSchedulesSchema,
+  buildVerifySchema,
+} from '../../config/schema/source-common.ts'
 import { retention, getDefaultRetention } from '../../config/schema/retention.ts'
-import { command, duration, taskHost } from '../../config/schema/values.ts'
+import { command, taskHost } from '../../config/schema/values.ts'
 import type { Job } from '../job.ts'
 
 const keyCheck = z.strictObject({
@@ -29,7 +35,7 @@ export const rocksdbSource = z.strictObject({
   verify: buildVerifySchema(z.union([keyCheck, commandCheck])),
   retention: retention.prefault(getDefaultRetention('rocksdb')),
   autoVerify: commonSourceFields.autoVerify.default(true),
-  freshness: duration.default('48h').describe('maximum age of the newest backup before holdfast status warns'),
+  freshness: freshnessSchema.default('48h'),
   sizeLimit: commonSourceFields.sizeLimit.default('100GB'),
   checkpoint: z
     .strictObject({

@@ -14,6 +14,7 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     driver: manifest.driver,
     createdAt: manifest.createdAt,
     completedAt: manifest.completedAt,
+    dataTime: manifest.consistency.dataTime,
     sizeBytes: manifest.sizeBytes,
     storedBytes: manifest.storedBytes,
     fileCount: manifest.fileCount,

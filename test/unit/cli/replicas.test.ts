@@ -1,5 +1,5 @@
 /** Tests CLI output for recovery points that are in several folder repositories. */
-import { mkdir, mkdtemp, rename, rm, writeFile } from 'node:fs/promises'
+import { mkdir, mkdtemp, readFile, rename, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
@@ -21,7 +21,7 @@ beforeEach(async () => {
     repositories: { hot: { type: 'folder', path: join(dir, 'hot') }, dr: { type: 'folder', path: join(dir, 'dr') } },
     encryption: { recipients: ['age1unused'] },
     signing: { keyId: SIGNING.keyId, publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
-    sources: { orders: { driver: 'postgres-logical', connection: 'host=/nowhere', repository: 'hot', replicas: ['dr'] } },
+    sources: { orders: { driver: 'postgres-logical', connection: 'host=/nowhere', repository: 'hot', replicas: ['dr'], freshness: 'off' } },
   }
   await writeFile(join(dir, 'holdfast.yaml'), JSON.stringify(config))
 })
@@ -103,6 +103,13 @@ describe('status', () => {
     const { code, stdout } = await run('status', '--repo-only')
     expect(stdout).toMatch(new RegExp(`^replicas of orders in dr: 2, the newest ${YOUNG}, 24\\.\\d h old$`, 'm'))
     expect(code).toBe(0)
+  })
+
+  it('is degraded for a source that has neither a schedule nor a freshness setting', async () => {
+    await fill()
+    const file = join(dir, 'holdfast.yaml')
+    await writeFile(file, (await readFile(file, 'utf8')).replace(',"freshness":"off"', ''))
+    expect(await run('status', '--repo-only')).toMatchObject({ code: 3, stdout: expect.stringContaining('No schedule takes backups') })
   })
 
   it('is degraded if there is no replica or a replica failed verification', async () => {

@@ -36,6 +36,11 @@ const backup = (hours: number, outcome: RunListing['outcome']): RunListing => ({
 })
 
 describe('a source', () => {
+  it('is as old as the data that its replica had, not as its backup', () => {
+    const facts = buildSourceFacts('orders', known({ points: [{ ...point(1, true), dataTime: ago(30) }] }))
+    expect(facts).toMatchObject({ fresh: false, ageHours: 30, lossSeconds: 30 * 3600 })
+  })
+
   it.each([
     ['recoverable', 'a new and verified recovery point', known({ points: [point(2, true)] }), undefined],
     ['never', 'nothing', known({}), 'holdfast backup orders --verify full'],
