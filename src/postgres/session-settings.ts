@@ -77,6 +77,9 @@ const BEGIN_SESSION_SQL = `select pg_catalog.set_config('holdfast.schemas', pg_c
   ${NEWER_TIMEOUTS.map((name) => `case when pg_catalog.current_setting('${name}', true) is not null then pg_catalog.set_config('${name}', '0', false) end`).join(', ')}
   where pg_catalog.current_setting('${OPTIONS_MARKER}', true) operator(pg_catalog.=) 'own'`
 
+/** SQL that prepares a session for large catalog queries. The text of an SQL_ASCII database may be invalid UTF-8. */
+export const CATALOG_SETTINGS = `set jit = off; select set_config('client_encoding', 'SQL_ASCII', false) where getdatabaseencoding() = 'SQL_ASCII'`
+
 /** SQL statement that disables triggers, including event triggers, which could reject or audit Holdfast's own DDL. Needs a superuser. */
 export const NO_EVENT_TRIGGERS = 'set session_replication_role = replica'
 

@@ -1,6 +1,6 @@
 /**
  * Takes a consistent logical backup by running every pg_dump on one exported snapshot. Starts over with a new snapshot if a table is
- * rewritten before pg_dump has locked the table, or if a parallel dump cannot start.
+ * changed before pg_dump has locked the table, or if a parallel dump cannot start.
  */
 import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -32,8 +32,15 @@ import {
 } from './dump/pg-dump.ts'
 import { ParallelStartError, planTableGroups, startParallelDump, type TableGroup } from './dump/parallel-dump.ts'
 import { translateDumpError } from './dump/pg-dump-errors.ts'
-import { addDescendants, resolveSelection } from './dump/resolve-selection.ts'
-import { asTableRewrite, repeatedRewriteError, requireSnapshotTables } from './dump/table-locks.ts'
+import { addDescendants, isSelected, resolveSelection } from './dump/resolve-selection.ts'
+import {
+  asSchemaChange,
+  readSchemaSnapshot,
+  requireUnchangedSchema,
+  schemaChangeError,
+  type SchemaSnapshot,
+  waitForTableLocks,
+} from './dump/table-locks.ts'
 
 /** Operations on the exported PostgreSQL snapshot of a running backup. The event store driver uses them to dump additional tables. */
 interface BackupSnapshot extends Pick<DumpJob, 'signal' | 'onWarning'> {
@@ -49,14 +56,14 @@ interface BackupSnapshot extends Pick<DumpJob, 'signal' | 'onWarning'> {
  */
 type BackupExtension = (snapshot: BackupSnapshot) => Promise<{ artifacts: Artifact[]; inventory?: Inventory }>
 
-/** Maximum number of snapshots that a backup takes before failing. A frequently rewritten table can invalidate several in a row. */
+/** Maximum number of snapshots that a backup takes before failing. A frequently changed table can invalidate several in a row. */
 const MAX_SNAPSHOT_ATTEMPTS = 20
 
 /**
  * Backs up the database with pg_dump, reading all data from one snapshot. Returns the artifacts and the content statistics for later
  * verification.
  *
- * @throws SOURCE_LOCKED if a table stays locked or is rewritten repeatedly.
+ * @throws SOURCE_LOCKED if a table stays locked or is changed repeatedly, or if a type or schema is changed during the dump.
  * @throws SOURCE_UNFIT if pg_dump fails for a permanent reason, such as a missing privilege or a value that is too large.
  */
 export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend?: BackupExtension): Promise<BackupOutput> {
@@ -88,9 +95,9 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
           job.onProgress({ phase: 'snapshot' })
           continue
         }
-        const rewritten = job.signal.aborted ? undefined : asTableRewrite(error)
-        if (!rewritten) throw translateLockTimeout(translateDumpError(error, connection), describeConnection(connection))
-        if (snapshots >= MAX_SNAPSHOT_ATTEMPTS) throw repeatedRewriteError(rewritten, connection)
+        const change = job.signal.aborted ? undefined : asSchemaChange(error)
+        if (!change) throw translateError(error, connection)
+        if (snapshots >= MAX_SNAPSHOT_ATTEMPTS) throw schemaChangeError(change, connection)
         job.onProgress({ phase: 'snapshot' })
       }
     }
@@ -132,25 +139,37 @@ async function backUpSnapshot(
     const job: DumpJob = { ...backup, signal, binDir, info, snapshot, selection: selection.dump, onWarning }
     const groups = await planTableGroups(monitor, job, selection.relations)
     const dumps = startDumps(job, groups)
+    // Read while pg_dump starts, so that its locks are not delayed.
+    const schema = readSchemaSnapshot(reader)
+    const schemaRead = Promise.allSettled([schema])
     let isReleased = false
+    // Do not retry with a new snapshot once artifacts are stored, because only a new attempt gets new object names.
+    const failAttempt = (error: unknown): never => {
+      const change = asSchemaChange(error)
+      throw change ? schemaChangeError(change, connection) : error
+    }
     const lockAndStoreExtras = async () => {
       const settings = await readServerSettings(monitor, config.verify.checks, { withDatabase: true })
-      await requireSnapshotTables(reader, monitor, applicationName, dumps)
+      const tables = await waitForTableLocks(monitor, applicationName, dumps)
+      await requireUnchangedSchema(monitor, await schema, tables)
       isReleased = true
       await Promise.all([closeSession(monitor), ...dumps.map((dump) => dump.release(true))])
-      const stored = await storeExtraParts(job, reader, omissions, settings, extend).catch((error: unknown) => {
-        // Do not retry with a new snapshot here. Artifacts are already stored, and only a new attempt gets new object names.
-        const rewritten = asTableRewrite(error)
-        throw rewritten ? repeatedRewriteError(rewritten, connection) : error
-      })
-      return { ...stored, preloads: settings.preloads, candidates: await listOmissionCandidates(reader) }
+      const stored = await storeExtraParts(job, { reader, schema: await schema, omissions, settings }, extend).catch(failAttempt)
+      return { ...stored, tables, preloads: settings.preloads, candidates: await listOmissionCandidates(reader) }
     }
     // Await every task even after a failure. Otherwise its process could use the files of the next snapshot.
     const tasks = [lockAndStoreExtras, ...dumps.map((dump) => () => dump.finished)] as const
-    const [extras, ...dumped] = await runAllOrStop(tasks, () => stopDumps(job, failed, dumps)).catch((cause: unknown) => {
-      const canFallBack = groups.length > 0 && !isReleased && !backup.signal.aborted
-      throw canFallBack ? new ParallelStartError('the parallel dump did not start', { cause }) : cause
+    const stop = () => schemaRead.then(() => stopDumps(job, failed, dumps))
+    const [extras, ...dumped] = await runAllOrStop(tasks, stop).catch(async (cause: unknown) => {
+      if (isReleased || backup.signal.aborted) throw cause
+      if (groups.length > 0) throw new ParallelStartError('the parallel dump did not start', { cause })
+      if (translateError(cause, connection) !== cause) throw cause
+      // A change can also make pg_dump fail, for example because a column is missing.
+      const selected = selection.relations.filter(isSelected).map(({ oid }) => oid)
+      const diagnose = async () => requireUnchangedSchema(connection, await schema, selected)
+      throw (await diagnose().catch(asSchemaChange)) ?? cause
     })
+    await requireUnchangedSchema(connection, await schema, extras.tables, { hasDumpEnded: true }).catch(failAttempt)
 
     const artifacts = [extras, ...dumped].flatMap((result) => result.artifacts)
     const stats = dumped.map((result) => result.stats)
@@ -188,6 +207,9 @@ async function backUpSnapshot(
   })
 }
 
+const translateError = (error: unknown, connection: string) =>
+  translateLockTimeout(translateDumpError(error, connection), describeConnection(connection))
+
 async function stopDumps({ connection, applicationName }: DumpJob, failed: AbortController, dumps: readonly RunningDump[]): Promise<void> {
   failed.abort()
   for (const dump of dumps) await dump.release(false)
@@ -222,9 +244,12 @@ function startDumps(job: DumpJob, groups: readonly TableGroup[]): RunningDump[] 
 /** Stores the roles, tablespaces and settings, which are not in the snapshot. Also runs the `extend` callback to store additional parts. */
 async function storeExtraParts(
   job: DumpJob,
-  reader: Client,
-  omissions: OmissionCollector,
-  settings: RecordedSettings,
+  {
+    reader,
+    schema,
+    omissions,
+    settings,
+  }: { reader: Client; schema: SchemaSnapshot; omissions: OmissionCollector; settings: RecordedSettings },
   extend?: BackupExtension,
 ) {
   const { connection, config, applicationName, snapshot, signal, onWarning } = job
@@ -239,7 +264,10 @@ async function storeExtraParts(
     const partJob = { ...job, signal: AbortSignal.any([signal, failed.signal]), applicationName: `${applicationName} ${++count}` }
     const tables = part.selection?.tables
     const dump = startDump(partJob, tables ? { ...part, selection: { tables: await addDescendants(reader, tables) } } : part)
-    const release = () => requireSnapshotTables(reader, connection, partJob.applicationName, [dump]).then(() => dump.release(true))
+    const release = async () => {
+      await requireUnchangedSchema(connection, schema, await waitForTableLocks(connection, partJob.applicationName, [dump]))
+      await dump.release(true)
+    }
     const [{ artifacts }] = await runAllOrStop([() => dump.finished, release], () => stopDumps(partJob, failed, [dump]))
     return artifacts
   }

@@ -107,20 +107,20 @@ export function startParallelDump(job: DumpJob, groups: readonly TableGroup[]): 
 }
 
 /**
- * Returns the OIDs of the tables whose rows a process dumps. Throws unless each table of a group is defined in the main archive, and has its
+ * Returns the OIDs of the tables that a process dumps. Throws unless each table of a group is defined in the main archive, and has its
  * rows in the archive of that group only.
  *
  * @param number - 0 for the main process, and otherwise the position of its group, from 1.
  */
 function requirePlannedTables(entries: readonly TocEntry[], groups: readonly TableGroup[], number: number): number[] {
-  const withRows = new Set(listTableOids(entries))
-  const defined = new Set(entries.filter(({ kind }) => kind === 'TABLE').map(({ oid }) => oid))
+  const withRows = new Set(listTableOids(entries, ['TABLE DATA']))
+  const defined = new Set(listTableOids(entries, ['TABLE']))
   const group = groups[number - 1]
   const isAsPlanned = group
     ? withRows.size === group.length && group.every(({ oid }) => withRows.has(oid))
     : groups.flat().every(({ oid }) => defined.has(oid) && !withRows.has(oid))
   if (!isAsPlanned) throw errors.unexpected('the pg_dump processes of a parallel dump have selected other tables than planned')
-  return [...withRows]
+  return listTableOids(entries)
 }
 
 /** Adds the rows of an additional archive to the statistics of the main archive. Sequence values count only in the main archive. */

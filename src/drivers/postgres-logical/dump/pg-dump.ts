@@ -117,9 +117,9 @@ export function startArchiveDump(job: DumpJob, dump: Command, store: (archive: A
   return { finished, archive: opened.promise, locked: () => [opened.promise.then(({ entries }) => listTableOids(entries))], release }
 }
 
-/** Returns the OIDs of the tables whose rows an archive contains. */
-export const listTableOids = (entries: readonly TocEntry[]): number[] =>
-  entries.filter(({ kind }) => kind === 'TABLE DATA').map(({ oid }) => oid)
+/** Returns the OIDs of the tables that have an archive entry of one of the kinds. By default, these are definitions and rows. */
+export const listTableOids = (entries: readonly TocEntry[], kinds = ['TABLE', 'TABLE DATA']): number[] =>
+  entries.filter(({ kind }) => kinds.includes(kind)).map(({ oid }) => oid)
 
 function createRelease(): Pick<RunningDump, 'release'> & { released: Promise<void> } {
   const { promise, resolve, reject } = Promise.withResolvers<void>()
