@@ -28,6 +28,21 @@ export interface RecordedSettings {
    * manifest repeats them as `consistency.preloads`, so that a restore can check them without decrypting anything.
    */
   preloads?: string[] | undefined
+  /** Recorded only by logical backups. */
+  database?: DatabaseProperties
+}
+
+/** The properties of a database that a restore in place brings back. */
+export interface DatabaseProperties {
+  owner: string
+  /** -1 if there is no limit. */
+  connectionLimit: number
+  isTemplate: boolean
+  comment: string | null
+  /** Null for the default privileges. `role` is null for PUBLIC. */
+  grants: { role: string | null; privilege: string; isGrantable: boolean }[] | null
+  /** The values of ALTER DATABASE … SET, for which `role` is null, and of ALTER ROLE … IN DATABASE … SET. */
+  settings: { role: string | null; name: string; value: string }[]
 }
 
 const PART = 'settings'

@@ -154,6 +154,44 @@ describe('restoring a database in place', () => {
     expect(await count()).toBe(FEW_ORDERS)
   })
 
+  it.each([
+    ['was dropped and created again', ['drop database shop', 'create database shop', 'drop role "Shop; Owner"']],
+    [
+      'has other properties by now',
+      ['alter database shop owner to clerk', 'grant all on database shop to public', 'alter database shop set jit = off'],
+    ],
+  ])('restores the owner, privileges and settings of the backup if the database %s', async (_, changes) => {
+    await cluster.query(
+      `create role "Shop; Owner"; alter database shop owner to "Shop; Owner"; alter database shop connection limit 40;
+       revoke all on database shop from public; grant connect, temporary on database shop to clerk with grant option;
+       alter database shop set app.settings.secret = E'it''s = \\\\; create role marker; --'; alter database shop set default_transaction_read_only = on;
+       alter role clerk in database shop set statement_timeout = '5s'`,
+    )
+    onTestFinished(async () => {
+      await createShop()
+      await cluster.query('drop role "Shop; Owner"')
+    })
+    const properties = () =>
+      cluster.query(`select datacl::text, datdba::regrole::text, datconnlimit, shobj_description(oid, 'pg_database'),
+        array(select setrole::regrole || item from pg_db_role_setting, unnest(setconfig) item where setdatabase = d.oid order by 1) as settings
+        from pg_database d where datname = 'shop'`)
+    const before = await properties()
+    const point = await takePoint(openLogicalSource(config, cluster.connection('shop')), repository, nextRequest())
+    for (const change of changes) await cluster.query(change)
+    expect((await live.stage(point)).warnings).toBeUndefined()
+    await live.commit(point, await live.fingerprint())
+    expect(await properties()).toEqual(before)
+    expect(JSON.stringify(point)).not.toContain('marker')
+  })
+
+  it('warns of a database setting that the server rejects, without its value', async () => {
+    await cluster.query(`update pg_db_role_setting set setconfig = setconfig || 'removed_setting=secret'::text where setrole = 0`)
+    const point = await takePoint(openLogicalSource(config, cluster.connection('shop')), repository, nextRequest())
+    const { warnings } = await live.stage(point)
+    expect(warnings).toEqual([expect.stringContaining('lacks the setting removed_setting, because')])
+    expect(String(warnings)).not.toContain('secret')
+  })
+
   it('commits even if clients reconnect immediately after being terminated', async () => {
     const confirm = await live.fingerprint()
     await live.stage(manifest)

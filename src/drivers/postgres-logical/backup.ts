@@ -19,6 +19,7 @@ import type { BackupJob, BackupOutput } from '../job.ts'
 import { keepDirAlive, removeAbandonedDirs } from '../kit/scratch-dir.ts'
 import { listParts, type LogicalSourceConfig } from './config.ts'
 import { type DatabaseInfo, readDatabaseInfo, type RecordedSource, toRecordedDatabase } from './database-info.ts'
+import { readDatabaseProperties } from './database-properties.ts'
 import { mergeDumpStats } from './dump-stats.ts'
 import { listOmissionCandidates, recordDumpOmissions } from './dump/find-omissions.ts'
 import {
@@ -154,6 +155,7 @@ async function backUpSnapshot(
       await requireUnchangedSchema(monitor, await schema, tables)
       isReleased = true
       await Promise.all([closeSession(monitor), ...dumps.map((dump) => dump.release(true))])
+      settings.database = await readDatabaseProperties(reader)
       const stored = await storeExtraParts(job, { reader, schema: await schema, omissions, settings }, extend).catch(failAttempt)
       return { ...stored, tables, preloads: settings.preloads, candidates: await listOmissionCandidates(reader) }
     }

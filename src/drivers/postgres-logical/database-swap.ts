@@ -1,7 +1,4 @@
-/**
- * Replaces a live database with a staging database: copies its properties, swaps the names atomically, and handles its replication slots
- * and subscriptions.
- */
+/** Replaces a live database with a staging database: swaps the names atomically, and handles its replication slots and subscriptions. */
 import { errors, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { type Client, queryColumn, queryRows, withClient } from '../../postgres/client.ts'
@@ -90,62 +87,11 @@ async function requireNoPreparedTransactions(client: Client, live: string): Prom
   })
 }
 
-/** PostgreSQL settings whose values are lists. `pg_db_role_setting` stores their elements already quoted, so they need special handling. */
-const LIST_SETTINGS = [
-  'search_path',
-  'temp_tablespaces',
-  'session_preload_libraries',
-  'local_preload_libraries',
-  'shared_preload_libraries',
-  'unix_socket_directories',
-]
-
-/**
- * SQL expression that rewrites a list-valued setting in the column `value`, such as `a, "b c"`, as `'a', 'b c'` for use in a SET clause.
- * The stored form cannot be used directly, because an empty element is stored as `""`, which is invalid SQL.
- */
-const LIST_ELEMENTS_SQL = `(select coalesce(string_agg(quote_literal(coalesce(replace(element[1], '""', '"'), element[2])), ', '), quote_literal(''))
-  from regexp_matches(value, '"((?:[^"]|"")*)"|([^[:space:],]+)', 'g') as element)`
-
 /** Runs a query that generates SQL statements, then runs each generated statement. */
 const runGeneratedSql = (server: string, generator: string, values: unknown[]): Promise<void> =>
   withClient(server, {}, async (client) => {
     for (const statement of await queryColumn(client, generator, ...values)) await client.query(statement)
   })
-
-/** Copies the owner, connection limit, template flag, privileges, comment and settings to another database of the same server. */
-export async function copyDatabaseProperties(server: string, from: string, to: string): Promise<void> {
-  await runGeneratedSql(
-    server,
-    `with source as (select * from pg_database where datname = $1), rights as (select (aclexplode(datacl)).* from source)
-     select format('alter database %I owner to %I', $2::text, pg_get_userbyid(datdba)) as statement from source
-     union all select format('alter database %I connection limit %s', $2::text, datconnlimit) from source
-     union all select format('alter database %I is_template true', $2::text) from source where datistemplate
-     union all select format('revoke all on database %I from public, %I', $2::text, pg_get_userbyid(datdba)) from source where datacl is not null
-     union all select format('grant %s on database %I to %s%s', privilege_type, $2::text,
-         case when grantee = 0 then 'public' else quote_ident(pg_get_userbyid(grantee)) end, case when is_grantable then ' with grant option' else '' end) from rights
-     union all select format('comment on database %I is %L', $2::text, shobj_description(oid, 'pg_database')) from source where shobj_description(oid, 'pg_database') is not null`,
-    [from, to],
-  )
-  await copyDatabaseSettings(server, from, to)
-}
-
-/**
- * Copies the database-level settings, including the per-role settings, to another database. If `only` names a setting, copies just that
- * setting.
- */
-export async function copyDatabaseSettings(server: string, from: string, to: string, only?: string): Promise<void> {
-  await runGeneratedSql(
-    server,
-    `with settings as (
-       select r.rolname, split_part(setting, '=', 1) as name, substr(setting, strpos(setting, '=') + 1) as value
-       from pg_database d join pg_db_role_setting s on s.setdatabase = d.oid left join pg_roles r on r.oid = s.setrole, unnest(s.setconfig) as setting
-       where d.datname = $1)
-     select format('alter %s set %I to %s', case when rolname is null then format('database %I', $2::text) else format('role %I in database %I', rolname, $2::text) end,
-       name, case when name = any($3) then ${LIST_ELEMENTS_SQL} else quote_literal(value) end) as statement from settings where name = coalesce($4, name)`,
-    [from, to, LIST_SETTINGS, only],
-  )
-}
 
 /**
  * Moves the database `to` into the tablespace of the database `from`. Call this function while `to` is empty, because the move copies all

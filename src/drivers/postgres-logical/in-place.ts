@@ -10,6 +10,7 @@ import { formatRestoreLoginHint } from '../../core/shell.ts'
 import { type Client, queryColumn, queryValue, withClient } from '../../postgres/client.ts'
 import { describeConnection, withDatabase } from '../../postgres/conninfo.ts'
 import { estimateLoss } from '../../postgres/estimate-loss.ts'
+import { readRecordedSettings } from '../../postgres/server-settings.ts'
 import { requireServerSpace } from '../../postgres/server-space.ts'
 import { appendIdentifierSuffix, quoteIdentifier } from '../../postgres/sql.ts'
 import { listUsedSettings } from '../../postgres/table-selection.ts'
@@ -18,10 +19,9 @@ import type { ConfirmedJob, InPlace, InPlaceCommitResult, LiveTarget, StageResul
 import type { RestoreJob } from '../job.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
 import type { LogicalSourceConfig } from './config.ts'
-import { findLoadBinDir, readDatabaseInfo, readRecordedSource } from './database-info.ts'
+import { findLoadBinDir, readRecordedSource } from './database-info.ts'
+import { applyDatabaseProperties, applyDatabaseSettings, readDatabaseProperties } from './database-properties.ts'
 import {
-  copyDatabaseProperties,
-  copyDatabaseSettings,
   copyTablespace,
   describeReplicationEffects,
   describeStoppedSubscriptions,
@@ -85,6 +85,8 @@ const identifyDatabase = async (connection: string): Promise<LiveTarget> => ({
   condition: 'this is the database to replace',
 })
 
+const LIVE_PROPERTIES = 'the restored database has the owner, privileges and settings of the database that it replaces'
+
 /** Throws unless the user has confirmed the replacement of this database. The error describes the effects of the replacement. */
 async function requireConfirmedReplacement(job: CheckJob): Promise<void> {
   const effects = [
@@ -95,7 +97,8 @@ async function requireConfirmedReplacement(job: CheckJob): Promise<void> {
   effects.push(...(await withClient(job.connection, {}, describeReplicationEffects)))
   effects.push(...listOmittedExtensions(job.manifest).map(({ effect }) => effect))
   effects.push(...describeOmittedData(job.manifest))
-  if (job.manifest.imported) effects.push('the imported dump can assign its functions and tables to any role, including a superuser')
+  if (job.manifest.imported)
+    effects.push(LIVE_PROPERTIES, 'the imported dump can assign its functions and tables to any role, including a superuser')
   const target = await identifyDatabase(job.connection)
   await job.requireConfirmed({ ...target, condition: `${target.condition} (${effects.join('; ')})` })
 }
@@ -160,7 +163,9 @@ export async function stageDatabase(
   const { config, manifest } = job
   const { server, live, staging, role } = await readDatabaseNames(job)
   const omitted = listOmittedExtensions(manifest)
-  const settings = await selectSessionSettings(job)
+  const recorded = await readRecordedSettings(job)
+  const settings = await selectSessionSettings(job, recorded)
+  const properties = recorded.database ?? (await readDatabaseProperties(job.connection))
   const load: LoadJob = {
     ...job,
     binDir: await findLoadBinDir(job),
@@ -174,8 +179,9 @@ export async function stageDatabase(
   const onCreated = async () => {
     oid = await findDatabaseOid(server, staging)
     await copyTablespace(server, live, staging)
-    // Retried statements and materialized views need the search path. Other settings could break the load, so they are copied afterwards.
-    await copyDatabaseSettings(server, live, staging, 'search_path')
+    // Retried statements and materialized views need the search path. Other settings could break the load, so they are applied afterwards.
+    const searchPaths = properties.settings.filter(({ name }) => name === 'search_path')
+    await applyDatabaseSettings(load, searchPaths)
   }
   await rm(load.dir, { recursive: true, force: true })
   await mkdir(load.dir, { mode: 0o700 })
@@ -187,9 +193,10 @@ export async function stageDatabase(
     load.login = login
     const loadWarnings = [...warnings, ...(await loadDatabase(load, onCreated))]
     const probed = await checkExtensionsWork({ ...job, connection: withDatabase(login.connection, staging) })
-    const handedOver = await handOver({ ...load, login }, (await readDatabaseInfo(job.connection)).owner)
+    const handedOver = await handOver({ ...load, login }, properties.owner)
     await login.drop()
-    await copyDatabaseProperties(server, live, staging)
+    warnings.push(...(await applyDatabaseProperties(load, properties)))
+    if (!recorded.database && !manifest.imported) warnings.push(`${LIVE_PROPERTIES}, because those of the backup are not available`)
     const connection = withDatabase(load.connection, staging)
     const compared = await checkContent({ ...job, binDir: load.binDir, connection, depth: 'full' })
     requireCompleteLoad(manifest, [...loadWarnings, ...handedOver.missing], [...compared, ...probed])
@@ -263,6 +270,7 @@ async function commitStagingDatabase(job: ConfirmedJob<LogicalSourceConfig>, oid
     `the old database is kept as ${keptAs} with all writes since the backup, and refuses connections`,
     `to inspect it: alter database ${quoteIdentifier(keptAs)} allow_connections true`,
     `to delete it: drop database ${quoteIdentifier(keptAs)}`,
+    ...(job.manifest.imported ? [`${LIVE_PROPERTIES}, not those in the dump`] : []),
     ...(await dropSlots(server, keptAs, live)),
     ...(await describeStoppedSubscriptions(server, keptAs, live)),
   ]

@@ -4,11 +4,11 @@ import type { Manifest } from '../../core/records.ts'
 import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/client.ts'
 import { describeConnection, formatConnection, parseConnection } from '../../postgres/conninfo.ts'
 import { EXTENSIONS } from '../../postgres/extensions.ts'
-import { listRequiredLibraries, readRecordedSettings, splitLibraryList, toLibraryName } from '../../postgres/server-settings.ts'
+import { listRequiredLibraries, type RecordedSettings, splitLibraryList, toLibraryName } from '../../postgres/server-settings.ts'
 import { quoteLiteral } from '../../postgres/sql.ts'
 import type { RestoreJob } from '../job.ts'
 
-type LiveJob = Pick<RestoreJob<unknown>, 'connection' | 'manifest' | 'artifacts'>
+type LiveJob = Pick<RestoreJob<unknown>, 'connection' | 'manifest'>
 
 /** Throws SOURCE_UNFIT unless the server preloads every library that the extensions of the backup need. */
 export async function requirePreloadedLibraries(client: Client, { connection, manifest }: LiveJob): Promise<void> {
@@ -46,8 +46,7 @@ interface SessionSettings {
  * Selects the recorded settings that change whether a dump loads. They are sent as connection options, so the server neither keeps nor
  * logs them. The server's memory settings and the parameters of its libraries, such as audit rules, stay in effect.
  */
-export async function selectSessionSettings(job: LiveJob): Promise<SessionSettings> {
-  const recorded = await readRecordedSettings(job)
+export async function selectSessionSettings(job: LiveJob, recorded: RecordedSettings): Promise<SessionSettings> {
   const own = await queryColumn(job.connection, `select lower(name) from pg_settings where name like '%.%'`)
   const settings = Object.entries(recorded.session).filter(([name]) => !own.includes(name))
   const custom = settings.flatMap(([name]) => (name.includes('.') ? [name] : []))

@@ -1,0 +1,61 @@
+/**
+ * Records the owner, privileges and settings of a database, and gives them to another database. The statements are built from quoted
+ * values, so the superuser runs no text of a dump.
+ */
+import pg from 'pg'
+import { type Client, queryRow } from '../../postgres/client.ts'
+import { type DatabaseProperties, splitLibraryList } from '../../postgres/server-settings.ts'
+import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
+import { type LoadTarget, withLoadSession } from './load/load-job.ts'
+
+/** Reads the properties of the current database. Needs only the CONNECT privilege. */
+export const readDatabaseProperties = (on: Client | string): Promise<DatabaseProperties> =>
+  queryRow(
+    on,
+    `select pg_get_userbyid(datdba) as owner, datconnlimit as "connectionLimit", datistemplate as "isTemplate", shobj_description(d.oid, 'pg_database') as comment,
+       case when datacl is not null then array(select json_build_object('role', pg_get_userbyid(nullif(grantee, 0)), 'privilege', privilege_type, 'isGrantable', is_grantable)
+         from unnest(datacl) item, aclexplode(array[item])) end as grants,
+       array(select json_build_object('role', pg_get_userbyid(nullif(setrole, 0)), 'name', split_part(item, '=', 1), 'value', substr(item, strpos(item, '=') + 1))
+         from pg_db_role_setting, unnest(setconfig) item where setdatabase = d.oid) as settings
+     from pg_database d where datname = current_database()`,
+  )
+
+/** Matches the list settings, whose elements are stored with quotes. */
+const LIST_SETTING = /^(?:search_path|temp_tablespaces|\w+_preload_libraries)$/
+
+/** Gives the settings to the database of `target`. Returns a warning for each setting that the server rejects, without its value. */
+export function applyDatabaseSettings(target: LoadTarget, settings: DatabaseProperties['settings']): Promise<string[]> {
+  const database = `database ${quoteIdentifier(target.database)}`
+  return withLoadSession({ ...target, login: undefined }, async (client) => {
+    const warnings: string[] = []
+    for (const { role, name, value } of settings) {
+      const values = (LIST_SETTING.test(name) ? splitLibraryList(value) : [value]).map(quoteLiteral).join(', ') || `''`
+      const scope = role === null ? database : `role ${quoteIdentifier(role)} in ${database}`
+      await client.query(`alter ${scope} set ${quoteIdentifier(name)} to ${values}`).catch((error: unknown) => {
+        if (!(error instanceof pg.DatabaseError)) throw error
+        warnings.push(
+          `the restored database lacks the setting ${name}${role === null ? '' : ` of the role ${role}`}, because this server rejects it (SQLSTATE ${error.code}). To get its value, read the file "settings" after: holdfast restore --offline`,
+        )
+      })
+    }
+    return warnings
+  })
+}
+
+/** Gives all properties to a database that has the default privileges. Returns the warnings about its settings. */
+export async function applyDatabaseProperties(target: LoadTarget, properties: DatabaseProperties): Promise<string[]> {
+  const { connectionLimit, isTemplate, comment, grants } = properties
+  const [database, owner] = [`database ${quoteIdentifier(target.database)}`, quoteIdentifier(properties.owner)]
+  const statements = [
+    `alter ${database} owner to ${owner}`,
+    `alter ${database} connection limit ${Number(connectionLimit)} is_template ${Boolean(isTemplate)}`,
+    `comment on ${database} is ${quoteLiteral(comment ?? '')}`,
+    ...(grants ? [`revoke all on ${database} from public, ${owner}`] : []),
+    ...(grants ?? []).map(
+      ({ role, privilege, isGrantable }) =>
+        `grant ${quoteIdentifier(privilege.toLowerCase())} on ${database} to ${quoteIdentifier(role ?? 'public')}${isGrantable ? ' with grant option' : ''}`,
+    ),
+  ]
+  await withLoadSession({ ...target, login: undefined }, (client) => client.query(statements.join(';')))
+  return applyDatabaseSettings(target, properties.settings)
+}
