@@ -95,11 +95,14 @@ export function listDumpLoadCommands(
     const found = artifacts.find((artifact) => artifact.role === role)
     return found && quoteShellArg(join(into, found.part))
   }
-  const [globals, whole, schema, data, plain] = ['globals', 'database', 'schema', 'data', 'plain'].map(file)
+  const [globals, whole, schema, data, plain, corrections] = ['globals', 'database', 'schema', 'data', 'plain', 'corrections'].map(file)
   const directory = artifacts.some(({ role }) => role === 'directory-entry') ? quoteShellArg(join(into, 'directory')) : undefined
   const archive = whole ?? (findSplitArchive(manifest) ? quoteShellArg(join(into, 'database')) : directory)
   const loadRoles = globals ? [`psql -X -d postgres -f ${globals}`] : []
-  const { before, after } = listExtensionCommands({ versions: manifest.versions ?? {} }, name)
+  const { before: prepare, after } = listExtensionCommands({ versions: manifest.versions ?? {} }, name)
+  // The definitions that pg_dump omits must be in place before the rows are loaded.
+  const correct = corrections ? [`psql -X -q -d ${name} -f ${corrections}`] : []
+  const before = [...prepare, ...correct]
   const restore = (path: string, ...options: string[]) => ['pg_restore', ...options, `--dbname=${name}`, path].join(' ')
   const createdb = `createdb ${name}`
   if (archive) {
@@ -114,7 +117,7 @@ export function listDumpLoadCommands(
     const rows = data ? [...before, restore(data, '--section=data')] : before
     return [...loadRoles, createdb, restore(schema, '--section=pre-data'), ...rows, restore(schema, '--section=post-data'), ...after]
   }
-  return plain ? [...loadRoles, createdb, ...before, `psql -X -q -o /dev/null -d ${name} -f ${plain}`, ...after] : loadRoles
+  return plain ? [...loadRoles, createdb, ...prepare, `psql -X -q -o /dev/null -d ${name} -f ${plain}`, ...correct, ...after] : loadRoles
 }
 
 /** Returns the commands that a dump's extensions need before and after its rows are loaded. `database` is quoted for the shell. */

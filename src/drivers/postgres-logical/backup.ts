@@ -17,6 +17,7 @@ import { readStandbyDataTime } from '../../postgres/standby-lag.ts'
 import { runAllOrStop } from '../../process/concurrency.ts'
 import type { BackupJob, BackupOutput } from '../job.ts'
 import { keepDirAlive, removeAbandonedDirs } from '../kit/scratch-dir.ts'
+import { buildCorrections, CORRECTIONS_PART, digestColumns } from './columns.ts'
 import { listParts, type LogicalSourceConfig } from './config.ts'
 import { type DatabaseInfo, readDatabaseInfo, type RecordedSource, toRecordedDatabase } from './database-info.ts'
 import { readDatabaseProperties } from './database-properties.ts'
@@ -36,6 +37,7 @@ import { translateDumpError } from './dump/pg-dump-errors.ts'
 import { addDescendants, isSelected, resolveSelection } from './dump/resolve-selection.ts'
 import {
   asSchemaChange,
+  readLockedColumns,
   readSchemaSnapshot,
   requireUnchangedSchema,
   schemaChangeError,
@@ -112,7 +114,7 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
  * Exports one snapshot and runs every pg_dump of the backup on that snapshot.
  *
  * The exporting session must read only catalogs. Locking a table could deadlock: the session would queue behind a TRUNCATE, the TRUNCATE
- * would wait for pg_dump, and pg_dump stays paused until the session has finished its checks.
+ * would wait for pg_dump, and pg_dump stays paused until the session has finished its checks. `readLockedColumns` is the one exception.
  *
  * @param monitor - A session outside the snapshot. It is closed once pg_dump has its locks, which frees a connection slot.
  */
@@ -152,12 +154,16 @@ async function backUpSnapshot(
     const lockAndStoreExtras = async () => {
       const settings = await readServerSettings(monitor, config.verify.checks, { withDatabase: true })
       const tables = await waitForTableLocks(monitor, applicationName, dumps)
+      const columns = await schema.then(() => readLockedColumns(reader, tables))
       await requireUnchangedSchema(monitor, await schema, tables)
       isReleased = true
       await Promise.all([closeSession(monitor), ...dumps.map((dump) => dump.release(true))])
       settings.database = await readDatabaseProperties(reader)
       const stored = await storeExtraParts(job, { reader, schema: await schema, omissions, settings }, extend).catch(failAttempt)
-      return { ...stored, tables, preloads: settings.preloads, candidates: await listOmissionCandidates(reader) }
+      const bytes = Buffer.from(buildCorrections(columns))
+      if (bytes.length > 0)
+        stored.artifacts.push(await job.sink.storeBytes({ part: CORRECTIONS_PART, role: CORRECTIONS_PART, required: true, bytes }))
+      return { ...stored, tables, columns, preloads: settings.preloads, candidates: await listOmissionCandidates(reader) }
     }
     // Await every task even after a failure. Otherwise its process could use the files of the next snapshot.
     const tasks = [lockAndStoreExtras, ...dumps.map((dump) => () => dump.finished)] as const
@@ -186,7 +192,12 @@ async function backUpSnapshot(
     })
     recordMissingParts(omissions, config, info)
     const unrestorable = skipped.length > 0 ? skipped : undefined
-    const source: RecordedSource = { database: toRecordedDatabase(info), selection: selection.dump, unrestorable }
+    const source: RecordedSource = {
+      database: toRecordedDatabase(info),
+      selection: selection.dump,
+      unrestorable,
+      columns: digestColumns(extras.columns),
+    }
     return {
       artifacts,
       sizeBytes: Math.max(0, ...stats.map(({ bytes }) => bytes)),

@@ -69,6 +69,8 @@ export interface RecordedSource {
   selection: DumpSelection
   /** The entries that a restore skips, because they depend on an object outside the selection. `describeEntry` gives their names. */
   unrestorable?: string[] | undefined
+  /** The result of `digestColumns` for the dumped tables. Missing for an imported dump. */
+  columns?: Record<string, string[]> | undefined
 }
 
 export function toRecordedDatabase(info: DatabaseInfo): RecordedDatabase {
@@ -82,10 +84,10 @@ export function toRecordedDatabase(info: DatabaseInfo): RecordedDatabase {
  * @throws INTEGRITY if the manifest lacks them.
  */
 export function readRecordedSource(manifest: Manifest): RecordedSource {
-  const { database, selection, unrestorable } = manifest.consistency as Partial<RecordedSource>
+  const { database, selection, unrestorable, columns } = manifest.consistency as Partial<RecordedSource>
   const object = `${manifest.source}/${manifest.id}`
   if (!database?.name || !selection) throw errors.integrity(`the manifest of ${object} does not describe its database`, { object })
-  return { database, selection, unrestorable }
+  return { database, selection, unrestorable, columns }
 }
 
 /** Returns a CREATE DATABASE statement with the source's encoding and locale, for a server with the given `server_version_num`. */

@@ -15,6 +15,7 @@ import { listUsedSettings } from '../../postgres/table-selection.ts'
 import { runAllOrStop } from '../../process/concurrency.ts'
 import type { VerifyJob } from '../job.ts'
 import { runCheck } from '../kit/checks.ts'
+import { compareColumns, readColumns } from './columns.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import { findRestoreBinDir, readDatabaseInfo, readRecordedSource } from './database-info.ts'
 import { measureRestored } from './dump/measure-restored.ts'
@@ -119,6 +120,11 @@ async function compareDumps(check: ContentCheck, expected: DatabaseContent): Pro
   const other = Object.entries(printed).find(([name, version]) => !isSameMajorVersion(manifest.versions[name], version))
   if (other) actual.schema = ''
   const checks = compareContent(expected, omitUnlistedEmptyTables(expected, actual), { sequences: 'equal' })
+  const { columns } = readRecordedSource(manifest)
+  if (columns) {
+    const restored = await withReaders(check.connection, { signal }, ({ clients: [client] }) => readColumns(client))
+    checks.push(compareColumns(columns, restored, !other))
+  }
   if (!other) return checks
   // Major versions print some definitions differently, so their schema hashes are not comparable.
   const [name, version] = other

@@ -219,6 +219,11 @@ describe('the commands that load the files', () => {
     ])
   })
 
+  it('apply the definitions that pg_dump omits before the rows are loaded', () => {
+    const commands = listDumpLoadCommands({ artifacts: named('database', 'corrections'), consistency }, '/r')
+    expect(commands.map((line) => /pre-data|corrections|=data/.exec(line)?.[0])).toEqual(['pre-data', 'corrections', '=data'])
+  })
+
   it('run a plain dump as a script', () => {
     expect(listDumpLoadCommands({ artifacts: named('plain'), consistency: { ...consistency, database: { name: 'x' } } }, '/r')[1]).toBe(
       'psql -X -q -o /dev/null -d x -f /r/plain',

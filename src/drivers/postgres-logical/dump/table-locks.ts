@@ -13,6 +13,7 @@ import {
 } from '../../../postgres/dependencies.ts'
 import { CATALOG_SETTINGS } from '../../../postgres/session-settings.ts'
 import { asPolling } from '../../../process/watchdog.ts'
+import { readColumns } from '../columns.ts'
 import { listLockedTables, type RunningDump } from './pg-dump.ts'
 
 /**
@@ -68,6 +69,13 @@ export const readSchemaSnapshot = async (reader: Client) => ({
   graph: await readDependencyGraph(reader),
 })
 export type SchemaSnapshot = Awaited<ReturnType<typeof readSchemaSnapshot>>
+
+/** Reads the columns of the locked tables. Throws `SchemaChangedError` if it queues behind a statement that waits for the paused dumps. */
+export const readLockedColumns = (reader: Client, tables: readonly number[]) =>
+  readColumns(reader, tables, 100).catch((error: unknown) => {
+    // 55P03 is lock_not_available.
+    throw (error as { code?: string }).code === '55P03' ? new SchemaChangedError(['a table with a generated column']) : error
+  })
 
 /**
  * Throws `SchemaChangedError` if one of the tables, or an object that it needs, has changed since the snapshot. pg_dump reads definitions

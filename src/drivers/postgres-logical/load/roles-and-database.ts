@@ -8,6 +8,7 @@ import { queryColumn, queryRows, queryValue, withClient } from '../../../postgre
 import { withDatabase } from '../../../postgres/conninfo.ts'
 import { quoteIdentifier, quoteLiteral, unquoteIdentifier } from '../../../postgres/sql.ts'
 import { readPart } from '../../kit/manifest.ts'
+import { CORRECTIONS_PART } from '../columns.ts'
 import { createDatabaseSql, readRecordedSource } from '../database-info.ts'
 import { createArchiveFile, findSplitArchive } from '../dump/split-archive.ts'
 import { restoreDefinitions } from './defer-definitions.ts'
@@ -16,6 +17,7 @@ import { findDataEntryIds, restoreContents, runRestorePass } from './load-archiv
 import { type LoadJob, type LocalArchive, runStatements, skipUnrestorable } from './load-job.ts'
 import { loadScript } from './load-script.ts'
 import { prepareArchive, refreshViews } from './materialized-views.ts'
+import { retryDefinitions } from './retry-failed.ts'
 import { prepareUnprivilegedLoad } from './unprivileged-load.ts'
 
 /**
@@ -54,6 +56,7 @@ export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>)
     return withLoadProgress(load, async () => [
       ...prepared,
       ...(await loadScript(load, file)),
+      ...(await applyCorrections(load)),
       ...(await runExtensionSteps(load, 'afterLoad')),
       ...(await refreshViews(load, load.login?.views.splice(0) ?? [])),
     ])
@@ -67,6 +70,7 @@ export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>)
     return [
       ...prepared,
       ...warnings,
+      ...(await applyCorrections(load)),
       // Restore all sections, because large objects are created in one section and filled in another.
       ...(rows ? await runRestorePass(rest, rows, {}) : []),
       ...(await restoreContents(rest, archive)),
@@ -75,6 +79,21 @@ export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>)
       ...(load.tables ? [] : await refreshViews(load, rows ? 'all' : archive.views)),
     ]
   })
+}
+
+/** Adds the definitions that pg_dump omitted, as the role that loads the dump. Returns a warning for each failure. */
+async function applyCorrections(load: LoadJob): Promise<string[]> {
+  if (!findArtifact(load.manifest, CORRECTIONS_PART)) return []
+  const script = await readPart(load.manifest, load.artifacts, CORRECTIONS_PART)
+  // Since PostgreSQL 18, a child table cannot drop an inherited NOT NULL.
+  const canDropNotNull = Number(await queryValue(load.connection, 'show server_version_num')) < 180_000
+  const statements = (script.match(/ALTER (?:'[^']*'|"[^"]*"|[^;'"])+;/g) ?? []).filter(
+    (sql) => canDropNotNull || !sql.endsWith(' DROP NOT NULL;'),
+  )
+  return retryDefinitions(
+    load,
+    statements.map((statement) => ({ statement, error: '' })),
+  )
 }
 
 const SIZE_POLL_MS = 3_000

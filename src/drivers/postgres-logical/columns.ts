@@ -1,0 +1,97 @@
+/** Reads column definitions from the catalog, to detect and correct what pg_dump omits. */
+import { hash } from 'node:crypto'
+import type { VerificationCheck } from '../../core/records.ts'
+import { type Client, queryRows } from '../../postgres/client.ts'
+import { digestSettingsSql } from '../../postgres/content-digests.ts'
+import { collectReachable, FIRST_USER_OID } from '../../postgres/dependencies.ts'
+import { normaliseArrayCasts } from '../../postgres/schema-hash.ts'
+import { CATALOG_SETTINGS } from '../../postgres/session-settings.ts'
+import { equalCheck } from '../kit/checks.ts'
+
+/** All names are quoted for SQL. */
+interface Column {
+  table: string
+  name: string
+  /** Empty for a partition, which pg_dump creates with all its columns. */
+  parents: string[]
+  isLocal: boolean
+  type: string
+  generated: string
+  expression: string | null
+  isNotNull: boolean
+  options: string
+}
+
+/** Without a table's OID, `pg_get_expr` takes no lock. Only a generation expression needs the OID, because it names columns. */
+const COLUMNS_SQL = `select c.oid::regclass::text as table, quote_ident(attname) as name, attislocal as "isLocal", attgenerated as generated,
+    array(select inhparent::regclass::text from pg_inherits where inhrelid = c.oid and not relispartition order by inhseqno) as parents,
+    format_type(atttypid, atttypmod) as type, pg_get_expr(adbin, case attgenerated when '' then 0 else c.oid end) as expression, attnotnull as "isNotNull",
+    concat(case when not relispartition then attidentity end, (select collname from pg_collation where oid = attcollation)) as options
+  from pg_class c join pg_attribute on attrelid = c.oid left join pg_attrdef on (adrelid, adnum) = (attrelid, attnum)
+  where relkind in ('r', 'p') and relpersistence <> 't' and c.oid >= ${FIRST_USER_OID} and attnum > 0 and not attisdropped
+    and ($1::oid[] is null or c.oid in (select unnest($1)))
+    and not exists (select from pg_depend where (classid, objid, deptype) = (c.tableoid, c.oid, 'e'))
+  order by 1, attname`
+
+/** Reads the columns of the tables with these OIDs, or of all tables, except for those of extensions. Needs a transaction. */
+export async function readColumns(client: Client, tables?: readonly number[], lockWaitMs = 60_000): Promise<Column[]> {
+  await client.query(`savepoint columns; ${digestSettingsSql()}; ${CATALOG_SETTINGS}; set local lock_timeout = ${lockWaitMs}`)
+  const columns = await queryRows<Column>(client, COLUMNS_SQL, tables)
+  await client.query('rollback to columns')
+  return columns
+}
+
+/**
+ * Returns two digests per table: one of names and types, which is the same in all major versions, and one of the rest. The text is not
+ * recorded, because a default can be a secret.
+ */
+export function digestColumns(columns: readonly Column[]): Record<string, string[]> {
+  const digest = (value: unknown) => hash('sha256', JSON.stringify(value)).slice(0, 16)
+  // pg_dump writes DEFAULT NULL for a column that does not have its parent's default.
+  const normalise = (sql: string | null) => (sql === null || /^NULL(?:::|$)/.test(sql) ? '' : normaliseArrayCasts(sql))
+  const digestTable = (own: Column[]) => [
+    digest(own.map(({ name, type, generated }) => [name, type, generated])),
+    digest(own.map(({ expression, isNotNull, options }) => [normalise(expression), isNotNull, options])),
+  ]
+  return Object.fromEntries(
+    Array.from(
+      Map.groupBy(columns, ({ table }) => table),
+      ([table, own]) => [table, digestTable(own)],
+    ),
+  )
+}
+
+/** Compares the digests of the source with a restored database. Other checks report a missing table. */
+export function compareColumns(expected: Record<string, string[]>, columns: readonly Column[], isSameVersion: boolean): VerificationCheck {
+  const differing = Object.entries(digestColumns(columns))
+    .filter(([table, digests]) => expected[table]?.slice(0, isSameVersion ? 2 : 1).some((digest, at) => digest !== digests[at]))
+    .map(([table]) => table)
+  const same = 'as in the source'
+  return equalCheck('columns', same, differing.length === 0 ? same : `other definitions in ${differing.slice(0, 20).join(', ')}`)
+}
+
+/** The artifact with the result of `buildCorrections`. */
+export const CORRECTIONS_PART = 'corrections'
+
+/**
+ * Returns an SQL script with the definitions that pg_dump omits, or an empty string. A restored child table would get the NOT NULL and the
+ * generation expression of its parent, even if it had dropped or replaced them.
+ */
+export function buildCorrections(columns: readonly Column[]): string {
+  const byName = new Map(columns.map((column) => [`${column.table}.${column.name}`, column]))
+  const listParents = ({ parents, name }: Column) => parents.flatMap((table) => byName.get(`${table}.${name}`) ?? [])
+  const findRestoredExpression = (column: Column): string | null => {
+    const parents = listParents(column)
+    const isDumped = column.isLocal && parents.some(({ expression }) => expression !== column.expression)
+    return parents[0] && !isDumped ? findRestoredExpression(parents[0]) : column.expression
+  }
+  let script = ''
+  for (const column of columns) {
+    const alter = `ALTER TABLE ONLY ${column.table} ALTER COLUMN ${column.name}`
+    if (column.generated && findRestoredExpression(column) !== column.expression)
+      script += `${alter} SET EXPRESSION AS (${column.expression});\n`
+    if (!column.isNotNull && [...collectReachable([column], listParents)].some(({ isNotNull }) => isNotNull))
+      script += `${alter} DROP NOT NULL;\n`
+  }
+  return script
+}
