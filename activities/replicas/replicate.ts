@@ -22,6 +22,7 @@ import {
   readPointInventory,
   type WalArchiveAnalysis,
 } from '../retention/prune-wal.ts'
+import { getObjectDamage, recordDamage } from '../verify/record-result.ts'
 import { type AttemptContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, openSourceRepository, type Services } from '../runtime/services.ts'
 import { partitionByReadability, type PendingRetrieval } from '../restore/retrieve-archived.ts'
@@ -122,16 +123,17 @@ export function createReplicationActivities(services: Services) {
       isRepair,
       isReturn,
     }: ReplicationRoute & { id: string; isRepair?: boolean; isReturn?: boolean }): Promise<ReplicatedPoint> {
-      return withProgress(async ({ signal, onProgress, requireCurrent }) => {
+      return withProgress(async ({ signal, onProgress, requireCurrent, workflowId, runId }) => {
         const own = getSourceConfig(config, source).repository
         const [origin, destination] = isReturn ? [to, own] : [own, to]
         const options = { signal, onProgress, requireCurrent, isRepair, bandwidth: services.limits(destination).bandwidth }
-        return (await services.catalog(origin)).replicatePoint(
-          tolerateDeniedCleanup(await services.store(destination)),
-          source,
-          id,
-          options,
-        )
+        const catalog = await services.catalog(origin)
+        try {
+          return await catalog.replicatePoint(tolerateDeniedCleanup(await services.store(destination)), source, id, options)
+        } catch (error) {
+          await recordDamage(catalog, getObjectDamage(error), { source, depth: 'read', workflowId, runId })
+          throw error
+        }
       })
     },
 

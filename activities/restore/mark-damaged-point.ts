@@ -1,10 +1,11 @@
 /** Marks a recovery point as failed if a restore finds it damaged. */
-import { amendError, HoldfastError, ignoreErrorCodes, messageOf } from '../../src/core/errors.ts'
-import { listStoredObjects, type Manifest, type VerificationDepth } from '../../src/core/records.ts'
-import { parsePointKey } from '../../src/repository/catalog/layout.ts'
+import { amendError, HoldfastError, messageOf } from '../../src/core/errors.ts'
+import { listStoredObjects, type Manifest, type PointSummary, type VerificationDepth } from '../../src/core/records.ts'
+import { findNewestPoint } from '../../src/core/select-point.ts'
+import { describeVerificationFailure } from '../../src/core/verification-failures.ts'
 import type { AttemptContext } from '../runtime/heartbeat-context.ts'
 import { openSourceRepository, type Services } from '../runtime/services.ts'
-import { recordVerification } from '../verify/record-result.ts'
+import { getObjectDamage, recordDamage, recordVerification } from '../verify/record-result.ts'
 
 interface FailedRestore {
   manifest: Manifest
@@ -30,48 +31,45 @@ export async function markPointIfDamaged(services: Services, context: AttemptCon
   const isDamaged = indicatesDamage(manifest, error)
   if (!isDamaged && !(kind === 'plain' && error.details['isDataAtFault'] === true)) return error
   const { source, id } = manifest
-  const list = `holdfast point list ${source}`
-  // Point-in-time recovery selects its base backup by time, even if that backup is marked as failed.
-  const retry =
-    kind === 'point-in-time'
-      ? `Restore another recovery point from: ${list}`
-      : `Restore again without naming a recovery point, or choose one from: ${list}`
-  const mark = (point: string) => recordFailure(services, context, restore, point, isDamaged ? 'read' : 'restore', error.message)
-  // If the object belongs to a base, marking the base makes the next restore skip its other unverified deltas too.
-  const owner = (isDamaged && parsePointKey(error.object ?? '')?.id) || id
-  const markAll = async () => {
-    await mark(id)
-    if (owner !== id) await mark(owner).catch(ignoreErrorCodes('NOT_FOUND'))
-  }
-  const { message, next } = await markAll().then(
-    () => ({ message: error.message, next: `${id} is now marked as failed. ${retry}` }),
+  const { message, next } = await recordFailure(services, context, restore, isDamaged ? 'read' : 'restore', error).then(
+    (points) => ({ message: error.message, next: `${id} is now marked as failed. ${adviseAlternative(restore, points)}` }),
     (cause) => ({
       message: `${error.message} (${id} could not be marked as failed: ${messageOf(cause)})`,
-      next: `name another recovery point from: ${list}`,
+      next: `name another recovery point from: holdfast point list ${source}`,
     }),
   )
   return amendError(error, { message, next, retryable: false })
 }
 
+function adviseAlternative({ manifest: { source }, repository }: FailedRestore, points: PointSummary[]): string {
+  const alternative = findNewestPoint(points.filter((point) => describeVerificationFailure(point, points) === undefined))
+  if (!alternative)
+    return `No intact recovery point of ${source} is left in this repository. Put back a copy of the damaged data, or take a new backup: holdfast backup ${source} --verify full`
+  return `Restore the newest one without a known failure: holdfast restore ${source} ${alternative.id}${repository ? ` --repository ${repository}` : ''}`
+}
+
 /**
- * Stores a failed verification record for a recovery point whose restore failed. The recovery point counts as failed until it passes a
- * verification that is at least as thorough as `depth`.
+ * Stores a failed verification record for a recovery point whose restore failed, and for all others that use the damaged object. Each
+ * counts as failed until it passes a verification that is at least as thorough as `depth`.
+ *
+ * @returns The recovery points of the source afterwards.
  */
 async function recordFailure(
   services: Services,
-  context: AttemptContext,
-  restore: FailedRestore,
-  id: string,
+  { workflowId, runId }: AttemptContext,
+  { manifest: { source, id }, repository }: FailedRestore,
   depth: VerificationDepth,
-  cause: string,
-) {
-  const { source } = restore.manifest
-  const { workflowId, runId } = context
-  const { catalog } = await openSourceRepository(services, source, restore.repository)
+  error: HoldfastError,
+): Promise<PointSummary[]> {
+  const { catalog } = await openSourceRepository(services, source, repository)
   const { digest: manifestDigest } = await catalog.readManifest(source, id)
-  const checks = [{ name: 'restore', ok: false, expected: 'an intact recovery point', actual: cause }]
-  const writeError = await recordVerification(catalog, { source, id, depth, manifestDigest, checks, workflowId, runId, seconds: 0 })
+  const checks = [{ name: 'restore', ok: false, expected: 'an intact recovery point', actual: error.message }]
+  const finding = { source, depth, workflowId, runId }
+  const writeError =
+    (await recordVerification(catalog, { ...finding, id, manifestDigest, checks, seconds: 0 })) ??
+    (await recordDamage(catalog, getObjectDamage(error), finding))
   if (writeError) throw writeError
+  return catalog.listPoints(source)
 }
 
 /** Returns true if the error reports damage to this recovery point: to an object that it needs, or to the pgBackRest stanza that stores it. */

@@ -1,5 +1,7 @@
 /** Rates the repositories of a source, so that a recovery reads from the repository that answers and has the newest data. */
 import { usesPgbackrest } from '../../src/config/schema.ts'
+import type { PointSummary } from '../../src/core/records.ts'
+import { isDamaged } from '../../src/core/verification-failures.ts'
 import { isFallbackPoint } from '../../src/core/replication-policy.ts'
 import { findNewestPoint } from '../../src/core/select-point.ts'
 import { withRepositoryTimeout } from '../../src/repository/select-readable-replica.ts'
@@ -11,27 +13,34 @@ interface RankRequest {
   host: string | undefined
   /** True if the recovery replays the WAL after its recovery point. */
   replaysWal: boolean
+  /** If true, the replica of a recovery point counts in place of a damaged original. */
+  avoidsDamage?: boolean
 }
 
 /**
  * Creates the `rank` function for `searchRepositories`, which throws if a repository is unreachable.
  *
  * If WAL is replayed, pgBackRest repositories rank by the end of their recoverable WAL, and then by the absence of gaps. Otherwise the
- * source's own repository ranks first, unless a replica repository has a newer backup that the own repository missed.
+ * source's own repository ranks first, unless a replica repository has a newer backup that the own repository missed or that is
+ * damaged there.
  */
-export function createRepositoryRanker(services: Services, { source, host, replaysWal }: RankRequest) {
+export function createRepositoryRanker(services: Services, { source, host, replaysWal, avoidsDamage }: RankRequest) {
   const configured = getSourceConfig(services.config, source)
   const listPoints = async (repository: string) =>
     (await withRepositoryTimeout((await services.catalog(repository)).scan(source), repository)).points
+  let ownPoints: Promise<PointSummary[]> | undefined
+  const listOwnPoints = () => (ownPoints ??= listPoints(configured.repository))
   const readWal = async (repository: string) => (await services.repositoryDriver(source, host, repository)).pointInTime?.window?.()
   const hasOwnWal = usesPgbackrest(configured) && host !== undefined
   return async (repository: string): Promise<string> => {
-    const [points, wal] = await Promise.all([listPoints(repository), hasOwnWal ? readWal(repository) : undefined])
+    const isOwn = repository === configured.repository
+    const [points, wal] = await Promise.all([isOwn ? listOwnPoints() : listPoints(repository), hasOwnWal ? readWal(repository) : undefined])
     // A segment name begins with its timeline, so the WAL after a failover outranks all WAL of the old primary.
     if (wal && replaysWal) return `${wal.windows.at(-1)?.to.wal ?? ''}${wal.gaps.every(({ expired }) => expired) ? '1' : ''}`
-    const originals = points.filter(
-      (point) => point.kind !== 'pre_restore' && (repository === configured.repository || isFallbackPoint(point)),
-    )
-    return findNewestPoint(originals)?.createdAt ?? ''
+    // The rank of the own repository reports a failure to list it.
+    const damagedIds = avoidsDamage ? (await listOwnPoints().catch(() => [])).filter(isDamaged).map(({ id }) => id) : []
+    const isCandidate = (point: PointSummary) =>
+      damagedIds.includes(point.id) ? point.verification?.ok !== false : isOwn || isFallbackPoint(point)
+    return findNewestPoint(points.filter((point) => point.kind !== 'pre_restore' && isCandidate(point)))?.createdAt ?? ''
   }
 }

@@ -41,7 +41,9 @@ export function createPointSelectionActivities(services: Services) {
       return searchRepositories(services, {
         source,
         repository,
-        rank: isPointAlias(recoveryPoint) ? createRepositoryRanker(services, { source, host, replaysWal }) : undefined,
+        rank: isPointAlias(recoveryPoint)
+          ? createRepositoryRanker(services, { source, host, replaysWal, avoidsDamage: usable })
+          : undefined,
         async select({ points, problems, repository: searched, onlyId: requested = recoveryPoint }) {
           if (!points.some(({ id }) => id === requested)) refuseUntrusted(problems, requested)
           const candidates = readable && isPointAlias(requested) ? preferReadable(points) : points

@@ -1,9 +1,12 @@
-/** Writes the result of a verification to the catalog. */
+/** Writes the result of a verification, and damage to stored objects, to the catalog. */
 import { hostname } from 'node:os'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { writeIfPossible } from '../../src/repository/catalog/signed-records.ts'
-import type { HoldfastError } from '../../src/core/errors.ts'
-import type { VerificationRecord } from '../../src/core/records.ts'
+import { listOwnerIds } from '../../src/repository/catalog/layout.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
+import { listStoredObjects, type VerificationRecord } from '../../src/core/records.ts'
+import { getDepthRank } from '../../src/core/verification-failures.ts'
+import { mapConcurrently } from '../../src/process/concurrency.ts'
 
 type FinishedVerification = Pick<
   VerificationRecord,
@@ -25,4 +28,42 @@ export async function recordVerification(catalog: Catalog, verification: Finishe
   const existing = await catalog.listVerifications(source, id)
   if (existing.some((other) => other.runId === runId && other.depth === depth && other.ok === ok)) return undefined
   return (await writeIfPossible(() => catalog.appendVerification(record))).error
+}
+
+/** Descriptions of damage, by the key of the stored object. */
+export type ObjectDamage = Map<string, string>
+
+/** Returns the damaged object that an error reports, if any. */
+export const getObjectDamage = (error: unknown): ObjectDamage =>
+  new Map(error instanceof HoldfastError && error.details['isDamaged'] === true && error.object ? [[error.object, error.message]] : [])
+
+/**
+ * Adds a failed verification to every recovery point that uses a damaged object. Each gets its own record, so the damage stays known when
+ * any of them is deleted. Idempotent.
+ *
+ * @returns The first error of a record that could not be written, if any.
+ */
+export async function recordDamage(
+  catalog: Catalog,
+  damage: ObjectDamage,
+  finding: Pick<VerificationRecord, 'source' | 'depth' | 'workflowId' | 'runId'>,
+) {
+  const owners = listOwnerIds([...damage.keys()])
+  if (owners.length === 0) return undefined
+  const candidates = (await catalog.listPoints(finding.source)).filter(
+    ({ id, parents, verification }) =>
+      [id, ...parents].some((used) => owners.includes(used)) &&
+      !(verification?.ok === false && getDepthRank(verification) >= getDepthRank(finding)),
+  )
+  const mark = async (id: string) => {
+    const { manifest, digest: manifestDigest } = await catalog.readManifest(finding.source, id)
+    const checks = listStoredObjects(manifest).flatMap(({ key }) => {
+      const actual = damage.get(key)
+      return actual === undefined ? [] : [{ name: key, ok: false, expected: 'an intact object', actual }]
+    })
+    return checks.length > 0 ? recordVerification(catalog, { ...finding, id, manifestDigest, checks, seconds: 0 }) : undefined
+  }
+  const outcomes = await mapConcurrently(candidates, ({ id }) => writeIfPossible(() => mark(id)))
+  // NOT_FOUND means that the recovery point was deleted in the meantime.
+  return outcomes.map(({ written, error }) => error ?? written).find((error) => error && error.code !== 'NOT_FOUND')
 }

@@ -15,7 +15,7 @@ import { createPointSelectionActivities } from '../restore/resolve-point.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { suggestUndeleteOnce } from '../runtime/hidden-objects.ts'
 import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
-import { recordVerification } from './record-result.ts'
+import { getObjectDamage, type ObjectDamage, recordDamage, recordVerification } from './record-result.ts'
 
 interface VerifyPointInput extends RecoveryPointRef {
   depth: VerificationDepth
@@ -37,6 +37,8 @@ interface VerifyInstanceInput extends RecoveryPointRef {
 interface VerificationJob extends VerifyPointInput, Awaited<ReturnType<typeof openRecoveryPoint>> {
   services: Services
   context: AttemptContext
+  /** Collects the damaged objects that the checks find. */
+  damage: ObjectDamage
 }
 
 type CheckResults = Pick<VerificationResult, 'connection' | 'instance' | 'notes'> & { checks: VerificationCheck[] }
@@ -60,14 +62,18 @@ export function createVerifyActivities(services: Services) {
     verifyPoint: withContext(async (input: VerifyPointInput, context): Promise<VerificationResult> => {
       const { source, id, depth, workflowId, runId } = input
       const started = Date.now()
-      const job = { ...input, ...(await openRecoveryPoint(services, input, context.signal)), services, context }
+      const job = { ...input, ...(await openRecoveryPoint(services, input, context.signal)), services, context, damage: new Map() }
       const results = depth === 'list' || depth === 'read' ? await checkIntegrity(job) : await restoreAndCompare(job, depth)
       const checks = requireAnyCheck(results.checks)
       const seconds = (Date.now() - started) / 1000
       await context.requireCurrent()
       const verification = { source, id, depth, seconds, manifestDigest: job.digest, checks, workflowId, runId }
+      const record = async () => {
+        const error = await recordVerification(job.catalog, verification)
+        return (await recordDamage(job.catalog, job.damage, { source, depth, workflowId, runId })) ?? error
+      }
       // A result for an earlier state of the repository says nothing about the present objects.
-      const error = services.config.asOf ? undefined : await recordVerification(job.catalog, verification)
+      const error = services.config.asOf ? undefined : await record()
       const failures = checks.filter(({ ok }) => !ok).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
       const advice = failures.length > 0 && (await suggestUndeleteOnce(services.config))
       return {
@@ -190,29 +196,32 @@ async function checkIntegrity(job: VerificationJob): Promise<CheckResults> {
   return { checks: [...metadata, ...engine, ...contents] }
 }
 
-async function checkObjectMetadata({ store, manifest }: VerificationJob): Promise<VerificationCheck[]> {
+async function checkObjectMetadata({ store, manifest, damage }: VerificationJob): Promise<VerificationCheck[]> {
   const checks: VerificationCheck[] = []
   for (const { key, part, storedBytes, storeChecksum } of listStoredObjects(manifest)) {
     const owner = parsePointKey(key)?.id
     const object = await store.head(key)
     const hasSameChecksum = !object?.crc32 || !storeChecksum || object.crc32 === storeChecksum.value
-    checks.push({
+    const check = {
       name: owner === manifest.id ? `object ${part}` : `object ${part} of ${owner}`,
       ok: object?.size === storedBytes && hasSameChecksum,
       expected: `${storedBytes} bytes, crc32 ${storeChecksum?.value ?? 'not recorded'}`,
       actual: object ? `${object.size} bytes, crc32 ${object.crc32 ?? 'not recorded'}` : 'absent',
-    })
+    }
+    checks.push(check)
+    if (!check.ok) damage.set(key, check.actual)
   }
   return checks
 }
 
-async function checkObjectContents({ store, manifest, readOptions }: VerificationJob): Promise<VerificationCheck[]> {
+async function checkObjectContents({ store, manifest, readOptions, damage }: VerificationJob): Promise<VerificationCheck[]> {
   const check = async (artifact: Artifact): Promise<VerificationCheck> => {
     try {
       await readAndDiscardArtifact(store, artifact, readOptions)
       return { name: `read ${artifact.part}`, ok: true, expected: artifact.blake3, actual: artifact.blake3 }
     } catch (error) {
       if (!hasErrorCode(error, 'INTEGRITY', 'NOT_FOUND')) throw error
+      for (const [key, cause] of getObjectDamage(error)) damage.set(key, cause)
       return failedCheck(`read ${artifact.part}`, artifact.blake3, error.message)
     }
   }

@@ -1,7 +1,7 @@
 /** Decides which recovery points to replicate, and since when a replica lags behind. */
 import { FALLBACK_TAG, type PointKind } from './ids.ts'
 import { newestFirst, findNewestPoint } from './select-point.ts'
-import { describeVerificationFailure } from './verification-failures.ts'
+import { describeVerificationFailure, isDamaged } from './verification-failures.ts'
 import type { PointSummary } from './records.ts'
 import { planRetention, type RetentionRules } from './retention-policy.ts'
 import { findArchiveClass } from './storage-classes.ts'
@@ -134,13 +134,6 @@ function describeArchived(
 }
 
 const hasPoint = (points: readonly PointSummary[], id: string) => points.some((point) => point.id === id)
-
-/**
- * Returns true if a replicated recovery point failed a verification that only lists or reads its stored objects. Such a failure means that
- * objects are missing or corrupt, so copying them again repairs the replica.
- */
-const isDamaged = ({ verification }: PointSummary) =>
-  verification?.ok === false && (verification.depth === 'list' || verification.depth === 'read')
 
 function selectRetainedMissing(
   candidates: PointSummary[],

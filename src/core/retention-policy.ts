@@ -2,7 +2,7 @@
 import { parseDurationSeconds } from './format.ts'
 import { IMPORTED_TAG, type PointKind } from './ids.ts'
 import { isFutureDated, newestFirst } from './select-point.ts'
-import { describeVerificationFailure } from './verification-failures.ts'
+import { describeVerificationFailure, getDepthRank } from './verification-failures.ts'
 import type { PointSummary } from './records.ts'
 import { findDeclineReference, findShrinkHold } from './shrink.ts'
 
@@ -79,6 +79,7 @@ type KeepReasons = Map<PointSummary, string[]>
  * verification failed. Otherwise keeps:
  * - The recovery points that `rules` select.
  * - The newest recovery point, and the newest verified one (verified means that a test restore succeeded).
+ * - One recovery point that does not need the base of the newest one, until that base has been read back.
  * - The recovery points that a hold protects from deletion.
  * - All backups that a kept recovery point depends on.
  *
@@ -147,12 +148,29 @@ function* selectByRules(points: PointSummary[], rules: RetentionRules, now: Date
   const regular = points.filter((point) => point.kind !== 'pre_restore')
   yield [regular[0], 'newest']
   yield [regular.find((point) => point.verified) ?? points.find((point) => point.verified), 'newest verified']
+  yield [selectIndependentPoint(regular), 'the newer base backup has not been read back by a verification']
   if (rules.keepDeclineReference) yield [findDeclineReference(points), 'largest recent backup, and the source is smaller now']
   if (rules.pitrWindow)
     for (const point of selectWindowBases(points, rules.pitrWindow, now))
       yield [point, `needed for the ${rules.pitrWindow} point-in-time recovery window`]
   for (const { label, group, rules: groupRules } of groupByRules(regular, rules))
     for (const [point, name] of applyKeepRules(group, groupRules, now)) yield [point, label + name]
+}
+
+/**
+ * Returns the newest usable recovery point that shares no backup with the newest one, unless a verification has read their base. One damaged
+ * object of a base can ruin all its deltas, however many are kept. `points` must be sorted newest first.
+ */
+function selectIndependentPoint(points: PointSummary[]): PointSummary | undefined {
+  const [newest] = points
+  // A full backup without a chunk index gets no deltas.
+  if (!newest || (newest.parents.length === 0 && !newest.indexKeyId)) return undefined
+  const needed = new Set([newest.id, ...newest.parents])
+  const isRelated = ({ id, parents }: PointSummary) => [id, ...parents].some((used) => needed.has(used))
+  const isUsable = (point: PointSummary) => describeVerificationFailure(point, points) === undefined
+  const wasRead = ({ verification }: PointSummary) => verification && getDepthRank(verification) >= getDepthRank({ depth: 'read' })
+  if (points.some((point) => isRelated(point) && wasRead(point) && isUsable(point))) return undefined
+  return points.find((point) => !isRelated(point) && isUsable(point))
 }
 
 /**

@@ -1,6 +1,6 @@
 /** Decides which recovery points count as failed after a verification, and when a later verification clears the failure. */
 import type { PointSummary } from './records.ts'
-import { VERIFICATION_DEPTHS, type VerificationDepth } from './verification-depths.ts'
+import { isRestoreDepth, VERIFICATION_DEPTHS, type VerificationDepth } from './verification-depths.ts'
 
 /**
  * Returns a message if the recovery point failed verification, or if it is unverified and a dependency failed. Otherwise returns undefined.
@@ -54,3 +54,9 @@ export function findUnclearedFailures(points: readonly PointSummary[]): PointSum
     ({ verification }) => verification && !verification.ok && !verifications.some((later) => clearsFailure(later, verification)),
   )
 }
+
+/**
+ * Returns true if a recovery point failed a verification that only lists or reads its stored objects. Such a failure means that objects are
+ * missing or corrupt in this repository, so a copy in another repository may be intact.
+ */
+export const isDamaged = ({ verification }: PointSummary): boolean => verification?.ok === false && !isRestoreDepth(verification.depth)

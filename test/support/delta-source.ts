@@ -111,7 +111,8 @@ export function createDeltaSource({ identity, hot = createMemoryStore(), dr = cr
       return data.equals(await buffer(await artifacts.read(manifest.artifacts[0] as Artifact)))
     },
 
-    verify: (id: string, depth: 'list' | 'read') => inActivity(() => activities.verifyPoint({ source, id, depth, keep: false, ...run })),
+    verify: (id: string, depth: 'list' | 'read', repository?: string) =>
+      inActivity(() => activities.verifyPoint({ source, id, depth, repository, keep: false, ...run })),
 
     /** Replicates the missing recovery points to `dr`, and returns the problems. */
     replicate: () =>

@@ -2,10 +2,11 @@
 import { mkdir, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterAll, afterEach, beforeAll, expect, it, vi } from 'vitest'
+import { afterAll, beforeAll, expect, it, vi } from 'vitest'
 import { markPointIfDamaged } from '../../activities/restore/mark-damaged-point.ts'
 import type { AttemptContext } from '../../activities/runtime/heartbeat-context.ts'
 import { createProgram } from '../../src/cli/program.ts'
+import type { PointKind } from '../../src/core/ids.ts'
 import { selectDefaultPoint } from '../../src/core/select-point.ts'
 import { prepareDownload } from '../../src/download/send-point.ts'
 import { dataPrefix, manifestKey } from '../../src/repository/catalog/layout.ts'
@@ -16,6 +17,7 @@ import { openServices } from '../../workers/services.ts'
 import { inActivity } from '../support/activity.ts'
 import { type Identity, makeIdentity } from '../support/age.ts'
 import { keysIn } from '../support/catalog.ts'
+import { startTestsAt } from '../support/clock.ts'
 import { createDeltaSource, source } from '../support/delta-source.ts'
 import { createMemoryStore } from '../support/memory-store.ts'
 import { catchStreams } from './cli/support.ts'
@@ -27,14 +29,14 @@ beforeAll(async () => {
   identity = await makeIdentity(dir)
 })
 afterAll(() => rm(dir, { recursive: true, force: true }))
-afterEach(() => void vi.useRealTimers())
+startTestsAt()
 
 /** Opens a source with a full backup and a delta, in folder repositories. */
-async function open(settings?: object) {
+async function open(settings?: object, kind?: PointKind) {
   const root = await mkdtemp(join(dir, 'source-'))
   const openFolder = (name: string) => mkdir(join(root, name)).then(() => createFolderStore(join(root, name)))
   const orders = createDeltaSource({ identity, settings, hot: await openFolder('hot'), dr: await openFolder('dr') })
-  return { ...orders, root, full: await orders.backUp(), delta: await orders.backUp() }
+  return { ...orders, root, full: await orders.backUp(kind), delta: await orders.backUp(kind) }
 }
 
 async function flipLastByte(store: Store, key: string): Promise<void> {
@@ -90,7 +92,7 @@ it('a replica of the newest delta includes the base and its index, and a repair 
 })
 
 it('a hold on a delta keeps its base in both repositories, and retention prunes both after the release', async () => {
-  const { full, delta, backUp, replicate, prune, isRestorable, activities } = await open({ retention: { keepLast: 1 } })
+  const { full, delta, backUp, replicate, prune, isRestorable, verify, activities } = await open({ retention: { keepLast: 1 } }, 'manual')
   const hold = (held: boolean) =>
     activities.holdPoint({ source, id: delta.id, held, actor: 'ana', reason: 'audit', at: new Date().toISOString() })
   await hold(true)
@@ -104,13 +106,15 @@ it('a hold on a delta keeps its base in both repositories, and retention prunes 
   await expect(activities.checkDeletable({ source, id: full.id })).rejects.toThrow(`it is the base of ${delta.id}`)
   await hold(false)
   await replicate()
+  for (const repository of [undefined, 'dr']) await verify(next.id, 'read', repository)
   expect([await prune(), await prune('dr')]).toEqual([[next.id], [next.id]])
 })
 
 it('retention reports the base of a locked delta as locked, and not as on hold', async () => {
   const hot = createMemoryStore()
-  const { backUp, activities } = createDeltaSource({ identity, hot, settings: { retention: { keepLast: 1 } } })
-  const [full, delta] = [await backUp(), await backUp(), await backUp('full')]
+  const { backUp, verify, activities } = createDeltaSource({ identity, hot, settings: { retention: { keepLast: 1 } } })
+  const [full, delta, next] = [await backUp('manual'), await backUp('manual'), await backUp('full')]
+  await verify(next.id, 'read')
   for (const { id } of [full, delta]) hot.locked.add(manifestKey(source, id))
   const report = await inActivity(async () => activities.deletePoints(await activities.planRetention({ source })))
   expect(report).toMatchObject({ locked: [delta.id, full.id], held: [] })
@@ -131,7 +135,6 @@ it('a delta and its base are readable with the new key alone after a rotation, a
 })
 
 it('a backup that takes days extends the locks of its base again before it is published', async () => {
-  vi.useFakeTimers({ toFake: ['Date'] })
   const locked = new Map<string, number>()
   const locks: Store['locks'] = {
     isLocked: async () => false,

@@ -101,7 +101,7 @@ describe('retention keeps', () => {
   it('the whole parent chain of a kept recovery point', () => {
     const full = point(30, { kind: 'full' })
     const middle = point(20, { kind: 'incremental', parents: [full.id] })
-    const last = point(0, { kind: 'incremental', parents: [middle.id] })
+    const last = point(0, { kind: 'incremental', parents: [middle.id], ...verified })
     const lone = point(25, { kind: 'full' })
     expect(deleted([full, lone, middle, last])).toEqual([lone.id])
   })

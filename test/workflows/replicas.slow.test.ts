@@ -65,7 +65,7 @@ describe('replication', () => {
     })
   })
 
-  test('skips a corrupt recovery point, replicates the others, and retries it in the next run', async () => {
+  test('skips a corrupt recovery point, replicates the others, and retries it once a verification has cleared its failure', async () => {
     const [bad, good] = [daysAgo(2), daysAgo(1)]
     const orders = await open('replicas: [{ to: dr, verify: list }]')
     const key = (await orders.take(bad)).artifacts[0]?.key ?? ''
@@ -79,6 +79,8 @@ describe('replication', () => {
       expect(await outcomeOf(handle)).toBe('degraded')
       expect(await orders.idsIn('dr')).toEqual([good])
       await orders.damage('hot', key)
+      expect(await run('replicate')).toMatchObject({ replicas: [{ replicated: [], skipped: [{ id: bad }] }] })
+      await run('verifyRestore', { recoveryPoint: bad, depth: 'read' })
       expect(await run('replicate')).toMatchObject({ outcome: 'success', replicas: [{ replicated: [bad] }] })
     })
   })
