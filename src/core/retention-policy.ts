@@ -84,7 +84,8 @@ type KeepReasons = Map<PointSummary, string[]>
  * - All backups that a kept recovery point depends on.
  *
  * A count rule such as `daily: 7` is applied twice: to all recovery points, and to the verified ones only. Backups of the current day (UTC)
- * and imports never displace another recovery point of an earlier day, because taking a backup needs fewer rights than deleting one.
+ * and imports never displace another recovery point of an earlier day, and backups on request never displace scheduled ones, because taking a
+ * backup needs fewer rights than deleting one.
  */
 export function planRetention(
   points: readonly PointSummary[],
@@ -134,13 +135,19 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
 function listCountedSubsets(points: PointSummary[], now: Date): [suffix: string, points: PointSummary[]][] {
   const today = utcDay(now.toISOString())
   const earlier = points.filter(({ createdAt }) => utcDay(createdAt) < today)
-  const withoutImports = (some: PointSummary[]) => some.filter(({ tags }) => !tags.includes(IMPORTED_TAG))
-  const subsets = Object.entries({
-    ' before today': earlier,
-    ' without imports': withoutImports(points),
-    ' before today, without imports': withoutImports(earlier),
-  })
-  return [['', points], ...subsets.filter(([, subset]) => subset.length < points.length)]
+  const subsets = Object.entries(COUNTED_ORIGINS).flatMap(([origin, hasOrigin]): [string, PointSummary[]][] => [
+    [origin && ` ${origin}`, points.filter(hasOrigin)],
+    [` before today${origin && `, ${origin}`}`, earlier.filter(hasOrigin)],
+  ])
+  return subsets.filter(([suffix, subset]) => suffix === '' || subset.length < points.length)
+}
+
+/** Selects the recovery points that others must not displace. The kind `scheduled` also covers backups from a scheduler such as cron. */
+const COUNTED_ORIGINS: Record<string, (point: PointSummary) => boolean> = {
+  '': () => true,
+  'without imports': ({ tags }) => !tags.includes(IMPORTED_TAG),
+  'without backups on request': ({ isScheduled }) => isScheduled === true,
+  'of the kind scheduled': ({ kind }) => kind === 'scheduled',
 }
 
 /** Applies the rules for which one recovery point can displace another. */

@@ -19,6 +19,19 @@ describe('retention keeps', () => {
       expect(planRetention([...burst, ...earlier], rules, now, { healthy: true }).delete.map(({ id }) => id)).toEqual(ids(burst.slice(7)))
   })
 
+  it.each(['manual', 'scheduled', 'full'] as const)(
+    'scheduled backups, however many of the kind %s are requested on later days',
+    (kind) => {
+      const scheduled = [10, 11, 12, 13].map((days) => point(days, { isScheduled: true }))
+      const requested = [0, 1, 2, 3].map((days) => point(days, { kind }))
+      expect(deleted([...requested, ...scheduled], { keepLast: 3 })).toEqual(ids([requested[3], scheduled[3]] as PointSummary[]))
+    },
+  )
+
+  it('backups of the kind scheduled that another scheduler started, despite newer manual ones', () => {
+    expect(deleted([point(0, { kind: 'manual' }), point(1, { kind: 'manual' }), point(2), point(3)], { keepLast: 2 })).toEqual([])
+  })
+
   it('the last N recovery points', () => {
     const points = [0, 1, 2, 3, 4].map((days) => point(days))
     expect(deleted(points, { keepLast: 3 })).toEqual(ids(points.slice(3)))

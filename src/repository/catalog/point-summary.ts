@@ -3,6 +3,9 @@ import { clearsFailure, getDepthRank, type VerificationOutcome } from '../../cor
 import { type Hold, isRestoreDepth, type Manifest, type Omission, type PointSummary, type VerificationRecord } from '../../core/records.ts'
 import { hasManualHold } from './annotations.ts'
 
+/** Matches the ID of a run that a schedule started, and of its children. Temporal appends the due time. The API cannot choose such an ID. */
+const SCHEDULED_RUN_ID = /^\w+\/[^/]+\/\w+-\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ(\/|$)/
+
 /** Builds the listing entry of a recovery point. `verifications` and `holds` must be sorted oldest first. */
 export function summarizePoint(manifest: Manifest, verifications: VerificationRecord[], holds: Hold[]): PointSummary {
   const { omissions = [] } = manifest
@@ -20,6 +23,7 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     fileCount: manifest.fileCount,
     tags: manifest.tags,
     parents: manifest.parents,
+    isScheduled: SCHEDULED_RUN_ID.test(manifest.workflowId) || undefined,
     indexKeyId: manifest.chunkIndex && manifest.signature?.keyId,
     description: manifest.description,
     schemaVersion: manifest.schemaVersion,
