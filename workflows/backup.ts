@@ -243,7 +243,9 @@ async function applyRetention(run: Run, source: string, repository: string | und
   try {
     const prune = () =>
       CancellationScope.nonCancellable(() => runChild('retention', nameChild('retention', repository), { source, repository }))
-    return listPruned(await run.step(step, prune))
+    const reports = await run.step(step, prune)
+    run.notes.push(...reports.flatMap(({ suspended }) => suspended ?? []))
+    return listPruned(reports)
   } catch (error) {
     const { code, message } = rootFailure(error)
     if (code === 'BUSY') run.setStep(step, 'skipped', `postponed to the next run: ${message}`)

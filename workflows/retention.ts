@@ -4,7 +4,7 @@ import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { PruneSummary, RetentionReport } from '../src/contract/results.ts'
 import { isRetentionDegraded } from '../src/core/retention-policy.ts'
 import { control, dataWorker, findRepositoryWorker } from './lib/activity-options.ts'
-import { writeAuditRecord } from './lib/audit.ts'
+import { getStartedBy, writeAuditRecord } from './lib/audit.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { workflowFailure } from './lib/failure.ts'
 import { withLocks } from './lib/with-locks.ts'
@@ -41,7 +41,8 @@ export const retention = defineWorkflow('retention', {
 
 /** Plans and applies the retention rules of one source. Each step writes its audit record before the next step starts. */
 async function pruneSource(run: Run, source: string, input: ParsedInput<'retention'>): Promise<RetentionReport> {
-  const { dryRun } = input
+  const { dryRun, acceptGap } = input
+  if (acceptGap && !dryRun) await control.acceptGap({ source, repository: input.repository, actor: getStartedBy() ?? 'unknown' })
   const plan = await control.planRetention({ source, repository: input.repository })
   const { repository, ownRepository, pruneHost, pitrWindow, keepSnapshots, walRetention = [], transitions = [] } = plan
   const pruner = pruneHost === undefined ? undefined : dataWorker(pruneHost, 'retention')

@@ -3,6 +3,8 @@ import { describeShortLock, extendLocks, LOCK_EXTENSION_VALID_MS } from '../../s
 import { listOwnerIds, parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { readStagedBackup, type StagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/config/keys.ts'
+import { findBackupInterval } from '../../src/config/merge-retention-settings.ts'
+import { advanceGap } from '../../src/core/backup-gap.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import { listStoredObjects, type Manifest, type PointSummary, type Shrink } from '../../src/core/records.ts'
@@ -65,7 +67,8 @@ export function createPublishActivities(services: Services) {
         const points = await catalog.listPoints(source)
         return { id, parents: points.find((point) => point.id === id)?.parents, shrink: findUnacceptedShrink(points) }
       }
-      const { driver, shrinkThreshold } = getSourceConfig(config, source)
+      const configured = getSourceConfig(config, source)
+      const { driver, shrinkThreshold } = configured
       const dependsOn = staged.reference?.dependsOn ?? []
       // Another worker may have deleted a parent since the cached listing, and no later check covers pgBackRest backups.
       const points = await (dependsOn.length > 0 ? catalog.listPoints(source) : catalog.listEarlierPoints(source, id))
@@ -101,6 +104,7 @@ export function createPublishActivities(services: Services) {
         fileCount: staged.fileCount,
         counts,
         ...guard,
+        gap: staged.imported ? undefined : advanceGap(points, staged.startedAt, findBackupInterval(configured, input.repository)),
         artifacts: staged.artifacts,
         chunkIndex: staged.chunkIndex,
         reference: staged.reference,

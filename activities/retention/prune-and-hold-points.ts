@@ -2,9 +2,10 @@
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { hasManualHold } from '../../src/repository/catalog/annotations.ts'
 import { listReplicatedArchives, listArchiveRetention, listSourceRepositories } from '../../src/config/lookup.ts'
-import { resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
+import { findBackupInterval, resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
 import { type Config, usesPgbackrest } from '../../src/config/schema.ts'
 import type { RetentionReport, SnapshotExpiry } from '../../src/contract/results.ts'
+import { describeGap, findOpenGap, listDatedBackups } from '../../src/core/backup-gap.ts'
 import { errors, ignoreErrorCodes } from '../../src/core/errors.ts'
 import { findNewestPoint, isFutureDated } from '../../src/core/select-point.ts'
 import { findUnclearedFailures } from '../../src/core/verification-failures.ts'
@@ -12,7 +13,7 @@ import type { Hold, PointSummary } from '../../src/core/records.ts'
 import { isFallbackPoint } from '../../src/core/replication-policy.ts'
 import { tryRepositories } from '../../src/repository/try-repositories.ts'
 import { listPointsToReturn } from '../replicas/replicate.ts'
-import { planRetention } from '../../src/core/retention-policy.ts'
+import { AGE_SUSPENDED_REASON, planRetention } from '../../src/core/retention-policy.ts'
 import {
   acceptShrinkCommand,
   describeShrink,
@@ -48,6 +49,9 @@ export function createRetentionActivities(services: Services) {
     },
 
     planRetention: ({ source, repository }: { source: string; repository?: string }) => buildRetentionPlan(services, source, repository),
+
+    acceptGap: async ({ source, repository, actor }: { source: string; repository?: string; actor: string }) =>
+      acceptGap(await openCatalog(source, repository), source, actor),
 
     /**
      * Checks that a recovery point may be deleted. Returns the label of its backup in the engine's own repository (pgBackRest), if any.
@@ -234,7 +238,7 @@ async function buildRetentionPlan(services: Services, source: string, replica: s
 /** Returns false if a retention run would neither change nor report anything in the source's own repository. */
 export function isRetentionDue(config: Config, source: string, points: readonly PointSummary[]): boolean {
   const plan = toRetentionReport(config, source, getSourceConfig(config, source).repository, points)
-  const tasks = [plan.failed, plan.transitions, plan.walRetention, plan.pitrWindow, plan.keepSnapshots, plan.pruneHost]
+  const tasks = [plan.failed, plan.suspended, plan.transitions, plan.walRetention, plan.pitrWindow, plan.keepSnapshots, plan.pruneHost]
   return plan.delete.length > 0 || tasks.some((task) => task !== undefined)
 }
 
@@ -252,9 +256,15 @@ function toRetentionReport(
   const healthy = failed.length === 0
   const now = new Date()
   const keepDeclineReference = hasOriginals && parseShrinkThreshold(configured.shrinkThreshold) !== undefined
-  const plan = planRetention(points, { ...resolveRetentionRules(configured, repository), keepDeclineReference, awaitingReturn }, now, {
-    healthy,
-  })
+  const gap = findOpenGap(points, now.getTime(), findBackupInterval(configured, repository))
+  const rules = {
+    ...resolveRetentionRules(configured, repository),
+    keepDeclineReference,
+    awaitingReturn,
+    isAgeSuspended: gap !== undefined,
+  }
+  const plan = planRetention(points, rules, now, { healthy })
+  const isSuspended = gap && plan.keep.some(({ reasons }) => reasons.includes(AGE_SUSPENDED_REASON))
   const keptPoints = points.filter((point) => plan.keep.some(({ id }) => id === point.id))
   const { transitions, skippedTransitions } = planTransitions(keptPoints, getTransitions(config, repository), now, { healthy })
   const labels = new Map(points.map(({ id, label }) => [id, label]))
@@ -269,6 +279,7 @@ function toRetentionReport(
     locked: [],
     held: [],
     failed: unlessEmpty(failed),
+    suspended: isSuspended ? describeGap(source, gap, isReplica ? repository : undefined) : undefined,
     transitions: unlessEmpty(transitions),
     skippedTransitions: unlessEmpty(skippedTransitions),
     walRetention: unlessEmpty(archives),
@@ -320,4 +331,11 @@ async function acceptShrink(
     object: id,
     next: shrink ? acceptShrinkCommand(source, shrink) : 'holdfast status',
   })
+}
+
+/** Records that an operator has confirmed the clock, which closes a gap in the backups. */
+async function acceptGap(catalog: Catalog, source: string, actor: string): Promise<void> {
+  const [newest] = listDatedBackups(await catalog.listPoints(source), Date.now())
+  const hold = { source, held: false, actor, reason: 'the clock is right', at: new Date().toISOString() }
+  if (newest) await catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...hold, id: newest.id, acceptsGap: true })
 }

@@ -9,8 +9,10 @@ import {
   listSourceRepositories,
   listStanzaCatalogs,
 } from '../../src/config/lookup.ts'
+import { findBackupInterval } from '../../src/config/merge-retention-settings.ts'
 import type { SourceConfig } from '../../src/config/schema.ts'
 import type { ArchiveExpiry } from '../../src/contract/results.ts'
+import { describeGap, findOpenGap } from '../../src/core/backup-gap.ts'
 import { parseDurationSeconds } from '../../src/core/format.ts'
 import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { describeVerificationFailure, findUnclearedFailures } from '../../src/core/verification-failures.ts'
@@ -41,7 +43,7 @@ type PrunedIds = { prunedIds: string[] }
 
 /**
  * Creates the activities that delete old WAL from archives. As a precaution, they delete nothing and return a `skipReason` if a backup
- * failed verification, the source database is unreachable or WAL archiving is broken.
+ * failed verification or is overdue, the source database is unreachable or WAL archiving is broken.
  */
 export function createWalPruneActivities(services: Services) {
   const { config } = services
@@ -221,6 +223,11 @@ async function findPruneBlocker(
   if (untrusted.length > 0) return `Holdfast cannot tell which WAL ${untrusted[0]} needs, because that manifest cannot be trusted`
   const failed = points.filter((point) => point.failed).map(({ manifest }) => manifest.id)
   if (failed.length > 0) return `the verification of ${failed.join(', ')} failed`
+  // Checked on this worker, because its clock decides which WAL has expired.
+  const catalog = await services.catalog(resolveRepositoryName(services.config, source, repository))
+  const interval = findBackupInterval(getSourceConfig(services.config, source), repository)
+  const gap = findOpenGap(await catalog.listPoints(source), Date.now(), interval)
+  if (gap) return describeGap(source, gap, repository)
   try {
     const { checks } = await (await services.driver(source, undefined, undefined, repository)).preflight(context)
     return checks.find(({ required, ok }) => required && !ok)?.detail

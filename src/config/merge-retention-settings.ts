@@ -2,6 +2,7 @@
 import { isDeepStrictEqual } from 'node:util'
 import { kindOfSchedule } from '../core/ids.ts'
 import type { RetentionRules } from '../core/retention-policy.ts'
+import { longestInterval, parseCalendar } from '../core/schedule-calendar.ts'
 import type { Config, SourceConfig } from './schema.ts'
 import { DEFAULT_KEEP_LAST, retention as retentionSchema, getDefaultRetention } from './schema/retention.ts'
 
@@ -19,6 +20,16 @@ export function resolveRetentionRules(source: RetentionSettings & { pitrWindow?:
     kinds: { ...markDriverDefaults(kinds, source), ...collectScheduleRules(schedules) },
   }
   return { ...rules, ...(rules.keepLast === undefined && { keepLast: DEFAULT_KEEP_LAST, byDefault: true }), pitrWindow }
+}
+
+/**
+ * Returns the seconds between the scheduled backups of a source, if any. Undefined for a replica repository, which may receive only some.
+ */
+export function findBackupInterval(source: Pick<SourceConfig, 'repository' | 'schedules'>, repository = source.repository) {
+  const intervals = Object.entries(source.schedules).flatMap(([name, { calendar }]) =>
+    kindOfSchedule(name) ? longestInterval(parseCalendar(calendar)) : [],
+  )
+  return intervals.length > 0 && repository === source.repository ? Math.min(...intervals) : undefined
 }
 
 /**

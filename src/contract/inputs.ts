@@ -357,7 +357,12 @@ export const WORKFLOWS = {
     description: 'Delete the recovery points that the rules no longer keep',
     get schema() {
       return z
-        .strictObject({ source: source.optional(), repository, dryRun: z.boolean().default(false) })
+        .strictObject({
+          source: source.optional(),
+          repository,
+          dryRun: z.boolean().default(false),
+          acceptGap: z.boolean().optional().describe('confirm the clock after a long time without a backup'),
+        })
         .refine((input) => input.repository === undefined || input.source !== undefined, {
           error: 'a repository needs a source: name the source, too',
           path: ['source'],

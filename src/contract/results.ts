@@ -321,6 +321,8 @@ export interface RetentionReport {
    * at the same or a greater depth.
    */
   failed?: string[]
+  /** Says why expired recovery points are kept after a gap in the backups. */
+  suspended?: string
   /** Recovery points that were kept because pgBackRest backups taken outside Holdfast (`dependents`) depend on them. */
   withDependents?: { id: string; dependents: string[] }[]
   /** The recovery points to move to another storage class. */

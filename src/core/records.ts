@@ -137,6 +137,10 @@ const shrinkSchema = z.object({
 })
 export type Shrink = z.infer<typeof shrinkSchema>
 
+const gapSchema = z.object({ since: isoTime, backupDays: z.number().int() })
+/** A long time without a backup, which began at `since`. `backupDays` counts the days (UTC) with a backup after it. */
+export type BackupGap = z.infer<typeof gapSchema>
+
 /** A group of items that a backup left out for the same reason. omissions.ts limits how many groups and names are recorded. */
 export const omissionSchema = z.object({
   /**
@@ -186,6 +190,7 @@ export const manifestSchema = defineRecord('manifest', {
    * published. Drops in the source's size up to this time no longer count as a possible data loss.
    */
   shrinkAcceptedUpTo: isoTime.optional(),
+  gap: gapSchema.optional(),
   artifacts: z.array(artifactSchema),
   /** The index from which later backups compute their deltas. Only a full backup has one, and no restore needs it. */
   chunkIndex: artifactSchema.optional(),
@@ -252,6 +257,8 @@ export const holdSchema = defineRecord('hold', {
    * record is an operator's confirmation that the drop was intentional. The `held` field is then ignored.
    */
   acceptsShrink: z.string().optional(),
+  /** Set if an operator confirms the clock after a gap in the backups. `held` is then ignored. */
+  acceptsGap: z.literal(true).optional(),
   actor: z.string(),
   reason: z.string(),
   at: isoTime,
@@ -295,7 +302,9 @@ export type AuditRecord = z.infer<typeof auditRecordSchema>
 /** The summary of a recovery point in listings. The repository's index caches the summary, which can always be rebuilt from the records. */
 export interface PointSummary
   extends Pick<Manifest, 'source' | 'id' | 'kind' | 'driver' | 'createdAt' | 'completedAt' | 'description' | 'schemaVersion' | 'tags'>,
-    Pick<Manifest, 'sizeBytes' | 'storedBytes' | 'fileCount' | 'counts' | 'parents'> {
+    Pick<Manifest, 'sizeBytes' | 'storedBytes' | 'fileCount' | 'counts' | 'parents' | 'gap'> {
+  /** The time (ISO 8601) of the last hold record with `acceptsGap`. */
+  gapAcceptedAt?: string
   /**
    * A large drop in the source's size (a possible data loss), as recorded in the manifest. An operator may since have confirmed the drop as
    * intentional. `findUnacceptedShrink` takes such confirmations into account.

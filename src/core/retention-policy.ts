@@ -35,6 +35,8 @@ export interface RetentionRules extends KeepRules {
   keepDeclineReference?: boolean
   /** IDs of the recovery points in a replica repository that the source's own repository has yet to receive. */
   awaitingReturn?: readonly string[]
+  /** If true, keeps every recovery point to which an age rule applies. See backup-gap.ts. */
+  isAgeSuspended?: boolean
 }
 
 export interface RetentionPlan {
@@ -51,6 +53,7 @@ interface RetentionOutcome {
   locked: readonly unknown[]
   withDependents?: readonly unknown[]
   failed?: readonly unknown[]
+  suspended?: string
   archive?: { unhealthy?: true }
   walArchives?: readonly { unhealthy?: true; locked?: string }[]
   transitioned?: { mismatched?: unknown }
@@ -59,6 +62,7 @@ interface RetentionOutcome {
 /**
  * Returns true if a retention run needs an operator's attention, for any of these reasons:
  * - A failed verification prevented all deletions.
+ * - Deletion by age is suspended after a gap in the backups.
  * - Archived WAL could not be pruned.
  * - A stored object does not match its backup's manifest.
  * - An expired recovery point was kept because another backup depends on it.
@@ -66,6 +70,7 @@ interface RetentionOutcome {
  */
 export const isRetentionDegraded = (outcome: RetentionOutcome): boolean =>
   outcome.failed !== undefined ||
+  outcome.suspended !== undefined ||
   outcome.archive?.unhealthy === true ||
   (outcome.walArchives ?? []).some(({ unhealthy, locked }) => unhealthy === true || locked !== undefined) ||
   outcome.withDependents !== undefined ||
@@ -127,9 +132,16 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
   for (const point of points)
     if (point.kind === 'pre_restore' && ageSeconds(point.createdAt, now) <= SAFETY_BACKUP_DAYS * 86_400)
       keep(point, `safety backup of the last ${SAFETY_BACKUP_DAYS} days`)
+  if (rules.isAgeSuspended) for (const point of points) if (!kept.has(point) && hasAgeRule(point, rules)) keep(point, AGE_SUSPENDED_REASON)
   keepDependencies(all, kept, keep)
   return kept
 }
+
+/** The reason for keeping a recovery point because of `isAgeSuspended`. */
+export const AGE_SUSPENDED_REASON = 'deletion by age waits'
+
+const hasAgeRule = ({ kind }: PointSummary, rules: RetentionRules): boolean =>
+  kind === 'pre_restore' || rules.pitrWindow !== undefined || (rules.kinds?.[kind] ?? rules).keepWithin !== undefined
 
 /** Returns the distinct subsets of recovery points to which the rules apply, each with the suffix for its reasons. */
 function listCountedSubsets(points: PointSummary[], now: Date): [suffix: string, points: PointSummary[]][] {

@@ -95,12 +95,12 @@ export function createDeltaSource({ identity, hot = createMemoryStore(), dr = cr
     ...{ hot, dr, config, state, services, activities, catalogOf },
 
     /** Overwrites `changedBytes` of the data, and takes a backup. Returns its manifest with the note of the run and the content. */
-    async backUp(kind: PointKind = 'scheduled', changedBytes = 10) {
+    async backUp(kind: PointKind = 'scheduled', changedBytes = 10, workflowId = run.workflowId) {
       state.data = Buffer.concat([noise.update(Buffer.alloc(changedBytes)), state.data.subarray(changedBytes)])
       const point = { source, kind, versions: {}, id: await catalogOf('hot').reserveId(source, kind, new Date()) }
       const staged = await inActivity(() => uploader.dump(point))
       await state.beforePublish()
-      await inActivity(() => activities.publish({ ...point, ...staged, ...run, tags: [] }))
+      await inActivity(() => activities.publish({ ...point, ...staged, ...run, workflowId, tags: [] }))
       const { manifest } = await catalogOf('hot').readManifest(source, point.id)
       return { ...manifest, note: staged.note, data: state.data, key: manifest.artifacts[0]?.key ?? '' }
     },

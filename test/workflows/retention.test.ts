@@ -71,6 +71,22 @@ test('ends as degraded if all expired recovery points are locked', async () => {
   })
 })
 
+test('ends as degraded while deletion by age waits, and records an accepted gap unless it is a dry run', async () => {
+  const planSuspended = async (request: { source: string }) => ({
+    ...(await planRetention(request)),
+    ...(!stage.ran.includes('acceptGap') && { delete: [], suspended: 'deletion by age waits' }),
+  })
+  await stage.play(sourceFakes({ planRetention: planSuspended, acceptGap: async () => undefined }), async () => {
+    const waiting = await start('retention', { source: 'orders' })
+    await waiting.result()
+    expect(await outcomeOf(waiting)).toBe('degraded')
+    await (await start('retention', { source: 'orders', acceptGap: true, dryRun: true })).result()
+    expect(stage.ran).not.toContain('acceptGap')
+    await (await start('retention', { source: 'orders', acceptGap: true })).result()
+    expect(stage.ran.filter((name) => /acceptGap|deletePoints/.test(name))).toEqual(['acceptGap', 'deletePoints'])
+  })
+})
+
 const withWindow = async (request: { source: string }) => ({ ...(await planRetention(request)), pitrWindow: '7d' })
 
 test('prunes archived WAL after the recovery points, and writes audit records for both', async () => {

@@ -235,9 +235,9 @@ function formatVerificationRecord({ depth, ok, completedAt, checks }: Verificati
   ]
 }
 
-function formatHold({ acceptsShrink, held, actor, at, reason }: Hold): string {
+function formatHold({ acceptsShrink, acceptsGap, held, actor, at, reason }: Hold): string {
   const action = held ? 'held' : 'released'
-  return `${acceptsShrink ? 'shrink accepted' : action} by ${actor} at ${at}: ${reason}`
+  return `${acceptsShrink ? 'shrink accepted' : acceptsGap ? 'gap accepted' : action} by ${actor} at ${at}: ${reason}`
 }
 
 function formatImportResult({ source, dryRun, imported, alreadyImported, remaining, skipped, skippedCount }: ImportResult): string[] {

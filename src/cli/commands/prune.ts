@@ -11,6 +11,7 @@ export function addPruneCommand(program: CliCommand): void {
     .description('delete the recovery points and WAL that the retention rules do not keep')
     .option('--dry-run', 'show what would be deleted', false)
     .option('--repository <name>', 'prune the replicas in this repository, by its own rules')
+    .option('--accept-gap', 'confirm the clock after a long time without a backup')
     .startsWorkflow('retention', (reports, { dryRun }) => reports.flatMap((report) => formatRetentionReport(report, dryRun)))
 }
 
@@ -22,6 +23,7 @@ export function formatRetentionReport(report: RetentionReport, dryRun: boolean):
       (id) =>
         `  FAILED ${id}  verification failed; nothing is deleted until a newer recovery point passes: holdfast backup ${report.source} --verify full`,
     ),
+    ...(report.suspended ? [`  WAITS  ${report.suspended}`] : []),
     ...report.keep.map(({ id, reasons }) => `  keep   ${id}  ${reasons.join(', ')}`),
     ...report.delete.map(({ id, reason }) => `  delete ${id}  ${reason}`),
     ...report.locked.map((id) => `  locked ${id}`),

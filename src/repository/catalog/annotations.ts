@@ -87,7 +87,8 @@ export async function putAnnotation(store: Store, prefix: string, at: string, by
  * Returns true if an operator has protected the recovery point from deletion and has not released it since. `holds` are the recovery
  * point's hold and release records, oldest first.
  */
-export const hasManualHold = (holds: readonly Hold[]): boolean => holds.findLast(({ acceptsShrink }) => !acceptsShrink)?.held ?? false
+export const hasManualHold = (holds: readonly Hold[]): boolean =>
+  holds.findLast(({ acceptsShrink, acceptsGap }) => !acceptsShrink && !acceptsGap)?.held ?? false
 
 /**
  * Creates a function that finds the additional age encryption headers of an artifact. A key rotation does not re-encrypt the data, but

@@ -33,6 +33,8 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     counts: manifest.counts,
     shrink: manifest.shrink,
     shrinkAcceptedUpTo: holds.some(({ acceptsShrink }) => acceptsShrink) ? manifest.createdAt : manifest.shrinkAcceptedUpTo,
+    gap: manifest.gap,
+    gapAcceptedAt: holds.findLast(({ acceptsGap }) => acceptsGap)?.at,
     held: hasManualHold(holds),
     verification,
     verified: verification?.ok === true && isRestoreDepth(verification.depth),

@@ -9,9 +9,11 @@ import type { HealthCheckResult } from '../../../src/drivers/job.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { inActivity } from '../../support/activity.ts'
 import { addPoint, catalogOn, buildTestVerificationRecord, stranger } from '../../support/catalog.ts'
+import { startTestsAt } from '../../support/clock.ts'
 
 const OLD = '20250101_120000_full'
 const NEWEST = '20250103_120000_full'
+startTestsAt(new Date('2025-01-04T12:00:00Z'))
 const physical = (stanza: string, pitrWindow: string) =>
   physicalSource.parse({
     driver: 'postgres-physical',

@@ -16,10 +16,11 @@ import { inActivity } from '../../support/activity.ts'
 import { addPoint, catalogOn, buildTestVerificationRecord, signer, stranger } from '../../support/catalog.ts'
 import { pagesSource } from '../../support/pages.ts'
 import type { WalPruneReport } from '../../../src/core/wal-retention.ts'
+import { formatPointId } from '../../../src/core/ids.ts'
 
 const DAY = 86_400_000
-const OLD = '20250101_120000_full'
-const NEWEST = '20250103_120000_full'
+const OLD = formatPointId(new Date(Date.now() - 7_200_000), 'full')
+const NEWEST = formatPointId(new Date(Date.now() - 3_600_000), 'full')
 const config = configSchema.parse({
   repositories: { hot: { type: 'folder', path: '/srv/hot' }, logs: { type: 'folder', path: '/srv/logs' } },
   encryption: { recipients: ['age1x'], check: false },

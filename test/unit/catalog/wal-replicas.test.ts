@@ -16,9 +16,10 @@ import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'
 import { addPoint, catalogOn } from '../../support/catalog.ts'
 import { type PagesLog, pagesServices } from '../../support/pages.ts'
 import { openWalArchive } from '../../../src/repository/select-readable-replica.ts'
+import { formatPointId } from '../../../src/core/ids.ts'
 
-const OLD = '20250101_120000_full'
-const NEWEST = '20250103_120000_full'
+const OLD = formatPointId(new Date(Date.now() - 7_200_000), 'full')
+const NEWEST = formatPointId(new Date(Date.now() - 3_600_000), 'full')
 let under: ArchiveUnderTest
 let dir: string
 let services: Services
