@@ -66,7 +66,11 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
   const temporal = await startEmbeddedServer({ ...config.temporal, stateDir, uiPort, signal })
   cleanups.push(temporal.stop)
   const { client, stateFile, uiUrl, sandboxProblem } = temporal
-  if (options.hasSchedules) await reconcileSchedules(client, config, { dryRun: false })
+  // After a long stop, Temporal may be too busy to answer. The status reports schedules that are missing or do not run.
+  if (options.hasSchedules)
+    await reconcileSchedules(client, config, { dryRun: false }).catch((error: unknown) =>
+      report(`Cannot update the schedules: ${toFailure(error).message}\n  next: holdfast apply`),
+    )
   signal.throwIfAborted()
   installRuntime()
   const worker = await startWorker(config, listAllRoles(config))

@@ -1,11 +1,11 @@
 /** Derives the Temporal schedules from the configuration, and creates, updates and deletes schedules to match. */
 import { hash } from 'node:crypto'
 import type { Duration, Workflow } from '@temporalio/common'
-import type { Client, ScheduleDescription, ScheduleOptions, ScheduleOptionsStartWorkflowAction } from '@temporalio/client'
+import type { Client, ScheduleDescription, ScheduleOptions, ScheduleOptionsStartWorkflowAction, ScheduleSummary } from '@temporalio/client'
 import canonicalize from 'canonicalize'
 import { listReplicaTargets } from '../config/lookup.ts'
 import type { Config, SourceConfig } from '../config/schema.ts'
-import { type Calendar, parseCalendar, findClockChanges, findMovedRuns } from '../core/schedule-calendar.ts'
+import { type Calendar, parseCalendar, findClockChanges, findMovedRuns, longestInterval } from '../core/schedule-calendar.ts'
 import { shiftCalendar } from '../core/calendar-shift.ts'
 import { parseDurationSeconds } from '../core/format.ts'
 import { kindOfSchedule } from '../core/ids.ts'
@@ -161,9 +161,12 @@ const HASH_MEMO_KEY = 'holdfastSchedule'
 export async function reconcileSchedules(client: Client, config: Config, { dryRun }: { dryRun: boolean }): Promise<ScheduleChanges> {
   const desired = planSchedules(config)
   const changes: ScheduleChanges = { create: [], update: [], delete: [], unchanged: [] }
+  const listed = new Map((await Array.fromAsync(client.schedule.list())).map((summary) => [summary.scheduleId, summary]))
   for (const schedule of desired) {
     const { definition, digest } = buildDefinition(schedule)
-    const existing = await describeSchedule(client, schedule.id)
+    const isReplaced = isFarBehind(schedule, listed.get(schedule.id))
+    if (isReplaced && !dryRun) await client.schedule.getHandle(schedule.id).delete().catch(ignoreMissingSchedule)
+    const existing = isReplaced ? undefined : await describeSchedule(client, schedule.id)
     const change = !existing ? 'create' : existing.action.memo?.[HASH_MEMO_KEY] === digest ? 'unchanged' : 'update'
     changes[change].push(schedule.id)
     if (dryRun || change === 'unchanged') continue
@@ -175,6 +178,18 @@ export async function reconcileSchedules(client: Client, config: Config, { dryRu
     if (!dryRun) await client.schedule.getHandle(id).delete().catch(ignoreMissingSchedule)
   }
   return changes
+}
+
+/** A week of runs, for a schedule that runs every minute. */
+const MAX_MISSED_RUNS = 10_000
+
+/**
+ * Returns true if a schedule must be replaced after a long stop or a jump of the clock. Temporal goes through each missed run, and cannot
+ * describe the schedule meanwhile.
+ */
+function isFarBehind({ calendar }: DesiredSchedule, summary: ScheduleSummary | undefined): boolean {
+  const due = summary?.state.paused ? undefined : summary?.info.nextActionTimes[0]
+  return due !== undefined && Date.now() - due.getTime() > MAX_MISSED_RUNS * longestInterval(calendar) * 1000
 }
 
 async function updateSchedule({ schedule }: Client, id: string, definition: ScheduleDefinition): Promise<void> {
