@@ -1,12 +1,14 @@
+import { randomBytes } from 'node:crypto'
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { AckPolicy, headers, Match, RetentionPolicy, type StreamConfig } from 'nats'
+import { AckPolicy, headers, Match, RetentionPolicy, StorageType, type StreamConfig } from 'nats'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import type { BackupOutput } from '../../src/drivers/job.ts'
 import type { ArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
+import { findMessage, streamInfo } from '../../src/drivers/nats/client.ts'
 import { withScratch } from '../../src/drivers/nats/scratch.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
@@ -123,6 +125,92 @@ describe('a stream that changes during the backup', () => {
     await work(10)
     const manifest = await take({ 'BUSY/snapshot': () => work(20) })
     expect(manifest.inventory?.['consumer BUSY/w']).toMatchObject({ ackFloor: 10, ackFloorUpTo: 30, delivered: 10, deliveredUpTo: 30 })
+    expect(failures(await restoreAndVerify(manifest))).toEqual([])
+  })
+})
+
+describe('a subject that is overwritten during the snapshot', () => {
+  const KEYS = 600
+  // The values exceed the server's send window, so it reads the last keys only after the backup has consumed the first.
+  const value = (text: string) => `${text} ${randomBytes(15_000).toString('hex')}${'padding '.repeat(2_000)}`
+  const put = (key: number, text: string) => nats.js.publish(`KEYS.${key}`, value(text))
+  const fill = async (config: Partial<StreamConfig>) => {
+    await add('KEYS', config)
+    for (let key = 0; key < KEYS; key += 1) await put(key, 'old')
+  }
+  const overwrite = async () => {
+    for (const key of [0, KEYS - 2, KEYS - 1]) await put(key, 'new')
+  }
+  const expectAllKeys = (dir: string) =>
+    withScratch({ dir }, async (js) => expect((await streamInfo(js, 'KEYS')).state).toMatchObject({ num_subjects: KEYS, messages: KEYS }))
+
+  it.each([
+    { storage: StorageType.File, digestUpTo: '256MB' },
+    { storage: StorageType.Memory, digestUpTo: '0B' },
+  ])('is restored in place with its new revision ($storage, digestUpTo $digestUpTo)', async ({ storage, digestUpTo }) => {
+    await fill({ max_msgs_per_subject: 1, storage })
+    const manifest = await take({ 'KEYS/snapshot': overwrite }, nats.driver({ digestUpTo }))
+    expect(failures(await restoreAndVerify(manifest, expectAllKeys))).toEqual([])
+    const readLast = () => nats.ask((js) => findMessage(js, 'KEYS', { last_by_subj: `KEYS.${KEYS - 1}` }))
+    const original = await readLast()
+    await nats.jsm.streams.purge('KEYS')
+    const live = bindInPlace(driver, repository, join(root, manifest.id))
+    await live.commit(manifest, await live.fingerprint())
+    expect(await state('KEYS')).toMatchObject({ num_subjects: KEYS, messages: KEYS })
+    expect(await readLast()).toEqual(original)
+  })
+
+  it('displaces no other key from a stream that is nearly full', async () => {
+    await fill({ max_msgs_per_subject: 1, max_bytes: 100e6 })
+    await nats.jsm.streams.update('KEYS', { max_bytes: (await state('KEYS')).bytes + 50_000 })
+    const overwriteEarly = async () => {
+      for (const key of [1, 2, 3, 4, KEYS - 1]) await put(key, 'new')
+    }
+    const manifest = await take({ 'KEYS/snapshot': overwriteEarly })
+    const live = bindInPlace(driver, repository, join(root, manifest.id))
+    await live.commit(manifest, await live.fingerprint())
+    expect(await state('KEYS')).toMatchObject({ num_subjects: KEYS })
+  })
+
+  it('fails the verification if it is missing, even without a digest', async () => {
+    await fill({ max_msgs_per_subject: 1 })
+    const manifest = await take({ 'KEYS/snapshot': overwrite }, nats.driver({ digestUpTo: '0B' }))
+    const drop = (dir: string) => withScratch({ dir }, (js) => js.request('STREAM.PURGE.KEYS', { filter: `KEYS.${KEYS - 1}` }))
+    expect(failures(await restoreAndVerify(manifest, drop))).toMatchObject([
+      { name: 'stream KEYS', actual: expect.stringContaining('missing subjects 1') },
+    ])
+  })
+
+  it('is in the backup although writers never stop', async () => {
+    await fill({ max_msgs_per_subject: 1 })
+    let isWriting = true
+    const writers = [1, 7, 11, 13].map(async (step) => {
+      for (let turn = 0; isWriting; turn += 1) await nats.js.publish(`KEYS.${KEYS - 1 - ((turn * step) % 200)}`, 'new')
+    })
+    const manifest = await take({ 'KEYS/snapshot': overwrite }).finally(() => {
+      isWriting = false
+      return Promise.all(writers)
+    })
+    expect(failures(await restoreAndVerify(manifest, expectAllKeys))).toEqual([])
+  })
+
+  it('has its chunks in the backup if it is an object', async () => {
+    const os = await nats.js.views.os('o')
+    await os.putBlob({ name: 'large' }, randomBytes(20e6))
+    await os.putBlob({ name: 'small' }, Buffer.from('old'))
+    const replacement = randomBytes(300_000)
+    const manifest = await take({ 'OBJ_o/snapshot': () => os.putBlob({ name: 'small' }, replacement) })
+    expect(failures(await restoreAndVerify(manifest))).toEqual([])
+    const live = bindInPlace(driver, repository, join(root, manifest.id))
+    await live.commit(manifest, await live.fingerprint())
+    expect(replacement.equals((await os.getBlob('small')) ?? Buffer.alloc(0))).toBe(true)
+  })
+
+  it('is verified in a snapshot of one frame', async () => {
+    await add('KEYS', { max_msgs_per_subject: 1 })
+    await send('KEYS.a', 1)
+    const manifest = await take({ 'KEYS/snapshot': () => send('KEYS.a', 2, { Reason: 'test' }) })
+    expect(manifest.inventory?.['stream KEYS']).toMatchObject({ lastSeq: 3, contentMessages: 1 })
     expect(failures(await restoreAndVerify(manifest))).toEqual([])
   })
 })

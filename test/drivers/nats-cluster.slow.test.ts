@@ -1,4 +1,5 @@
 /** Tests backup and restore on a three-server NATS cluster with replicated streams. */
+import { randomBytes } from 'node:crypto'
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -9,6 +10,7 @@ import { type NatsServer, startNats } from '../../scripts/toolbox/nats.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { natsSource } from '../../src/drivers/nats/config.ts'
 import type { Source } from '../../src/drivers/source.ts'
+import { forEachConcurrently } from '../../src/process/concurrency.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { bindInPlace } from '../support/bound-in-place.ts'
@@ -99,4 +101,24 @@ it('verifies streams with three replicas on one server, and restores them in pla
   const next = await (await js.consumers.get('A', 'w3')).next({ expires: 60_000 })
   expect(next?.seq).toBe(3)
   expect((await jsm.streams.list().next()).map((info) => info.config.name).sort()).toEqual(['A', 'INTEREST', 'ONE', 'PLAIN'])
+})
+
+it('restores every key of a replicated bucket that was overwritten during the backup', async () => {
+  const keys = 5_000
+  const kv = await nc.jetstream({ timeout: 60_000 }).views.kv('busy', { history: 1, replicas: 3, timeout: 60_000 })
+  const put = (key: number) => kv.put(`key${key}`, randomBytes(4_000))
+  await forEachConcurrently(Array(keys).keys(), 50, put)
+  let isWriting = true
+  const writing = (async () => {
+    for (let turn = 0; isWriting; turn += 1) await put(keys - 1 - (turn % 500))
+  })()
+  const manifest = await takePoint(driver, repository, nextRequest()).finally(() => {
+    isWriting = false
+    return writing
+  })
+  const live = bindInPlace(driver, repository, join(dir, 'busy'))
+  const options = { parts: ['KV_busy'] }
+  await live.stage(manifest, options)
+  await live.commit(manifest, await live.fingerprint(), null, { options })
+  expect((await jsm.streams.info('KV_busy')).state).toMatchObject({ messages: keys, num_subjects: keys })
 })

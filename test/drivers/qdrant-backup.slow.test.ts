@@ -3,12 +3,15 @@
  * may remain on the server.
  */
 import { truncate, writeFile } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import type { BackupRequest, SnapshotHandle } from '../../src/drivers/job.ts'
+import { openServer } from '../../src/drivers/qdrant/client.ts'
+import { waitForQueuedUpdates } from '../../src/drivers/qdrant/detect-writes.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
-import { leftOn } from '../support/qdrant.ts'
+import { fillPlain, leftOn, qdrantConfig } from '../support/qdrant.ts'
 import { type Stage, useStage } from '../support/qdrant-stage.ts'
 import { manifestOf } from '../support/manifest.ts'
 
@@ -215,6 +218,46 @@ it('deferred points are recorded as an omission of the export, and the recovery 
   const manifest = await stage.point()
   expect(manifest.omissions).toMatchObject([{ cause: 'unavailable', names: ['6 points in the export of late'] }])
   expect(failures(await stage.verification(manifest))).toEqual([])
+})
+
+describe('updates that are acknowledged but still queued', () => {
+  const setQueueRate = (rate: number) =>
+    fetch(`${stage.server.url}/_stand-in/queue/queued`, { method: 'POST', body: JSON.stringify({ rate }) })
+  const enqueue = (id: number) => stage.client.upsert('queued', { wait: false, points: [{ id, vector: [id, 1, 2, 3] }] })
+  beforeEach(async () => {
+    await fillPlain(stage.client, 'queued', 20)
+    await setQueueRate(0)
+    for (let id = 20; id < 26; id += 1) await enqueue(id)
+  })
+
+  it('are in the export', async () => {
+    const request = nextRequest()
+    const made = await snapshot(request)
+    await setQueueRate(1)
+    const manifest = await capture(request, made)
+    await remove(request)
+    expect(manifest.inventory?.['export of queued']).toMatchObject({ points: 26 })
+    expect(manifest.omissions ?? []).toEqual([])
+    expect(failures(await stage.verification(manifest))).toEqual([])
+  })
+
+  it('are awaited without waiting for later updates', async () => {
+    const { url } = stage.server
+    const node = await openServer({ config: qdrantConfig(url, tmpdir()), secret: async () => '', ...contextFor() }, { url })
+    // Each request adds an update, so the queue is never empty.
+    const busy = { ...node, request: (...args: Parameters<typeof node.request>) => enqueue(99).then(() => node.request(...args)) }
+    await setQueueRate(1)
+    expect(await waitForQueuedUpdates([busy as typeof node], 'queued')).toBe(true)
+    expect(await stage.client.retrieve('queued', { ids: [25] })).toHaveLength(1)
+    expect((await stage.client.getCollection('queued')).update_queue?.length).toBeGreaterThan(0)
+  })
+
+  it('are an omission of the export if the queue does not advance', async () => {
+    await stage.configure({ timeouts: { request: '10s' } })
+    const manifest = await stage.point()
+    expect(manifest.omissions).toMatchObject([{ cause: 'unavailable', names: ['queued updates in the export of queued'] }])
+    expect(failures(await stage.verification(manifest))).toEqual([])
+  })
 })
 
 it('a 429 without Retry-After or with a long one is reported with the text of the server', async () => {

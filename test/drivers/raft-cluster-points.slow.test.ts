@@ -17,7 +17,7 @@ import { until } from '../../src/process/wait.ts'
 import { readObject } from '../../src/repository/stores/store.ts'
 import { planSchedules } from '../../src/temporal/schedules.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
-import { type ClusterSource, fill, openClusterSource, put } from '../support/raft-cluster.ts'
+import { type ClusterSource, fill, nodesFor, openClusterSource, put } from '../support/raft-cluster.ts'
 
 const CHILD = fileURLToPath(new URL('../support/raft-cluster-child.ts', import.meta.url))
 let repository: Repository
@@ -68,6 +68,13 @@ describe('a hot snapshot', () => {
     expect(next.id).not.toBe(first.id)
     expect(await readdir(join(next.dir, 'raft', 'snapshots'))).toContain(manifest.consistency.snapshot)
     expect(await source.leftovers()).toEqual([])
+  })
+
+  it('fails if the worker sees an empty directory in place of dataDir', async () => {
+    const dataDir = join(scratch, 'unmounted')
+    for (const name of ['raft/snapshots', 'store']) await mkdir(join(dataDir, name), { recursive: true })
+    const nodes = Object.fromEntries(Object.entries(nodesFor(source.cluster)).map(([name, node]) => [name, { ...node, dataDir }]))
+    await expect(takePoint(source.driver({ nodes }), repository, { ...nextRequest(), kind: 'snapshot' })).rejects.toThrow(dataDir)
   })
 
   it('fails with a hint about the disk if the disk is full, and leaves no files', async () => {

@@ -1,7 +1,7 @@
 /** Tests backups of writes that exist only in the WAL, with the system's ldb and with the ldb of RocksDB 9. */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
-import { mkdir, mkdtemp, readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
+import { cp, mkdir, mkdtemp, readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
@@ -92,6 +92,38 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with 
     await expect(
       driver().inPlace?.check({ context: contextFor(), manifest, artifacts: createArtifactSource(repository) }, ''),
     ).rejects.toMatchObject(refusal)
+  })
+
+  it.each(['no WAL file', 'only outdated WAL files'])('is refused if the worker sees %s in wal_dir', async (found) => {
+    const walDir = join(dir, 'wal')
+    await mkdir(walDir)
+    await setOption('wal_dir', walDir)
+    await ldb(path, 'put', 'b', '2')
+    const visible = join(dir, 'visible')
+    await (found === 'no WAL file' ? mkdir(visible) : cp(walDir, visible, { recursive: true }))
+    await ldb(path, 'put', 'c', '3')
+    await rm(walDir, { recursive: true })
+    await rename(visible, walDir)
+    const refusal = { code: 'SOURCE_UNFIT', message: expect.stringContaining(`${found} in ${walDir}`) }
+    await expect(takePoint(driver(), repository, nextRequest())).rejects.toMatchObject(refusal)
+  })
+
+  it('is refused without a WAL file only while the store is open', async () => {
+    const removeWal = async () => {
+      for (const file of await readdir(path)) if (file.endsWith('.log')) await rm(join(path, file))
+    }
+    await removeWal()
+    await backUpAndRestore()
+    const writer = spawn(program, [`--db=${path}`, 'query'], { stdio: ['pipe', 'ignore', 'ignore'] })
+    const exited = once(writer, 'exit')
+    onTestFinished(async () => void (writer.kill('SIGKILL') && (await exited)))
+    writer.stdin.write('put b 2\n')
+    await until(async () => (await ldb(path, 'get', 'b').catch(() => '')) === '2\n', {
+      timeoutMs: 60_000,
+      label: 'the write to reach the WAL',
+    })
+    await removeWal()
+    await expect(takePoint(driver(), repository, nextRequest())).rejects.toThrow('no WAL file')
   })
 
   it('fails if the checkpoint from checkpoint.command lacks unflushed writes', async () => {

@@ -32,6 +32,8 @@ export interface ConsumersRecord {
    * snapshot, for example after deletions during the backup.
    */
   compared?: SequenceRange[]
+  /** Subjects that the live stream had before and after its snapshot, and that may have been overwritten in between. */
+  subjects?: string[]
 }
 
 /** A stream's entry in `manifest.consistency.streams`. */

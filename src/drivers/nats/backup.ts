@@ -14,11 +14,13 @@ import {
   type JetStream,
   listConsumers,
   listStreams,
+  listSubjects,
   type StreamInfo,
   streamInfo,
   withLiveServer,
 } from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
+import { extendSnapshot } from './extend-snapshot.ts'
 import { buildConsumerFacts, buildStreamFacts, countRemovedMessages, digestStreamContent, digestSubjects } from './inventory.ts'
 import { canSnapshot, EXACT_SNAPSHOTS_VERSION, getSnapshotVersion, MEMORY_STREAMS_ADVICE, openSnapshot } from './snapshot.ts'
 import { JOURNAL_STREAM_PREFIX, selectStreams, sortOriginsFirst } from './stream-selection.ts'
@@ -103,12 +105,18 @@ async function backUpStream(job: NatsBackupJob, js: JetStream, before: StreamInf
   job.onProgress({ phase: `stream ${name}`, totalBytes: before.state.bytes })
   const consumersBefore = await listConsumers(js, name)
   const withoutConsumers = consumersBefore.some(hasOwnReplicaCount)
-  const { response, config, state, stream } = await openSnapshot(js, name, { created, withoutConsumers })
+  const isExact = !isOlder(version, EXACT_SNAPSHOTS_VERSION)
+  const canListSubjects = isExact && (before.state.num_subjects ?? 0) <= MAX_LISTED_SUBJECTS
+  const subjectsBefore = canListSubjects ? new Set(await Array.fromAsync(listSubjects(js, name, '>'), ([subject]) => subject)) : undefined
+  const opened = await openSnapshot(js, name, { created, withoutConsumers })
+  const { response, config, state } = opened
+  const { stream, extension } = isExact ? extendSnapshot(job, js, opened, subjectsBefore) : { ...opened, extension: undefined }
   const snapshot = await job.sink.storeChunked({ ...part('snapshot'), required: true, stream })
 
   // Messages that still exist after the snapshot were present for all of it, so verification can compare them exactly.
   const digestLimit = parseSizeBytes(job.config.digestUpTo)
-  const content = digestLimit > 0 && state.bytes <= digestLimit ? await digestStreamContent(job, js, name, state) : undefined
+  const range = { ...state, last_seq: extension?.contiguousSeq ?? state.last_seq }
+  const content = digestLimit > 0 && state.bytes <= digestLimit ? await digestStreamContent(job, js, name, range) : undefined
   const consumersAfter = new Map((await listConsumers(js, name)).map((consumer) => [consumer.name, consumer]))
   const subjects = (state.num_subjects ?? 0) <= MAX_LISTED_SUBJECTS ? await digestSubjects(js, name) : undefined
   const after = await streamInfo(js, name, { deleted_details: (state.num_deleted ?? 0) <= MAX_LISTED_DELETES })
@@ -117,16 +125,18 @@ async function backUpStream(job: NatsBackupJob, js: JetStream, before: StreamInf
 
   const consumers = consumersBefore.filter((consumer) => consumersAfter.has(consumer.name))
   const permanent = consumers.filter(isPermanentConsumer)
-  const isExact = !isOlder(version, EXACT_SNAPSHOTS_VERSION)
-  const facts = buildStreamFacts({ config, before: state, after: after.state, isExact, content, subjects })
+  const facts = buildStreamFacts({ config, before: state, after: after.state, isExact, extension, content, subjects })
   const inventory: Inventory = { [`stream ${name}`]: { ...facts, consumers: permanent.length } }
   for (const consumer of permanent) {
     const later = consumersAfter.get(consumer.name) ?? consumer
     inventory[`consumer ${name}/${consumer.name}`] = buildConsumerFacts(consumer, later, state, Boolean(cluster?.replicas?.length))
   }
 
-  const compared = content?.messages === state.messages ? undefined : content?.ranges
+  const compared = content?.messages === state.messages && !extension?.messages ? undefined : content?.ranges
   const record: ConsumersRecord = { stream: name, created, sources: sources ?? [], consumers, withoutConsumers, compared }
+  // The stream's limits may also remove an older message from the restored copy.
+  const required = [...(extension?.subjects ?? [])].filter(([, seq]) => seq >= after.state.first_seq)
+  if (required.length > 0) record.subjects = required.map(([subject]) => subject)
   const artifacts = [
     snapshot,
     await job.sink.storeBytes({ ...part('response'), required: true, bytes: Buffer.from(response) }),

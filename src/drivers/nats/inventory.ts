@@ -21,6 +21,17 @@ import {
 } from './client.ts'
 import { describeStreamKind } from './stream-selection.ts'
 
+/** The messages that a backup appended to a snapshot. */
+export interface SnapshotExtension {
+  messages: number
+  /** The last sequence number of the extended snapshot. */
+  lastSeq: number
+  /** The extended snapshot has every message up to this sequence number that still exists in the stream. */
+  contiguousSeq: number
+  /** Subjects that may have been overwritten during the backup, each with the sequence number of a message in the extended snapshot. */
+  subjects: Map<string, number>
+}
+
 interface StreamObservation {
   config: StreamConfig
   /** Stream state at the start of the snapshot. */
@@ -29,6 +40,7 @@ interface StreamObservation {
   after: StreamState
   /** True if the server guarantees that the snapshot excludes messages published during the backup. False for older servers. */
   isExact: boolean
+  extension?: SnapshotExtension
   content?: { messages: number; digest: string }
   subjects?: { count: number; digest: string }
 }
@@ -46,23 +58,25 @@ export const getFirstSequence = ({ first_seq }: StreamState): number => Math.max
 export const countRemovedMessages = (before: StreamState, after: StreamState): number =>
   Math.max(0, before.messages + after.last_seq - before.last_seq - after.messages)
 
-export function buildStreamFacts({ config, before, after, isExact, content, subjects }: StreamObservation): Facts {
+export function buildStreamFacts({ config, before, after, isExact, extension, content, subjects }: StreamObservation): Facts {
   const removed = countRemovedMessages(before, after)
   const added = after.last_seq - before.last_seq
   const mayHaveNewer = !isExact && added !== 0
+  const lastSeq = extension?.lastSeq ?? before.last_seq
   const facts = {
     holds: describeStreamKind(config.name),
     messages: before.messages,
     firstSeq: getFirstSequence(before),
-    lastSeq: before.last_seq,
+    lastSeq,
     config: configDigest(config),
     ...(content && { content: content.digest, contentMessages: content.messages }),
     ...(mayHaveNewer && { messagesUpTo: before.messages + added, lastSeqUpTo: after.last_seq }),
+    ...(extension?.messages && { messagesUpTo: before.messages + extension.messages }),
   }
   // A later restore drops messages whose own TTL has expired.
-  if (config.allow_msg_ttl) return { ...facts, messagesAtLeast: content?.messages ?? 0, firstSeqUpTo: before.last_seq + 1 }
+  if (config.allow_msg_ttl) return { ...facts, messagesAtLeast: content?.messages ?? 0, firstSeqUpTo: lastSeq + 1 }
   if (removed > 0 || mayHaveNewer) {
-    const firstSeqUpTo = Math.max(before.first_seq, Math.min(after.first_seq, before.last_seq + 1))
+    const firstSeqUpTo = extension?.messages ? lastSeq + 1 : Math.max(before.first_seq, Math.min(after.first_seq, lastSeq + 1))
     return { ...facts, messagesAtLeast: content?.messages ?? Math.max(0, before.messages - removed), firstSeqUpTo }
   }
   // A stream that never had a message lists the sequence number 0 as deleted, but a restored copy does not.
@@ -127,6 +141,9 @@ export async function digestSubjects(js: JetStream, stream: string): Promise<{ c
   return { count, digest: sum.hex() }
 }
 
+/** Returns true if a message has its own expiry time, so that a later restore may drop it. */
+export const hasOwnTtl = ({ hdrs = '' }: StoredMessage): boolean => /^Nats-TTL:/im.test(Buffer.from(hdrs, 'base64').toString('latin1'))
+
 const READERS = 16
 const IN_FLIGHT_BYTES = 4 * 1024 * 1024
 const SLICES = 256
@@ -143,10 +160,8 @@ export async function digestStreamContent(context: DriverContext, js: JetStream,
   let messages = 0
   const add = (message: StoredMessage) => {
     if (only && !isInRanges(only, message.seq)) return
-    const headers = Buffer.from(message.hdrs ?? '', 'base64')
-    // Skip messages with their own TTL, because they may expire before the comparison.
-    if (/^nats-ttl:/im.test(headers.toString('latin1'))) return
-    sum.addDigest(digestMessage(message, headers))
+    if (hasOwnTtl(message)) return
+    sum.addDigest(digestMessage(message, Buffer.from(message.hdrs ?? '', 'base64')))
     messages += 1
     ranges.add(message.seq)
     if (messages % 1000 === 0) context.onProgress({ phase: `content of ${name}`, parts: messages })

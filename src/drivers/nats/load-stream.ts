@@ -55,12 +55,17 @@ export async function restoreStream(js: JetStream, load: LoadStreamOptions, reco
 }
 
 /** Returns a copy of `config` under which the server accepts every message and consumer of the snapshot. */
-function liftLimits(config: StreamConfig, { bytes, consumer_count = 0 }: StreamState, { consumers }: ConsumersRecord): StreamConfig {
+function liftLimits(
+  config: StreamConfig,
+  { bytes, consumer_count = 0 }: StreamState,
+  { consumers, subjects }: ConsumersRecord,
+): StreamConfig {
   const consumerLimits = Object.entries(config['consumer_limits'] ?? {})
   const lifted: Record<string, unknown> = {
     max_msg_size: -1,
     max_msgs: -1,
-    max_msgs_per_subject: -1,
+    // An appended revision must replace its predecessor at once. Otherwise max_bytes would remove other keys to make room for both.
+    ...(!subjects && { max_msgs_per_subject: -1 }),
     discard: 'old',
     discard_new_per_subject: false,
     sealed: false,

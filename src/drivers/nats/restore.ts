@@ -23,6 +23,8 @@ export interface RestoredStream {
    * does not cover the whole snapshot, for example because messages were deleted during the backup.
    */
   compared?: SequenceRange[]
+  /** Subjects that the stream must have. */
+  subjects?: string[]
 }
 
 /** Returns the path of the JSON file that lists each `RestoredStream` of a scratch instance. */
@@ -49,7 +51,7 @@ export async function restore(job: NatsRestoreJob, maxPayload?: number): Promise
       const onBytes = (bytes: number) => onProgress({ phase, bytes })
       const recreated = await restoreStream(js, { config: isolated, state, file, signal, onBytes }, record)
       await rm(file)
-      restored.push({ name, recreated, changed: listChangedFields(config, isolated), compared: record.compared })
+      restored.push({ name, recreated, changed: listChangedFields(config, isolated), compared: record.compared, subjects: record.subjects })
     }
   })
   await writeFile(restoredStreamsPath(dir), JSON.stringify(restored))

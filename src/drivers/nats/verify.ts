@@ -74,7 +74,7 @@ async function runUserCheck({ signal }: DriverContext, js: JetStream, check: Mes
 export async function compareStream(
   job: DriverContext & { manifest: Manifest },
   js: JetStream,
-  { name, recreated, changed = [], compared }: RestoredStream,
+  { name, recreated, changed = [], compared, subjects }: RestoredStream,
   { depth, settleMs }: { depth: 'restore' | 'full'; settleMs: number },
 ): Promise<VerificationCheck[]> {
   const { inventory = {} } = job.manifest
@@ -83,7 +83,7 @@ export async function compareStream(
   const { config, state } = await streamInfo(js, name, { deleted_details: facts['deletedDigest'] !== undefined })
   const exceptions = changed.length > 0 ? `, apart from ${changed.join(', ')}` : ''
   const checks = [
-    await checkStreamState(js, name, facts, state, config.mirror !== undefined),
+    await checkStreamState(js, name, facts, state, config.mirror !== undefined, subjects),
     equalCheck(`config ${name}`, `${facts['config']}${exceptions}`, `${configDigest(config)}${exceptions}`),
   ]
 
@@ -108,7 +108,7 @@ export async function compareStream(
  * Compares a restored stream's message count, sequence numbers, size and subjects with the values recorded at backup time. A mirror stream
  * may have grown since the restore, so it only needs to include the recorded range of messages.
  */
-async function checkStreamState(js: JetStream, name: string, facts: Facts, state: StreamState, isMirror: boolean) {
+async function checkStreamState(js: JetStream, name: string, facts: Facts, state: StreamState, isMirror: boolean, required?: string[]) {
   const upperBound = (fact: string) => (isMirror ? Number.POSITIVE_INFINITY : (facts[`${fact}UpTo`] ?? facts[fact]))
   const subjects = facts['subjectsDigest'] === undefined ? undefined : await digestSubjects(js, name)
   const exact = {
@@ -119,11 +119,14 @@ async function checkStreamState(js: JetStream, name: string, facts: Facts, state
     subjectsDigest: subjects?.digest ?? '',
   }
   const recorded = Object.entries(exact).filter(([fact]) => !isMirror && facts[fact] !== undefined)
+  const missing = new Set(required)
+  if (required) for await (const [subject] of listSubjects(js, name, '>')) missing.delete(subject)
   return combineChecks(`stream ${name}`, [
     rangeCheck('messages', state.messages, facts['messagesAtLeast'] ?? facts['messages'], upperBound('messages')),
     rangeCheck('first', getFirstSequence(state), facts['firstSeq'], facts['firstSeqUpTo'] ?? facts['firstSeq']),
     rangeCheck('last', state.last_seq, facts['lastSeq'], upperBound('lastSeq')),
     ...recorded.map(([fact, actual]) => equalCheck(fact, String(facts[fact]), actual)),
+    ...(required ? [equalCheck('missing subjects', 0, missing.size)] : []),
   ])
 }
 

@@ -1,7 +1,7 @@
 /** Backs up Qdrant: stores the snapshots in the repository, exports the points and builds the inventory for verification. */
 import { Readable } from 'node:stream'
 import { errors, messageOf } from '../../core/errors.ts'
-import { createOmissions, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
+import { createOmissions, type OmissionCollector, type OmissionReason, VANISHED } from '../../core/omissions.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import type { BackupJob, BackupOutput } from '../job.ts'
 import { sumFacts } from '../kit/manifest.ts'
@@ -9,6 +9,7 @@ import { type CollectionNote, readNotes, type SnapshotNote } from './backup-note
 import { getHttpStatus, openNodes, type QdrantNodes } from './client.ts'
 import { getCollectionInfo, hasCollection } from './collections.ts'
 import type { QdrantSourceConfig } from './config.ts'
+import { waitForQueuedUpdates } from './detect-writes.ts'
 import { ALIASES, collectionInventoryKey, exportInventoryKey, partName } from './manifest.ts'
 import { openReader, type PointReader } from './read-points.ts'
 import {
@@ -150,6 +151,12 @@ async function storeSnapshot({ nodes, sink, onProgress }: Upload, note: Snapshot
   }
 }
 
+const STILL_QUEUED: OmissionReason = {
+  cause: 'unavailable',
+  reason: 'Qdrant acknowledged them but did not apply them in time, so only the snapshots have them',
+  next: 'Back up again when the update queue is shorter, or raise timeouts.request',
+}
+
 /** Stores the export, if it is enabled. Returns the digests of the points, if the export or the detection of changes needs a scan. */
 async function scanPoints(
   upload: Upload,
@@ -168,10 +175,12 @@ async function scanPoints(
   }
   if (enabled) {
     try {
+      const isCurrent = await waitForQueuedUpdates(upload.nodes, collection)
       const deferred = await countDeferredPoints(upload, note)
       const stream = Readable.from(exportLines(), { objectMode: false })
       const exported = await upload.sink.storeChunked({ part: partName(collection, 'export'), role: 'export', required: !optional, stream })
       addExportOmissions(upload.omissions, note, Math.max(deferred, await countDeferredPoints(upload, note)))
+      if (!isCurrent) upload.omissions.add(STILL_QUEUED, [`queued updates in the export of ${collection}`])
       return { content: digest.content(), exported }
     } catch (error) {
       if (!optional || upload.signal.aborted || getHttpStatus(error) === 404) throw error

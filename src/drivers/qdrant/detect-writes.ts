@@ -5,6 +5,7 @@
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Schemas } from '@qdrant/js-client-rest'
+import { becomesTrue } from '../../process/wait.ts'
 import { asPolling } from '../../process/watchdog.ts'
 import type { QdrantNodes, QdrantServer } from './client.ts'
 import { getCollectionInfo } from './collections.ts'
@@ -46,6 +47,28 @@ export function hasWrites(collection: string, before: WriteCounters, after: Writ
   if (queues.some((queue) => queue?.length || queue?.deferred_points)) return true
   if (!first || !last || queues.some((queue) => typeof queue?.op_num !== 'number')) return undefined
   return canonicalJson(first) !== canonicalJson(last)
+}
+
+/**
+ * Waits until the updates that are queued now have been applied. Qdrant acknowledges updates with `wait=false` before reads show them.
+ * Later updates are not awaited if the telemetry reports write counters, so that a steady writer does not block the backup.
+ *
+ * @returns False if the updates are still queued after `timeouts.request`.
+ */
+export async function waitForQueuedUpdates(nodes: QdrantNodes, collection: string): Promise<boolean> {
+  const [{ timeouts, signal }] = nodes
+  let first: ReturnType<WriteCounters['get']>
+  const areApplied = async () => {
+    const infos = await Promise.all(nodes.map((node) => getCollectionInfo(node, collection)))
+    if (infos.every(({ update_queue }) => !update_queue?.length)) return true
+    const replicas = (await readWriteCounters(nodes)).get(collection)
+    first ??= replicas
+    const queued = Object.entries(first ?? {}).filter(([, queue]) => queue?.length)
+    const hasCaughtUp = ([replica, queue]: (typeof queued)[number]) =>
+      Number(replicas?.[replica]?.op_num ?? Number.NaN) >= Number(queue?.op_num ?? Number.NaN) + Number(queue?.length)
+    return queued.length > 0 && queued.every(hasCaughtUp)
+  }
+  return becomesTrue(areApplied, { timeoutMs: timeouts.request, everyMs: 500, label: `the queued updates of ${collection}`, signal })
 }
 
 /** Returns the approximate number of points. Unlike a count, this does not use the collection's rate limit. */

@@ -11,7 +11,7 @@ import type { Snapshots } from '../capabilities.ts'
 import type { RocksdbJob, RocksdbSourceConfig } from './config.ts'
 import { listColumnFamilies, readNumericProperty, runLdb, summarizeOutput } from './ldb.ts'
 import { cloneStoreFiles, findLockHolders, missingDirectoryError, statIfExists } from './store-directory.ts'
-import { copyOptions, copyWal, requireWalDir, separateWalDir } from './wal.ts'
+import { copyOptions, copyWal, requireCurrentWal, separateWalDir } from './wal.ts'
 
 /** Describes a RocksDB checkpoint on disk. The snapshot step of a backup passes this record to the upload step. */
 export type Checkpoint = {
@@ -127,7 +127,7 @@ const COMPARISON_ATTEMPTS = 3
  */
 async function checkpointWithLdb(job: RocksdbJob, into: string): Promise<Pick<Checkpoint, 'isUncompared'>> {
   const { path, openCheck, checkpointTimeoutMs: timeoutMs = 60_000 } = job.config
-  await requireWalDir(path)
+  await requireCurrentWal(job)
   let isCompared = false
   let attempts = 0
   const secondary = `${into}-secondary`

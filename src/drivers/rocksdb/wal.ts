@@ -1,10 +1,13 @@
 /** Reads and copies the write-ahead log (WAL) and the OPTIONS file of a database, which `ldb checkpoint` does not reliably copy. */
 import { readdir, readFile, realpath, rm, writeFile } from 'node:fs/promises'
 import { isAbsolute, join } from 'node:path'
+import { createInterface } from 'node:readline'
 import { errors } from '../../core/errors.ts'
+import { startChain } from '../../process/pipeline.ts'
 import { copyLargeFile } from '../../process/watchdog.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
-import { statIfExists } from './store-directory.ts'
+import type { RocksdbJob } from './config.ts'
+import { findLockHolders, statIfExists } from './store-directory.ts'
 
 const WAL_FILE = /^(\d+)\.log$/
 const OPTIONS_FILE = /^OPTIONS-(\d+)$/
@@ -45,14 +48,41 @@ export async function separateWalDir(path: string): Promise<string | undefined> 
   return (await listNewestFirst(path, WAL_FILE)).length > 0 ? undefined : walDir
 }
 
-/** Throws SOURCE_UNFIT if the database has a separate `wal_dir` that this worker cannot find. */
-export async function requireWalDir(path: string): Promise<void> {
+/**
+ * Checks that this worker sees the current WAL of the store. `ldb` treats a missing WAL as an empty one, so a comparison of the checkpoint
+ * with the source cannot detect its absence.
+ *
+ * @throws SOURCE_UNFIT if the WAL is missing, or is older than the MANIFEST requires.
+ */
+export async function requireCurrentWal(job: RocksdbJob): Promise<void> {
+  const { path } = job.config
   const walDir = await separateWalDir(path)
-  if (walDir === undefined || (isAbsolute(walDir) && (await statIfExists(walDir)))) return
-  throw errors.sourceUnfit(`Cannot back up ${path}: this worker cannot find its wal_dir ${walDir}, which holds the newest writes`, {
-    object: path,
-    next: "make wal_dir available to the worker under the same absolute path, or set checkpoint.command to the store's own command",
+  // Read before the listing, because a flush in between creates a newer WAL file.
+  const required = walDir === undefined ? 0 : await readCurrentWalNumber(job)
+  const [newest] = walDir === undefined || isAbsolute(walDir) ? await listNewestFirst(walDir ?? path, WAL_FILE) : []
+  if (newest !== undefined && Number.parseInt(newest, 10) >= required) return
+  // A restored store may have no WAL until it is opened.
+  if (walDir === undefined && (await findLockHolders(path)).length === 0) return
+  const found = newest === undefined ? 'no WAL file' : 'only outdated WAL files'
+  throw errors.sourceUnfit(
+    `Cannot back up ${path}: this worker sees ${found} in ${walDir ?? path}, so the newest writes would be missing`,
+    {
+      object: path,
+      next: "make the store's wal_dir available to the worker under the same absolute path, or set checkpoint.command to the store's own command",
+    },
+  )
+}
+
+/** Returns the highest WAL number that a column family refers to in the MANIFEST, or 0 if `ldb` cannot read that file. */
+async function readCurrentWalNumber(job: RocksdbJob): Promise<number> {
+  const chain = startChain([{ program: job.config.programs.ldb, args: [`--db=${job.config.path}`, 'manifest_dump', '--hex'] }], {
+    accept: [0, 1],
+    signal: job.signal,
   })
+  let highest = 0
+  for await (const line of createInterface(chain.stdout)) highest = Math.max(highest, Number(/^log number: (\d+)$/.exec(line)?.[1] ?? 0))
+  await chain.done
+  return highest
 }
 
 /** Copies the WAL files of the database at `path` into `checkpoint`. Safe to call while an application writes to the database. */

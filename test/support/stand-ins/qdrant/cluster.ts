@@ -83,6 +83,10 @@ function describeShards(collection: Collection, peer: number) {
 const describeQueues = (collection: Collection, peer: number) =>
   collection.state.shards.map((shard) => {
     const { deferred } = collection.read(shard, peer)
-    const update_queue = { length: 0, op_num: collection.replica(shard.id, peer).operations, deferred_points: deferred || undefined }
+    const update_queue = {
+      length: collection.listQueued(shard.id).length,
+      op_num: collection.replica(shard.id, peer).operations,
+      deferred_points: deferred || undefined,
+    }
     return { id: shard.id, key: shard.key, local: shard.peers.includes(peer) ? { update_queue } : null }
   })

@@ -59,6 +59,10 @@ export class Collection {
   readonly limiters = new Map<string, number>()
   private readonly replicas = new Map<string, Replica>()
   private rewritten = 0
+  /** Updates that were acknowledged but not applied. Reads do not show them, and snapshots include them. */
+  private readonly queue: Operation[] = []
+  /** How many queued updates are applied each time that a client reads the collection's info. If undefined, nothing is queued. */
+  queueRate: number | undefined
 
   /** Loads the collection from its directory. Throws if it is incomplete. */
   constructor(dir: string) {
@@ -135,6 +139,20 @@ export class Collection {
   write({ id, peers }: Pick<Shard, 'id' | 'peers'>, change: Change): void {
     appendFileSync(join(this.dir, LOG_FILE), `${printJson({ id, peers, ...change })}\n`)
     this.apply({ id, peers, ...change })
+  }
+
+  /** Queues an update with `wait=false`. Any other update first applies the queue. */
+  update({ id, peers }: Shard, change: Change, query: URLSearchParams): void {
+    this.queue.push({ id, peers, ...change })
+    if (this.queueRate === undefined || query.get('wait') === 'true') this.applyQueued(this.queue.length)
+  }
+
+  applyQueued(count = this.queueRate ?? 0): void {
+    for (const operation of this.queue.splice(0, count)) this.write(operation, operation)
+  }
+
+  listQueued(shard?: number): Change[] {
+    return this.queue.filter(({ id }) => id === (shard ?? id)).map(({ id: _, peers: __, ...change }) => change)
   }
 
   private apply({ id, peers, clear, upsert = [], delete: deleted = [] }: Operation): void {

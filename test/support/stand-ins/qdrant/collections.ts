@@ -140,6 +140,7 @@ function pick(given: Given, names: readonly string[]): Given {
 
 /** On Qdrant 1.19.0, `points_count` includes deferred points, which a count and a scroll do not return. */
 function infoOf(collection: Collection) {
+  collection.applyQueued()
   const deferred = collection.state.shards.reduce((sum, shard) => sum + collection.read(shard).deferred, 0)
   return {
     status: 'green',
@@ -149,7 +150,7 @@ function infoOf(collection: Collection) {
     segments_count: 2,
     config: collection.state.config,
     payload_schema: collection.payloadSchema,
-    update_queue: { length: 0, deferred_points: deferred || undefined },
+    update_queue: { length: collection.listQueued().length, deferred_points: deferred || undefined },
   }
 }
 

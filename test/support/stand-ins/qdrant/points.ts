@@ -35,6 +35,10 @@ export function pointRoutes(storage: Storage, peer: number): Routes {
   // Like the real server, a scroll or a retrieval across shards returns one point per ID. A count adds up the shards.
   const byId = <T extends Point>(points: T[]) => new Map(points.map((point) => [point.id, point]))
   return {
+    'POST /_stand-in/queue/{collection}': async ({ params, body }) => {
+      of(params).queueRate = (await body<{ rate: number }>()).rate
+      return true
+    },
     'PUT /collections/{collection}/points': async ({ params, incoming, query }) => {
       const json = await text(incoming)
       const collection = of(params)
@@ -43,7 +47,7 @@ export function pointRoutes(storage: Storage, peer: number): Routes {
       const points = (given.points ?? unbatched(given.batch)).map((point) => stored(point, collection))
       checkUpsert(collection, points.length)
       for (const [shard, upsert] of Map.groupBy(points, ({ id }) => collection.route(id, given.shard_key)))
-        collection.write(shard, { upsert })
+        collection.update(shard, { upsert }, query)
       return updated(query)
     },
     'POST /collections/{collection}/points/delete': async ({ params, body, query }) => {
@@ -51,7 +55,7 @@ export function pointRoutes(storage: Storage, peer: number): Routes {
       const collection = of(params)
       for (const shard of collection.select(shard_key)) {
         const ids = points ?? collection.read(shard).points.flatMap((point) => (matches(point, filter) ? point.id : []))
-        collection.write(shard, { delete: ids.map(checkedId) })
+        collection.update(shard, { delete: ids.map(checkedId) }, query)
       }
       return updated(query)
     },

@@ -111,6 +111,7 @@ function create(target: Target) {
     const shards = (shard === undefined ? source.state.shards : local).map((one) => ({ ...one, peers: local.includes(one) ? [0] : [] }))
     const copy = Collection.create(scratch, { ...source.state, shards })
     for (const { id } of local) copy.write({ id, peers: [0] }, { upsert: [...source.replica(id, peer).points.values()] })
+    for (const { id } of local) for (const change of source.listQueued(id)) copy.write({ id, peers: [0] }, change)
     const made = join(scratch, 'made')
     await run({ program: 'tar', args: ['--blocking-factor=1', '-cf', made, '-C', scratch, STATE_FILE, LOG_FILE] })
     const time = new Date().toISOString().slice(0, 19).replace(/[T:]/g, '-')
