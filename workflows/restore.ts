@@ -17,7 +17,7 @@ import { awaitConfirmation } from './lib/await-decision.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { rootFailure, toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
 import { measureRestore, measureRestoreLoss } from './lib/measure-restore.ts'
-import { withLocks } from './lib/with-locks.ts'
+import { deferPreemption, withLocks } from './lib/with-locks.ts'
 import { type PointLocation, resolvePoint, withReplicaFallback } from './lib/retry-on-replica.ts'
 import { type Placement, withWorkerFallback } from './lib/retry-on-worker.ts'
 import { requireReadable, withLocksAndRetrieval, withRetrieval } from './lib/await-retrieval.ts'
@@ -40,7 +40,7 @@ interface RestoreJob extends ResolvedSource {
  *
  * Without `confirm`, a restore in place first shows a preview and waits for a confirmation. It then stops the applications that use the
  * data, backs up the live data, and prepares the restored data. Its last major step, the commit step, replaces the live data. A failure
- * before that step is rolled back.
+ * before that step is rolled back. A failover does not interrupt that step.
  *
  * @throws CONFIRM_MISMATCH if, for a restore in place, `confirm` is not the identifier (fingerprint) of the system to be overwritten.
  * @throws INTEGRITY if no repository has an intact copy of the recovery point.
@@ -118,7 +118,7 @@ async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
   // Applications stop before the safety backup, so that it contains their last writes.
   const restartApplications = dependents && (await stopApplications(run, dependents))
   const safetyBackup = input.safetyBackup ? await takeSafetyBackup(job, point.id) : undefined
-  const { report, committed } = await withWorkerFallback(run, host, async (placement) => {
+  const { report, committed, allowPreemption } = await withWorkerFallback(run, host, async (placement) => {
     const { report, staged, instance } = await stageRestore(job, point, placement)
 
     await requireNoGreaterLoss(job, { id: point.id, repository: report.repository })
@@ -129,7 +129,16 @@ async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
     run.view.isIrreversible = true
     const commit = { source, id: point.id, repository: report.repository, instance, options, credentials, confirm, staged }
     const replace = () => commitOnHost(run, placement.host, (stagedOn) => stagedOn.commitRestore(commit, fingerprint))
-    return { report, committed: await run.step(COMMIT_STEP, replace) }
+    // A cancelled commit could leave the data replaced, but the server only half set up.
+    const allowPreemption = deferPreemption()
+    const { needsCleanup, ...committed } = await run.step(COMMIT_STEP, replace).catch((error: unknown) => {
+      allowPreemption()
+      throw error
+    })
+    const removeJournal = () => cleanupWorker(placement.host, { scheduleToCloseTimeout: '1m' }).rollBackRestore(commit)
+    if (needsCleanup)
+      await removeJournal().catch(tolerate(({ message }) => run.notes.push(`the commit's journal was not removed: ${message}`)))
+    return { report, committed, allowPreemption }
   })
   standby?.markCommitted()
   run.warn(...(committed.warnings ?? []))
@@ -140,6 +149,9 @@ async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
     await restartApplications()
   }
   for (const name of postChecks) await runStepAfterCommit(run, name, () => worker.runPostCheck({ source, credentials, name }, name))
+  const preemptedBy = allowPreemption()
+  if (preemptedBy)
+    run.warn(`the ${preemptedBy} began during the commit, which was finished: check that the current primary has the restored data`)
   await standby?.rebuild(input.requestedBy)
   return { ...report, host: undefined, ...committed, safetyBackup }
 }

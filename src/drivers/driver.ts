@@ -213,11 +213,8 @@ export interface InPlaceCommitResult {
   notes?: string[]
   /** Warnings about data that the restore could not bring back, even though it completed. */
   warnings?: string[]
-  /**
-   * True to keep the scratch directory `job.dir`, which is normally deleted after `commit`. Set this if the driver records its progress in
-   * that directory and a retry of `commit` would need the record.
-   */
-  keepsDir?: boolean
+  /** True if the commit left a journal for its retries. The workflow then calls `rollback`, which only removes that journal. */
+  needsCleanup?: boolean
 }
 
 /** The changes that a restore in place would make to the live target. */

@@ -159,8 +159,8 @@ function openInPlace<C extends { driver: string }>(source: SourceContext<C>, dri
     },
     async commit(request: InPlaceRequest, confirm: string, staged: unknown) {
       await ensureMarkedDir(request.dir)
-      const { keepsDir, ...result } = await runStep(request, confirm, (job) => inPlace.commit(job, staged))
-      if (!keepsDir) await removeScratchDir(driver, request.dir)
+      const result = await runStep(request, confirm, (job) => inPlace.commit(job, staged))
+      await removeScratchDir(driver, request.dir)
       return result
     },
     async rollback(request: InPlaceRequest) {

@@ -11,13 +11,14 @@ import type { InPlaceCase, InPlaceSample } from './in-place.ts'
 
 /** By default, a sample is named after its driver and its commit is atomic. */
 const OVERRIDES: Readonly<Record<string, Partial<InPlaceCase>>> = {
-  bucket: { isAtomic: false },
-  command: { isAtomic: false },
+  bucket: { isAtomic: false, hasCommitJournal: true },
+  command: { isAtomic: false, hasCommitJournal: true },
   // A whole event store takes the same commit path as any other database.
   events: { driver: 'postgres-logical', open: openEventStore },
   nats: { isAtomic: false },
   qdrant: { isAtomic: false },
   temporal: { isAtomic: false, options: { mode: 'replace' } },
+  vault: { hasCommitJournal: true },
 }
 
 export const IN_PLACE_CASES: readonly InPlaceCase[] = [

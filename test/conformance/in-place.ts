@@ -27,6 +27,8 @@ export interface InPlaceCase {
   driver: string
   /** True if a rollback after a killed commit leaves either the old or the restored data. Otherwise only a retry gives consistent data. */
   isAtomic: boolean
+  /** True if the driver uses `commitOnce`. */
+  hasCommitJournal?: boolean
   options?: DriverRestoreOptions
   open(dir: string): Promise<InPlaceSample>
 }
@@ -91,6 +93,20 @@ export function describeInPlace(testCase: InPlaceCase): void {
       expect(await sample.contents()).toBe(backedUp)
       await expectNoLeftovers(steps.join(', '))
     })
+
+    if (testCase.hasCommitJournal)
+      it('keeps later writes if a finished commit is retried, and leaves nothing after the cleanup', async () => {
+        const { inPlace, request, confirm, expectNoLeftovers } = await startRestore()
+        const { staged } = await inPlace.stage(request)
+        await inPlace.commit(request, confirm, staged)
+        await sample.change()
+        const changed = await sample.contents()
+        const { needsCleanup } = await inPlace.commit(request, confirm, staged)
+        if (needsCleanup) await inPlace.rollback(request)
+        expect(await sample.contents()).toBe(changed)
+        await expectNoLeftovers('after the retry')
+        expect(await pathExists(`${request.dir}-commit`)).toBe(false)
+      })
 
     if (!testCase.isAtomic) return
     it('leaves the old or the restored data if the commit is killed at any step and rolled back', async () => {

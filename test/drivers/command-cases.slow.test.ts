@@ -298,6 +298,24 @@ describe('a restore in place', () => {
     await live().rollback(request())
   })
 
+  it('does not run the restore command again if an attempt ends before its checks', async () => {
+    const confirm = await live().fingerprint(contextFor())
+    await live().stage(request())
+    const onProgress = ({ phase }: { phase: string }) => {
+      if (phase === 'verify') throw new Error('interrupted')
+    }
+    await expect(live().commit({ ...request(), context: { ...contextFor(), onProgress } }, confirm, undefined)).rejects.toThrow(
+      'interrupted',
+    )
+    await runLedger('add', root)
+    const written = await ledgerContents(root)
+    const differing = driverOf({ verify: ['echo', 'not ok 1 - entries'] })
+    const { warnings } = await live(differing).commit(request(), confirm, undefined)
+    expect(await ledgerContents(root)).toBe(written)
+    expect(warnings).toEqual([expect.stringContaining('an interrupted attempt restored the data')])
+    await live().rollback(request())
+  })
+
   it('fails during staging if the scratch instance fails verification', async () => {
     const unusable = driverOf({ verify: sh('echo "not ok sums: 3 are off"') })
     await expect(live(unusable).stage(request())).rejects.toMatchObject({

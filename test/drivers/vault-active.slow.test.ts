@@ -96,6 +96,27 @@ describe.each(VAULTS)('a restore in place of %s', (program) => {
     expect(node.restores).toHaveLength(1)
   })
 
+  it('does not repeat a restore whose response was lost, and keeps later writes', async () => {
+    let uploads = 0
+    const server: Server = createServer(async (request, response) => {
+      const path = (request.url ?? '').slice('/v1/'.length)
+      const body = Buffer.concat((await request.toArray()) as Buffer[])
+      const sent = String(request.headers['x-vault-token'])
+      const reply = await requestVault(active.url, sent, request.method ?? 'GET', path, body.length > 0 ? body : undefined)
+      if (path.startsWith('sys/storage/raft/snapshot') && ++uploads === 1) return void response.destroy()
+      response.writeHead(reply.status).end(JSON.stringify(reply.body))
+    })
+    await once(server.listen(0, '127.0.0.1'), 'listening')
+    onTestFinished(() => void server.close().closeAllConnections())
+    const { commit } = await stage(`http://127.0.0.1:${(server.address() as AddressInfo).port}`)
+    await expect(commit()).rejects.toMatchObject({ retryable: true })
+    await expect.poll(() => password().catch(() => undefined), { timeout: 60_000 }).toEqual({ password: 'of api' })
+    await change()
+    await commit()
+    expect(uploads).toBe(1)
+    expect(await password()).toEqual({ password: 'changed' })
+  })
+
   it('does not treat a sealed server as success if the earlier attempt sent no snapshot', async () => {
     const staged = await stage(active.url)
     await openCommitJournal(staged.dir).write({ url: active.url })

@@ -361,6 +361,20 @@ describe('a restore in a failover group', () => {
     })
   })
 
+  test('finishes the commit if a failover takes the group, and leaves the standby fenced', async () => {
+    const gate = createGate()
+    await stage.play(fakes({ commitRestore: gate.wait(async () => ({ database: 'shop' })) }), async () => {
+      const run = await restore()
+      await gate.reached()
+      const failover = await start('failover', { source: undefined, group: 'shop', mode: 'unplanned', reason: 'test', requestedBy: 'ana' })
+      await awaitFailureDetails(failover.result())
+      gate.open()
+      const warnings = [expect.stringContaining('began during the commit'), expect.stringContaining('holdfast standby rebuild shop')]
+      expect(await run.result()).toMatchObject({ outcome: 'degraded', warnings })
+      expect(steps()).toEqual(['stageRestore', 'fenceStandby', 'commitRestore'])
+    })
+  })
+
   test('keeps the standby fenced if the primary data changed despite a failed commit', async () => {
     await stage.play(fakes({ commitRestore: fail, checkDivergence: async () => ({ hasDiverged: true }) }), async () => {
       expect((await failed()).message).toMatch(/Cannot start west again.*holdfast standby rebuild shop/)
@@ -459,5 +473,33 @@ describe('a restore in a failover group', () => {
       await run.result()
       expect(stage.ran).not.toContain('describeGroup')
     })
+  })
+})
+
+test('a failover does not wait for a commit, which is finished and reported', async () => {
+  const gate = createGate()
+  const commitRestore = gate.wait(async () => ({ database: 'shop' }))
+  await stage.play({ ...sourceFakes({ commitRestore }), ...failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }) }, async () => {
+    const run = await restore({ ...LIVE, source: 'shop', safetyBackup: false })
+    await gate.reached()
+    await (
+      await start('failover', { source: undefined, group: 'shop', mode: 'unplanned', reason: 'east is down', requestedBy: 'ana' })
+    ).result()
+    gate.open()
+    expect(await run.result()).toMatchObject({
+      outcome: 'degraded',
+      warnings: [expect.stringContaining('failover of shop began during the commit')],
+    })
+    expect(gate.cancelled).toBe(0)
+    expect(stage.ran).not.toContain('rollBackRestore')
+  })
+})
+
+test('the journal of a commit is removed after its result is recorded', async () => {
+  await stage.play(sourceFakes({ commitRestore: async () => ({ database: 'shop', needsCleanup: true }) }), async () => {
+    const result = await (await restore({ ...LIVE, safetyBackup: false })).result()
+    expect(result).toMatchObject({ outcome: 'success' })
+    expect(result).not.toHaveProperty('needsCleanup')
+    expect(steps().slice(-3)).toEqual(['commitRestore', 'rollBackRestore', 'writeAuditRecord'])
   })
 })

@@ -2,10 +2,11 @@
  * Handles the standby site while the primary is restored in place. The standby is fenced before the commit, so that a failover cannot bring
  * back the replaced data, and is rebuilt afterwards.
  */
+import { isCancellation } from '@temporalio/workflow'
 import type { SiteFacts, StandbyReport } from '../../src/contract/failover.ts'
 import { control, siteWorker } from '../lib/activity-options.ts'
 import { runChild } from '../lib/define-workflow.ts'
-import { rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
+import { rootFailure, workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
 import { probeAllSites, probeAndPlan } from './probe-and-plan.ts'
 
@@ -59,9 +60,11 @@ export async function prepareStandbyForRestore(run: Run, group: string, host: st
     async rebuild(requestedBy: string): Promise<void> {
       run.phase('standby')
       const hint = `To try again: ${rebuildStandbyHint(group)}`
-      const report = await runChild('rebuildStandby', 'standby', { group, requestedBy, discardOldData }).catch(
-        tolerate(({ message }) => run.warn(`${group} has no standby, because rebuilding ${site} failed: ${message}. ${hint}`)),
-      )
+      const report = await runChild('rebuildStandby', 'standby', { group, requestedBy, discardOldData }).catch((error: unknown) => {
+        if (isCancellation(error) && run.isCancelled) throw error
+        const reason = isCancellation(error) ? 'was preempted or cancelled' : `failed: ${rootFailure(error).message}`
+        run.warn(`${group} has no standby, because rebuilding ${site} ${reason}. ${hint}`)
+      })
       if (!report) return
       run.notes.push(`${site} streams from ${primary} again, by ${report.method}`)
       warnAboutLostWrites(run, report)

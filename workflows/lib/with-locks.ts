@@ -33,6 +33,25 @@ export interface LockOptions {
 const answers = new Map<string, LockAnswer>()
 const preemptHandlers = new Map<string, (by: string) => void>()
 
+/** The preemptions that have arrived while they are deferred. */
+let deferred: { by: string; preempt: () => void }[] | undefined
+
+/**
+ * Keeps a failover from cancelling this run, for work that must not stop halfway. The failover is not delayed beyond the grace period,
+ * after which it takes the lock.
+ *
+ * @returns A function that applies the deferred preemptions, and returns the description of the preempting run, if any.
+ */
+export function deferPreemption(): () => string | undefined {
+  const arrived: NonNullable<typeof deferred> = []
+  deferred = arrived
+  return () => {
+    deferred = undefined
+    for (const { preempt } of arrived) preempt()
+    return arrived[0]?.by
+  }
+}
+
 /**
  * Runs `body` while holding the locks of all resources, and always releases the locks. The acquisition order is fixed to prevent deadlocks.
  * If `body` fails, its rollback actions run before the release, so that no other run sees a partial rollback.
@@ -52,8 +71,12 @@ export async function withLocks<T>(run: Run, lock: LockOptions, body: () => Prom
   for (const resource of resources)
     preemptHandlers.set(resource, (by) => {
       if (isDrill && run.view.isIrreversible) return void signalLock(resource, declinePreemptionSignal)
-      preemptedBy ??= by
-      scope.cancel()
+      const preempt = () => {
+        preemptedBy ??= by
+        scope.cancel()
+      }
+      if (deferred) deferred.push({ by, preempt })
+      else preempt()
     })
   setHandler(lockAnswerSignal, (answer) => void answers.set(answer.resource, answer))
   setHandler(preemptSignal, ({ resource, by }) => preemptHandlers.get(resource)?.(by))

@@ -8,8 +8,9 @@ import { join } from 'node:path'
 import { isDeepStrictEqual } from 'node:util'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { forEachConcurrently } from '../../process/concurrency.ts'
-import type { InPlace, RestoreDiff } from '../driver.ts'
+import type { RestoreDiff } from '../driver.ts'
 import type { RestoreJob } from '../job.ts'
+import { type ApplyOnce, commitOnce } from '../kit/commit-once.ts'
 import { recordChange } from '../kit/confirm-in-place.ts'
 import { filterItems, parseLines } from '../kit/sorted-index.ts'
 import { type BucketClient, getS3ErrorName, getVersioningStatus, isSameStore, withBucket } from './client.ts'
@@ -35,7 +36,7 @@ import { copyObject, deleteObject, putObject } from './write-object.ts'
 type InPlaceJob = RestoreJob<BucketSourceConfig>
 type KeyState = { entry: ObjectIndexEntry; listed: ListedObject }
 
-export const inPlace: InPlace<BucketSourceConfig, undefined> = {
+export const inPlace = commitOnce<BucketSourceConfig, undefined>({
   restoreOptions: ['parts', 'into', 'mode'],
   identify: identifyDestination,
   check: checkDestination,
@@ -68,17 +69,17 @@ export const inPlace: InPlace<BucketSourceConfig, undefined> = {
     return { database: options.into ?? config.bucket, bytes: manifest.sizeBytes, staged: undefined }
   },
 
-  async commit(job) {
+  async commit(job, _staged, applyOnce) {
     await job.requireConfirmed()
     try {
-      return await withBucket(job, resolveDestination(job.config, job.options), (bucket) => applyRestore(job, bucket))
+      return await withBucket(job, resolveDestination(job.config, job.options), (bucket) => applyRestore(job, bucket, applyOnce))
     } catch (cause) {
       if (!job.signal.aborted) throw cause
       const next = 'start the restore again: it continues with the objects that still differ'
       throw errors.cancelled(`the restore into ${job.config.bucket} was cancelled`, { object: job.config.bucket, cause, next })
     }
   },
-}
+})
 
 /** Previews a restore by comparing the recovery point's index with a listing of the live bucket. No object data is read. */
 async function compareWithListing(job: BucketRestoreJob, bucket: BucketClient): Promise<RestoreDiff> {
@@ -123,7 +124,7 @@ async function* listLiveObjects(bucket: BucketClient): AsyncGenerator<ListedObje
  * Writes the objects that differ from the recovery point. In mode `replace`, also deletes keys that the recovery point lacks. Idempotent: a
  * retry handles only the remaining differences.
  */
-async function applyRestore(job: InPlaceJob, bucket: BucketClient) {
+async function applyRestore(job: InPlaceJob, bucket: BucketClient, applyOnce: ApplyOnce) {
   const { mode } = resolveDestination(job.config, job.options)
   await writeIndexFile(getIndexPath(job.dir), streamIndex(job))
   const surplusFile = join(job.dir, 'surplus')
@@ -135,13 +136,15 @@ async function applyRestore(job: InPlaceJob, bucket: BucketClient) {
       else if (!listed || !(await isAlreadyRestored(bucket, entry, listed))) yield entry
     }
   }
-  await writeObjects(job, bucket, entriesToWrite())
-  if (mode === 'replace') await deleteSurplus(bucket, surplusFile)
-  await requireRestored(job, bucket, mode === 'replace')
+  const apply = async () => {
+    await writeObjects(job, bucket, entriesToWrite())
+    if (mode === 'replace') await deleteSurplus(bucket, surplusFile)
+  }
+  const warnings = await applyOnce(apply, () => requireRestored(job, bucket, mode === 'replace'))
 
   const withoutVersions = job.options.into === undefined ? 'are only in the safety backup' : 'are lost'
   const outcome = (await getVersioningStatus(bucket)) === 'Enabled' ? 'are kept in the bucket as older versions' : withoutVersions
-  return { database: bucket.name, notes: [`objects that were replaced or deleted ${outcome}`] }
+  return { database: bucket.name, notes: [`objects that were replaced or deleted ${outcome}`], warnings }
 }
 
 /**

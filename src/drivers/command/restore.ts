@@ -7,8 +7,8 @@ import { quoteShellArg } from '../../core/shell.ts'
 import { startChain } from '../../process/pipeline.ts'
 import { stopProcessesIn } from '../../process/find-processes.ts'
 import { pathExists } from '../../repository/stores/missing-files.ts'
-import type { InPlace } from '../driver.ts'
 import type { RestoreJob, RestoreOutput, ScratchJob } from '../job.ts'
+import { commitOnce } from '../kit/commit-once.ts'
 import { requireArtifactByRole } from '../kit/manifest.ts'
 import { createMarkedDir, removeMarkedDir } from '../kit/scratch-dir.ts'
 import type { CommandSourceConfig } from './config.ts'
@@ -63,9 +63,9 @@ export async function cleanup(job: ScratchJob<CommandSourceConfig>): Promise<voi
 
 /**
  * Restores a `command` source over its live data, in two steps. `stage` restores the backup into a temporary directory and verifies it.
- * `commit` runs the user's `restore` command against the live data. That command must be idempotent, because `commit` may be retried.
+ * `commit` runs the user's `restore` command against the live data. That command must be idempotent: it runs again if it was interrupted.
  */
-export const inPlace: InPlace<CommandSourceConfig, undefined> = {
+export const inPlace = commitOnce<CommandSourceConfig, undefined>({
   /**
    * Runs the source's `fingerprint` command, which prints an identifier of the live data store. The operator confirms the identifier before
    * the store is overwritten. The command must print the same identifier before and after a restore.
@@ -99,16 +99,18 @@ export const inPlace: InPlace<CommandSourceConfig, undefined> = {
     return { database: job.source, bytes: job.manifest.sizeBytes, staged: undefined }
   },
 
-  async commit(job) {
+  async commit(job, _staged, applyOnce) {
     await job.requireConfirmed()
-    await runRestoreCommand(job, { target: 'source' })
-    job.onProgress({ phase: 'verify' })
-    await requireVerified(job, { target: 'source', depth: 'restore' }, 'restored in place')
-    return { database: job.source, notes: ['the old data is only in the safety backup'] }
+    const check = () => {
+      job.onProgress({ phase: 'verify' })
+      return requireVerified(job, { target: 'source', depth: 'restore' }, 'restored in place')
+    }
+    const warnings = await applyOnce(() => runRestoreCommand(job, { target: 'source' }), check)
+    return { database: job.source, notes: ['the old data is only in the safety backup'], warnings }
   },
 
   rollback: removeTestRestore,
-}
+})
 
 const getTestDir = (job: CommandRestoreJob) => join(job.dir, 'test')
 

@@ -1,14 +1,16 @@
 /** Restores a snapshot to the live Vault, with checks that prevent leaving it sealed with keys that the operator does not have. */
+import { hash } from 'node:crypto'
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { becomesTrue } from '../../process/wait.ts'
 import { pathExists } from '../../repository/stores/missing-files.ts'
-import type { ConfirmedJob, InPlace, InPlaceCommitResult, LiveTarget } from '../driver.ts'
+import type { ConfirmedJob, InPlaceCommitResult, LiveTarget } from '../driver.ts'
+import { commitOnce } from '../kit/commit-once.ts'
 import { openJournal } from '../../repository/stores/durable-files.ts'
 import { findActiveNode, readClusterId, sendForeignSnapshot, sendSnapshot } from './active-node.ts'
-import { adviseOnSeal, FORCE_SNAPSHOT_PATH, openVault, SNAPSHOT_PATH, type VaultClient } from './client.ts'
+import { adviseOnSeal, FORCE_SNAPSHOT_PATH, hasHttpStatus, openVault, SNAPSHOT_PATH, type VaultClient } from './client.ts'
 import type { VaultSourceConfig } from './config.ts'
 import { compareInventory } from './inventory.ts'
 import { downloadSnapshot, snapshotFilePath } from './restore.ts'
@@ -20,7 +22,7 @@ type CommitJob = ConfirmedJob<VaultSourceConfig>
  * The steps that restore a snapshot to the live Vault. `stage` downloads and validates the snapshot, and returns its checksum. `commit`
  * checks that the file still has this checksum, and uploads it to the server.
  */
-export const inPlace: InPlace<VaultSourceConfig, string> = {
+export const inPlace = commitOnce<VaultSourceConfig, string>({
   restoreOptions: ['mode'],
   identify: async (job) => describeTarget(job.config, await readClusterId(await openVault(job))),
   check: async (job) => requireValidMode(job, await readClusterId(await findActiveNode(job))),
@@ -47,6 +49,7 @@ export const inPlace: InPlace<VaultSourceConfig, string> = {
     if (sums !== stagedSums)
       throw errors.integrity(`Cannot restore ${file}: it changed after it was checked`, { object: file, next: 'start the restore again' })
     job.onProgress({ phase: 'swap' })
+    await job.requireCurrent?.()
     if (cluster === recordedClusterId(job.manifest)) return restoreSameCluster(job, vault)
     const journal = openCommitJournal(job.dir)
     await journal.write({ url: vault.url })
@@ -54,7 +57,30 @@ export const inPlace: InPlace<VaultSourceConfig, string> = {
     await rm(file, { force: true })
     return forcedRestoreResult(job.manifest)
   },
+
+  async rollback(job) {
+    const marker = (await openUploadJournal(job.dir).read())?.marker
+    // Best effort: the marker is harmless, and an unreachable server must not delay the rollback with retries.
+    if (marker)
+      await findActiveNode(job)
+        .then((vault) => vault.request('DELETE', marker))
+        .catch(() => {})
+  },
+})
+
+/** A snapshot upload to the same cluster that the server may have applied. */
+interface SnapshotUpload {
+  /** The API path that the snapshot was sent to. */
+  path: string
+  /** Undefined if the token has no cubbyhole. */
+  marker?: string
+  /** The SHA-256 of the marker and the token. Another token cannot see the marker. */
+  owner?: string
+  /** True once the restore was observed. */
+  isApplied?: boolean
 }
+
+const openUploadJournal = (dir: string) => openJournal<SnapshotUpload>(join(dir, 'upload.json'))
 
 /**
  * Opens the journal file of a restore to the live Vault from another cluster's snapshot. The journal records the URL of the target node,
@@ -116,8 +142,6 @@ async function isSealedByEarlierAttempt(job: CommitJob): Promise<boolean> {
 
 const forcedRestoreResult = (manifest: Manifest): InPlaceCommitResult => ({
   database: recordedClusterId(manifest),
-  // A retry needs the journal to tell why the server is sealed.
-  keepsDir: true,
   notes: [
     `the server is sealed: unseal it with ${describeUnsealKeys(manifest)}`,
     'the server now has the tokens of the source, including its old root token; its own tokens are no longer valid',
@@ -131,12 +155,11 @@ const forcedRestoreResult = (manifest: Manifest): InPlaceCommitResult => ({
  */
 async function restoreSameCluster(job: CommitJob, vault: VaultClient): Promise<InPlaceCommitResult> {
   const { manifest } = job
-  const file = snapshotFilePath(job.dir)
   const keys = describeUnsealKeys(manifest)
   const notes = [
     'tokens that were revoked since the backup are valid again, and leases that have expired are revoked now: check the credentials of your databases',
   ]
-  const isConfirmed = await restoreWithMarker(vault, SNAPSHOT_PATH, file).catch((error: unknown) => {
+  const forceIfAllowed = (error: unknown) => {
     // The server reports a failure of its seal as a different key. Forcing the restore could leave it sealed for good.
     if (/different autoseal key/i.test(messageOf(error))) {
       const type = String(manifest.inventory?.['seal']?.['type'])
@@ -149,9 +172,13 @@ async function restoreSameCluster(job: CommitJob, vault: VaultClient): Promise<I
         `Cannot restore ${manifest.id}: the unseal keys of the server were changed after this backup. After the restore, only ${keys} would unseal it`,
         { object: vault.url, next: REPLACE_ADVICE },
       )
+    return restoreWithMarker(job, vault, FORCE_SNAPSHOT_PATH)
+  }
+  const upload = (await findAppliedUpload(job, vault)) ?? (await restoreWithMarker(job, vault, SNAPSHOT_PATH).catch(forceIfAllowed))
+  await openUploadJournal(job.dir).write({ ...upload, isApplied: true })
+  const isConfirmed = upload.marker !== undefined
+  if (upload.path === FORCE_SNAPSHOT_PATH)
     notes.unshift(`when the server starts again, unseal it with ${keys}: the newer keys are no longer valid`)
-    return restoreWithMarker(vault, FORCE_SNAPSHOT_PATH, file)
-  })
   // Do not throw here. A retry would repeat the restore and discard the writes made since.
   const warnings = await listDifferences(job, vault).catch((error: unknown) => [
     `the server could not be compared with recovery point ${manifest.id}: ${messageOf(error)}`,
@@ -169,28 +196,51 @@ async function restoreSameCluster(job: CommitJob, vault: VaultClient): Promise<I
  * Vault responds to the upload before the restore is complete. To detect completion, this function first writes a marker secret to the
  * cubbyhole (the token's private storage). The snapshot does not contain the marker, so the restore removes the marker.
  *
- * @returns True if the restore is confirmed. False if the snapshot was uploaded without confirmation, because the token has no cubbyhole.
  * @throws VERIFY_FAILED if the marker remains or cannot be read.
  */
-async function restoreWithMarker(vault: VaultClient, path: string, file: string): Promise<boolean> {
+async function restoreWithMarker(job: CommitJob, vault: VaultClient, path: string): Promise<SnapshotUpload> {
   const { url, timeouts, signal } = vault
-  const marker = `cubbyhole/holdfast-restore-${crypto.randomUUID()}`
+  const journal = openUploadJournal(job.dir)
+  const marker = (await journal.read())?.marker ?? `cubbyhole/holdfast-restore-${crypto.randomUUID()}`
   const { status } = await vault.request('PUT', marker, { json: { purpose: 'removed by a restore' }, accept: [400, 403, 404] })
-  // A 403 after the restore means that the token is newer than the snapshot.
-  const hasMarker = async () => (await vault.request('GET', marker, { accept: [403, 404] })).status === 200
-  if (status >= 300 || !(await hasMarker())) return sendSnapshot(vault, path, file).then(() => false)
+  const isMarked = status < 300 && (await hasMarker(vault, marker))
+  const upload = isMarked ? { path, marker, owner: await identifyOwner(job, marker) } : { path }
+  await journal.write(upload)
   try {
-    await sendSnapshot(vault, path, file)
-    // The server may refuse requests while it restores.
-    const isGone = async () => !(await hasMarker().catch(() => true))
-    const hasFinished = async () => (await isGone()) || (await vault.readSealStatus().catch(() => undefined))?.sealed === true
-    await becomesTrue(hasFinished, { timeoutMs: timeouts.snapshot, everyMs: 200, label: `${url} to restore the snapshot`, signal })
-    if (await isGone()) return true
-    throw unconfirmedRestoreError(vault, `${marker}, which was written before the restore, still exists or cannot be read`)
+    await sendSnapshot(vault, path, snapshotFilePath(job.dir))
   } catch (error) {
+    // After any other error, the server may still apply the snapshot, and a retry needs the marker to find out.
+    if (!hasHttpStatus(error, 400, 403, 413)) throw error
+    await journal.remove()
     await vault.request('DELETE', marker).catch(() => {})
     throw error
   }
+  if (!isMarked) return upload
+  // The server may refuse requests while it restores.
+  const isGone = async () => !(await hasMarker(vault, marker).catch(() => true))
+  const hasFinished = async () => (await isGone()) || (await vault.readSealStatus().catch(() => undefined))?.sealed === true
+  await becomesTrue(hasFinished, { timeoutMs: timeouts.snapshot, everyMs: 200, label: `${url} to restore the snapshot`, signal })
+  if (await isGone()) return upload
+  throw unconfirmedRestoreError(vault, `${marker}, which was written before the restore, still exists or cannot be read`)
+}
+
+/** A 403 after the restore means that the token is newer than the snapshot. */
+const hasMarker = async (vault: VaultClient, marker: string): Promise<boolean> =>
+  (await vault.request('GET', marker, { accept: [403, 404] })).status === 200
+
+const identifyOwner = async ({ config, secret }: CommitJob, marker: string) => hash('sha256', `${marker} ${await secret(config.token)}`)
+
+/**
+ * Returns the upload of an earlier attempt if the server has applied it.
+ *
+ * @throws VERIFY_FAILED if that is unknown.
+ */
+async function findAppliedUpload(job: CommitJob, vault: VaultClient): Promise<SnapshotUpload | undefined> {
+  const upload = await openUploadJournal(job.dir).read()
+  if (!upload || upload.isApplied) return upload
+  const { marker, owner } = upload
+  if (marker && owner === (await identifyOwner(job, marker))) return (await hasMarker(vault, marker)) ? undefined : upload
+  throw unconfirmedRestoreError(vault, 'an attempt was interrupted during the upload, and the token has changed or has no cubbyhole')
 }
 
 async function listDifferences(job: CommitJob, vault: VaultClient): Promise<string[]> {
