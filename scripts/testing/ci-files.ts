@@ -11,6 +11,7 @@ const DATA_LOSS_GUARDS = [
   'drivers/files-edges',
   'drivers/own-storage',
   'drivers/postgres-logical-cases',
+  'drivers/postgres-logical-migrations',
   'drivers/postgres-logical-parallel',
   'drivers/postgres-standby-age',
   'drivers/postgres-user-code',
@@ -27,6 +28,7 @@ const RESTORES_IN_PLACE = [
   'drivers/postgres-logical-in-place',
   'drivers/postgres-physical-swap',
   'workflows/restore-cases',
+  'workflows/restore-commit',
 ]
 
 const FAILOVER = [

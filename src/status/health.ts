@@ -271,7 +271,7 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
 
 function* contentReasons({ source, newest, unavailable, futureDated = [], isUnscheduled }: SourceFacts): Generator<SourceReason> {
   if (isUnscheduled) {
-    const detail = `Add sources.${source}.schedules to holdfast.yaml. If you start its backups yourself, set freshness to their maximum age, or to off`
+    const detail = `add sources.${source}.schedules to holdfast.yaml. If you start its backups yourself, set freshness to their maximum age, or to off`
     yield { code: 'backupUnscheduled', text: 'No schedule takes backups', detail, command: 'holdfast apply' }
   }
   if (unavailable !== undefined) {

@@ -14,6 +14,7 @@ import { inActivity } from '../support/activity.ts'
 const config = (failoverGroups: object = {}) =>
   ({
     sources: { orders: { driver: 'postgres-logical' }, shop: { driver: 'postgres-physical', applications: [], projections: [] } },
+    repositories: {},
     encryption: {},
     failoverGroups,
   }) as unknown as Config

@@ -23,7 +23,7 @@ const configOf = (limit?: { warn?: string; max?: string }) =>
     repositories: { hot: { type: 'folder', path: join(dir, 'repository'), ...(limit && { limit }) } },
     encryption: { recipients: ['age1unused'] },
     signing: { keyId: SIGNING.keyId, publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
-    sources: { orders: { driver: 'postgres-logical', connection: 'host=/nowhere', repository: 'hot' } },
+    sources: { orders: { driver: 'postgres-logical', connection: 'host=/nowhere', repository: 'hot', freshness: 'off' } },
   })
 
 beforeAll(async () => {

@@ -475,31 +475,3 @@ describe('a restore in a failover group', () => {
     })
   })
 })
-
-test('a failover does not wait for a commit, which is finished and reported', async () => {
-  const gate = createGate()
-  const commitRestore = gate.wait(async () => ({ database: 'shop' }))
-  await stage.play({ ...sourceFakes({ commitRestore }), ...failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }) }, async () => {
-    const run = await restore({ ...LIVE, source: 'shop', safetyBackup: false })
-    await gate.reached()
-    await (
-      await start('failover', { source: undefined, group: 'shop', mode: 'unplanned', reason: 'east is down', requestedBy: 'ana' })
-    ).result()
-    gate.open()
-    expect(await run.result()).toMatchObject({
-      outcome: 'degraded',
-      warnings: [expect.stringContaining('failover of shop began during the commit')],
-    })
-    expect(gate.cancelled).toBe(0)
-    expect(stage.ran).not.toContain('rollBackRestore')
-  })
-})
-
-test('the journal of a commit is removed after its result is recorded', async () => {
-  await stage.play(sourceFakes({ commitRestore: async () => ({ database: 'shop', needsCleanup: true }) }), async () => {
-    const result = await (await restore({ ...LIVE, safetyBackup: false })).result()
-    expect(result).toMatchObject({ outcome: 'success' })
-    expect(result).not.toHaveProperty('needsCleanup')
-    expect(steps().slice(-3)).toEqual(['commitRestore', 'rollBackRestore', 'writeAuditRecord'])
-  })
-})

@@ -109,7 +109,7 @@ describe('status', () => {
     await fill()
     const file = join(dir, 'holdfast.yaml')
     await writeFile(file, (await readFile(file, 'utf8')).replace(',"freshness":"off"', ''))
-    expect(await run('status', '--repo-only')).toMatchObject({ code: 3, stdout: expect.stringContaining('No schedule takes backups') })
+    expect(await run('status', '--repo-only')).toMatchObject({ code: 3, stdout: expect.stringContaining('no schedule takes backups') })
   })
 
   it('is degraded if there is no replica or a replica failed verification', async () => {
