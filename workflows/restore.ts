@@ -201,7 +201,8 @@ async function selectAndCheckPoint(job: RestoreJob) {
     ({ ok, failures }) => (ok ? undefined : failures.join('; ')),
   )
   const { ok, failures, notRecorded } = verification
-  if (!ok) throw workflowFailure('INTEGRITY', `Cannot restore ${id}: ${failures.join('; ')}`, { object: id })
+  const next = `restore another recovery point: holdfast point list ${source}. To get the intact part of a folder or a bucket, add --skip-damaged`
+  if (!ok && !input.skipDamaged) throw workflowFailure('INTEGRITY', `Cannot restore ${id}: ${failures.join('; ')}`, { object: id, next })
   run.setStep('check the stored objects', 'done')
   run.warn(describeMissingRecord(verification))
   // Without replicas, the safety backup goes to the same repository as that record. Refusing here keeps the applications running.
@@ -260,8 +261,8 @@ async function requireNoGreaterLoss({ input, options, host, shown }: RestoreJob,
 }
 
 /** Returns the restore options of the input, or undefined if none is set. */
-function collectRestoreOptions({ parts, tables, into, mode, to, toSequence }: RestoreInput): RestoreInputOptions | undefined {
-  const options = { parts, tables, into, mode, to, toSequence }
+function collectRestoreOptions({ parts, tables, into, mode, to, toSequence, skipDamaged }: RestoreInput): RestoreInputOptions | undefined {
+  const options = { parts, tables, into, mode, to, toSequence, skipDamaged }
   return Object.values(options).some((value) => value !== undefined) ? options : undefined
 }
 

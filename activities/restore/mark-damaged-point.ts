@@ -16,6 +16,8 @@ interface FailedRestore {
    * `other` is any other restore.
    */
   kind: 'plain' | 'point-in-time' | 'other'
+  /** True if the driver can restore the intact part of a damaged recovery point. */
+  canSkipDamaged?: boolean
 }
 
 /**
@@ -31,8 +33,9 @@ export async function markPointIfDamaged(services: Services, context: AttemptCon
   const isDamaged = indicatesDamage(manifest, error)
   if (!isDamaged && !(kind === 'plain' && error.details['isDataAtFault'] === true)) return error
   const { source, id } = manifest
+  const salvage = isDamaged && restore.canSkipDamaged ? `To get its intact part: holdfast restore ${source} ${id} --skip-damaged. ` : ''
   const { message, next } = await recordFailure(services, context, restore, isDamaged ? 'read' : 'restore', error).then(
-    (points) => ({ message: error.message, next: `${id} is now marked as failed. ${adviseAlternative(restore, points)}` }),
+    (points) => ({ message: error.message, next: `${id} is now marked as failed. ${salvage}${adviseAlternative(restore, points)}` }),
     (cause) => ({
       message: `${error.message} (${id} could not be marked as failed: ${messageOf(cause)})`,
       next: `name another recovery point from: holdfast point list ${source}`,

@@ -8,6 +8,7 @@ import { amendError, errors, hasErrorCode } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { InPlaceCommitResult } from '../../src/drivers/driver.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
+import { loadDriver } from '../../src/drivers/registry.ts'
 import { type SourceDependents, listSourceDependents } from './applications.ts'
 import { getActivityHost, type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { listRelatedTables, prepareCopyBack } from './copy-back.ts'
@@ -87,7 +88,8 @@ export function createRestoreActivities(services: Services) {
           return { source, id, target, instance, dataTime: getDataTime(request), ...staged }
         } catch (error) {
           const kind = target === 'new-instance' && Object.keys(request.options).length === 0 ? 'plain' : 'other'
-          throw await markPointIfDamaged(services, context, error, { manifest: request.manifest, repository, kind })
+          const canSkipDamaged = !request.options.skipDamaged && (await supportsSkipDamaged(getSourceConfig(config, source)))
+          throw await markPointIfDamaged(services, context, error, { manifest: request.manifest, repository, kind, canSkipDamaged })
         }
       },
     ),
@@ -137,6 +139,9 @@ function createPreviewActivities(services: Services) {
     }),
   }
 }
+
+const supportsSkipDamaged = async (source: SourceConfig): Promise<boolean> =>
+  (await loadDriver(source)).restoreOptions?.includes('skipDamaged') ?? false
 
 async function openPoint(services: Services, context: AttemptContext, { options = {}, ...point }: RestorePointRef) {
   const { manifest, artifacts } = await openRecoveryPoint(services, point, context.signal)

@@ -16,6 +16,7 @@ const DATA_LOSS_GUARDS = [
   'drivers/postgres-standby-age',
   'drivers/postgres-user-code',
   'e2e/own-storage',
+  'e2e/skip-damaged',
   'e2e/total-loss',
   'workflows/backup-cases',
   'workflows/locks',

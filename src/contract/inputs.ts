@@ -164,6 +164,10 @@ export const WORKFLOWS = {
           .optional()
           .describe('also replay the WAL up to this time, or latest, if the driver supports it'),
         toSequence: sequence.optional().describe('omit the events after this sequence number, if the driver supports it'),
+        skipDamaged: z
+          .literal(true)
+          .optional()
+          .describe('restore the intact files or objects of a damaged recovery point, and list the rest'),
       })
     },
     example: { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana' },
@@ -475,4 +479,4 @@ export type ParsedInput<T extends WorkflowType> = z.output<(typeof WORKFLOWS)[T]
 /** The input of the workflow that copies tables from a restored instance back into the live database, and of its activity. */
 export type CopyBackInput = Omit<ParsedInput<'copyBack'>, 'review' | keyof typeof confirmable>
 /** The restore options that are passed to the driver: which parts, the destination, the mode and the replay target. */
-export type RestoreInputOptions = Pick<ParsedInput<'restore'>, 'parts' | 'tables' | 'into' | 'mode' | 'to' | 'toSequence'>
+export type RestoreInputOptions = Pick<ParsedInput<'restore'>, 'parts' | 'tables' | 'into' | 'mode' | 'to' | 'toSequence' | 'skipDamaged'>

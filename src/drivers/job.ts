@@ -188,6 +188,8 @@ export interface DriverRestoreOptions {
   to?: string
   /** The sequence number of the last event to restore. */
   toSequence?: number
+  /** If true, restores the items that are intact, and returns a warning that names the others. */
+  skipDamaged?: boolean
 }
 
 /** The position at which a point-in-time recovery stops. */

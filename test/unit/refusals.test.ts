@@ -103,7 +103,7 @@ describe('request validation', () => {
       expect(await refusalOf(() => inActivity(() => checkRestore({ source: 'photos', id: 'x', target, options })))).toMatchObject({
         code: 'INPUT_INVALID',
         message: 'Cannot restore photos with "to": the bucket driver does not support this option',
-        next: `remove the option; supported options: ${target === 'in-place' ? 'parts, into, mode' : 'parts'}`,
+        next: `remove the option; supported options: ${target === 'in-place' ? 'parts, into, mode' : 'parts, skipDamaged'}`,
       })
     },
   )

@@ -37,6 +37,7 @@ interface RestoreCommandOptions {
   mode?: string
   to?: string
   toSequence?: number
+  skipDamaged?: true
   time?: string
   lsn?: string
   xid?: string
@@ -68,6 +69,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .addOption(new Option('--mode <mode>', 'refuse existing data (empty), replace it, or add to it (upsert)').choices(MODES))
     .option('--to <time>', 'then replay the WAL up to this time, or "latest"; if the driver supports it')
     .option('--to-sequence <number>', 'omit the events after this one; if the driver supports it', Number)
+    .option('--skip-damaged', 'restore the intact files or objects of a damaged backup; list the rest')
     .option('--repository <name>', 'read from this repository; with --offline, also a URL such as s3://bucket/prefix')
     .option(...AS_OF_OPTION)
     .option(...CREDENTIALS_OPTION)
@@ -104,7 +106,7 @@ export function addRestoreCommands(program: CliCommand): void {
 
 const MODES = ['empty', 'replace', 'upsert']
 const TARGET_FLAGS = ['--time', '--lsn', '--xid', '--restore-point', '--sequence', '--end-of-log']
-const DRIVER_FLAGS = ['--part', '--mode', '--to', '--to-sequence']
+const DRIVER_FLAGS = ['--part', '--mode', '--to', '--to-sequence', '--skip-damaged']
 
 /** Maps each `restore` flag that is valid only together with another flag to that other flag. */
 const REQUIRED_FLAGS = {
@@ -171,10 +173,12 @@ function selectRestoreWorkflow(options: RestoreCommandOptions) {
   const recoveryTarget = getRecoveryTarget(options)
   if (recoveryTarget) return ['pointInTimeRecovery', { source, repository, asOf, scenario, tables, target: recoveryTarget }] as const
 
-  const { recoveryPoint = 'latest', requestedBy, reason, confirm, safetyBackup, part: parts, mode, to, toSequence } = options
+  const { recoveryPoint = 'latest', requestedBy, reason, confirm, safetyBackup, part: parts, mode, to, toSequence, skipDamaged } = options
   const target = options.inPlace ? 'in-place' : 'new-instance'
   const relatedTables = options.relatedTables && options.into === undefined
-  const scope = tables ? { tables, relatedTables } : { parts, into: options.into, mode, to, toSequence, credentials: options.credentials }
+  const scope = tables
+    ? { tables, relatedTables }
+    : { parts, into: options.into, mode, to, toSequence, skipDamaged, credentials: options.credentials }
   return [
     'restore',
     { source, repository, asOf, scenario, recoveryPoint, requestedBy, reason, target, confirm, safetyBackup, ...scope },

@@ -20,7 +20,7 @@ export const driver = ({ copyTo }: BucketSourceConfig): Driver<BucketSourceConfi
   },
   restore,
   verify,
-  restoreOptions: ['parts'],
+  restoreOptions: copyTo ? ['parts'] : ['parts', 'skipDamaged'],
   partsHint: 'keys or prefixes, like invoices/2026/',
   isIncremental: true,
   usesDeltas: !copyTo,

@@ -3,9 +3,12 @@ import { createWriteStream } from 'node:fs'
 import { mkdir } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { pipeline } from 'node:stream/promises'
+import { printable } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { scanForDamage } from '../../repository/delta/damaged-ranges.ts'
 import type { RestoreJob, RestoreOutput } from '../job.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
+import { reportSkippedItems } from '../kit/skipped-items.ts'
 import { filterItems } from '../kit/sorted-index.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { getRecordedCopyBucket } from './copy-bucket.ts'
@@ -26,17 +29,29 @@ export async function restore(job: RestoreJob<BucketSourceConfig>): Promise<Rest
     const connection = `s3://${copyBucket.config.bucket}/${copyBucket.keyPrefix ?? ''}`
     return { target: { ...instance, connection, connect: `less ${quoteShellArg(getIndexPath(dir))}` }, bytes: 0 }
   }
-  const bytes = await writeObjectFiles(job)
+  const { bytes, warnings } = await writeObjectFiles(job)
   job.signal.throwIfAborted()
-  return { target: { ...instance, connection: getObjectsDir(dir), connect: `ls -la ${quoteShellArg(getObjectsDir(dir))}` }, bytes }
+  return {
+    target: { ...instance, connection: getObjectsDir(dir), connect: `ls -la ${quoteShellArg(getObjectsDir(dir))}` },
+    bytes,
+    warnings,
+  }
 }
 
 /** Writes each requested object to a local file, and returns the total size in bytes. Throws SPACE_SHORT if the objects do not fit. */
-async function writeObjectFiles(job: RestoreJob<BucketSourceConfig>): Promise<number> {
+async function writeObjectFiles(job: RestoreJob<BucketSourceConfig>): Promise<Pick<RestoreOutput, 'bytes' | 'warnings'>> {
   const { dir } = job
   // The local index lists only the requested objects. It is the only record of their metadata and tags.
   const requested = createRequestedKeys(job.options.parts)
-  const entries = filterItems(streamIndex(job), ({ key }) => requested.matches(key))
+  const segments = job.manifest.artifacts.filter(({ role }) => role === 'objects')
+  const isDamaged = job.options.skipDamaged ? await scanForDamage(job.artifacts, segments) : undefined
+  const skipped: string[] = []
+  const entries = filterItems(streamIndex(job), (entry) => {
+    if (!requested.matches(entry.key)) return false
+    const isLost = 'offset' in entry && isDamaged?.(entry.offset, entry.size)
+    if (isLost) skipped.push(printable(entry.key))
+    return !isLost
+  })
   let files = 0
   let bytes = 0
   await writeIndexFile(getIndexPath(dir), entries, ({ size }) => {
@@ -52,7 +67,7 @@ async function writeObjectFiles(job: RestoreJob<BucketSourceConfig>): Promise<nu
     await mkdir(dirname(path), { recursive: true, mode: 0o700 })
     await pipeline(body, createWriteStream(path, { flags: 'wx', mode: 0o600 }))
   })
-  return bytes
+  return { bytes, warnings: await reportSkippedItems(dir, skipped) }
 }
 
 export const getObjectsDir = (dir: string): string => join(dir, 'objects')

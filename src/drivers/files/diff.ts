@@ -48,7 +48,7 @@ export async function createComparison(
   selection: FileSelection,
   readIndex: () => AsyncIterable<TreeEntry>,
 ) {
-  const requested = await resolveRequestedPaths(job.options.parts, readIndex)
+  const requested = await resolveRequestedPaths(job, readIndex)
   const isBelowRoot = (mount: BytePath) => mount !== '.'
   const [mounts, recordedMounts] = [(await listMounts(root)).filter(isBelowRoot), getRecordedMounts(job.manifest).filter(isBelowRoot)]
   return {

@@ -12,7 +12,7 @@ export const driver: Driver<FilesSourceConfig> = {
   restore,
   verify,
   usesDeltas: true,
-  restoreOptions: ['parts', 'into'],
+  restoreOptions: ['parts', 'into', 'skipDamaged'],
   partsHint: 'files or folders, like etc/nginx',
   inPlace,
   programs: ({ git, gpg }) => [

@@ -10,6 +10,7 @@ import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, HoldfastError, ignoreErrno } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { startChain } from '../../process/pipeline.ts'
+import { scanForDamage } from '../../repository/delta/damaged-ranges.ts'
 import type { ByteRange } from '../../repository/delta/instructions.ts'
 import { readRanges, readSegments } from '../../repository/delta/segments.ts'
 import type { RestoreJob } from '../job.ts'
@@ -24,7 +25,30 @@ import { type BytePath, compilePatterns, formatPath, listAncestors, matchPathOrA
 import { digestIndex, entryFromMember, readEntries, type TreeEntry } from './tree-index.ts'
 
 /** A job that reads a recovery point of files. */
-export type TreeReadJob = Omit<RestoreJob<FilesSourceConfig>, 'dir'>
+export type TreeReadJob = Omit<RestoreJob<FilesSourceConfig>, 'dir'> & {
+  /** The result of `findLostPaths`. These paths are not restored, except as parent directories. */
+  lostPaths?: ReadonlySet<BytePath>
+}
+
+/** Returns the paths whose members are in damaged objects, and the hard links to them. */
+export async function findLostPaths(job: TreeReadJob): Promise<Set<BytePath>> {
+  if (requireArtifactByRole(job.manifest, 'tree')['inner'] === 'gpg')
+    throw errors.inputInvalid(`Cannot skip the damaged part of ${job.manifest.id}: GPG encrypted it as one message`, {
+      object: 'skipDamaged',
+      next: `restore another recovery point: holdfast point list ${job.source}`,
+    })
+  const isDamaged = await scanForDamage(
+    job.artifacts,
+    job.manifest.artifacts.filter(({ role }) => role === 'tree'),
+  )
+  const lost = new Set<BytePath>()
+  let offset = 0
+  for await (const { path, type, target = '', tarBytes = 0 } of streamIndex(job)) {
+    if (isDamaged(offset, tarBytes) || (type === 'hard link' && lost.has(target))) lost.add(path)
+    offset += tarBytes
+  }
+  return lost
+}
 
 /**
  * Returns the path of the restored tree in the scratch directory `dir`. The tree is a subdirectory, so that it can keep its original
@@ -59,7 +83,7 @@ export async function extractTree(job: TreeReadJob, dir: string): Promise<Reques
   if ((await digestIndex(readIndexFile(dir))) !== getRecordedIndexDigest(manifest))
     throw errors.integrity(`the index of ${manifest.source}/${manifest.id} does not match its manifest`, { object: index.key })
 
-  const requested = await resolveRequestedPaths(job.options.parts, () => readIndexFile(dir))
+  const requested = await resolveRequestedPaths(job, () => readIndexFile(dir))
   const tree = getTreePath(dir)
   await mkdir(tree, { mode: 0o700 })
   const stdin = Readable.from(readCheckedArchive(job, dir, requested), { objectMode: false })
@@ -129,8 +153,8 @@ async function* readCheckedArchive(job: TreeReadJob, dir: string, requested: Req
 }
 
 /** True for a parent directory of a requested path that can be created from its index entry. Its member may be in a distant object. */
-const isPlainParent = ({ path, type, attributes }: TreeEntry, { isRequested }: RequestedPaths): boolean =>
-  type === 'folder' && attributes === undefined && !isRequested(path)
+const isPlainParent = ({ path, type, attributes }: TreeEntry, { isRequested, isLost }: RequestedPaths): boolean =>
+  type === 'folder' && (attributes === undefined || isLost(path)) && !isRequested(path)
 
 /** Yields a tar archive that contains at least the requested members. Downloads only their objects, unless the archive is a GPG message. */
 async function* readArchive(job: TreeReadJob, dir: string, requested: RequestedPaths): AsyncGenerator<Buffer> {
@@ -164,6 +188,7 @@ export interface RequestedPaths {
   isRequested(path: BytePath): boolean
   /** Returns true if the path is selected, or is a parent directory or hard link target of a selected path. */
   isExtracted(path: BytePath): boolean
+  isLost(path: BytePath): boolean
   /** True if the whole recovery point was requested. */
   isWhole: boolean
   /** Paths that are extracted only because a requested hard link refers to them. They are removed after the extraction. */
@@ -172,18 +197,20 @@ export interface RequestedPaths {
 
 /** Resolves the requested patterns against the index. Throws NOT_FOUND if a pattern matches no path. */
 export async function resolveRequestedPaths(
-  parts: readonly string[] | undefined,
+  { options: { parts }, lostPaths }: TreeReadJob,
   index: () => AsyncIterable<TreeEntry>,
 ): Promise<RequestedPaths> {
-  if (parts === undefined) return { isRequested: () => true, isExtracted: () => true, isWhole: true, linkTargets: new Set() }
-  const patterns = compilePatterns(parts)
-  let unmatched = parts.map((text) => ({ text, pattern: compilePatterns([text]) }))
+  const isLost = (path: BytePath) => lostPaths?.has(path) ?? false
+  if (parts === undefined && !lostPaths?.size)
+    return { isRequested: () => true, isExtracted: () => true, isLost, isWhole: true, linkTargets: new Set() }
+  const patterns = compilePatterns(parts ?? ['*'])
+  let unmatched = (parts ?? []).map((text) => ({ text, pattern: compilePatterns([text]) }))
   const folders = new Set<BytePath>()
   const linkTargets = new Set<BytePath>()
-  const isRequested = (path: BytePath) => matchPathOrAncestor(patterns, path) !== undefined
+  const isRequested = (path: BytePath) => !isLost(path) && matchPathOrAncestor(patterns, path) !== undefined
   for await (const { path, type, target } of index()) {
-    if (!isRequested(path)) continue
     unmatched = unmatched.filter(({ pattern }) => matchPathOrAncestor(pattern, path) === undefined)
+    if (!isRequested(path)) continue
     for (const folder of listAncestors(path)) folders.add(folder)
     if (type === 'hard link' && target !== undefined && !isRequested(target)) linkTargets.add(target)
   }
@@ -195,6 +222,7 @@ export async function resolveRequestedPaths(
     })
   return {
     isRequested,
+    isLost,
     isWhole: false,
     isExtracted: (path) => isRequested(path) || folders.has(path) || linkTargets.has(path),
     linkTargets,
@@ -209,7 +237,7 @@ export async function resolveRequestedPaths(
  */
 export async function* filterRequestedEntries(
   entries: AsyncIterable<TreeEntry>,
-  { isExtracted, linkTargets }: RequestedPaths,
+  { isExtracted, isLost, linkTargets }: RequestedPaths,
 ): AsyncGenerator<TreeEntry> {
   const first = new Map<BytePath, TreeEntry>()
   for await (const entry of entries) {
@@ -219,7 +247,7 @@ export async function* filterRequestedEntries(
       continue
     }
     const source = entry.type === 'hard link' ? first.get(entry.target ?? '') : undefined
-    if (!source) yield entry
+    if (!source) yield isLost(entry.path) ? { ...entry, attributes: undefined } : entry
     else if (linkTargets.has(source.path)) {
       const file = { ...source, path: entry.path }
       first.set(source.path, file)

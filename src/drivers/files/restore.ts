@@ -5,22 +5,28 @@ import { quoteShellArg } from '../../core/shell.ts'
 import type { InPlace, RestoreDiff } from '../driver.ts'
 import type { RestoredInstance, RestoreJob, RestoreOutput } from '../job.ts'
 import { recordChange } from '../kit/confirm-in-place.ts'
+import { reportSkippedItems } from '../kit/skipped-items.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { createComparison, listChanges } from './diff.ts'
-import { extractTree, getTreePath, requireSpace, streamIndex } from './extract.ts'
+import { extractTree, findLostPaths, getTreePath, requireSpace, streamIndex } from './extract.ts'
 import { openFileSelection } from './own-folders.ts'
-import { formatPath, isWithin } from './paths.ts'
+import { compilePatterns, formatPath, isWithin, matchPathOrAncestor } from './paths.ts'
 import { SELECT_ALL } from './selection.ts'
 import { identifyDestination, inspectDestination, removeEmptyKeptDir, removeStagingDir, stageTree } from './staging.ts'
 import { commitStagedTree, requireEmpty, resolveMode } from './swap.ts'
 
 /** Restores the files to the scratch directory, or to the directory given by the option `into`. The live tree is never changed. */
-export async function restore(job: RestoreJob<FilesSourceConfig>): Promise<RestoreOutput> {
+export async function restore(request: RestoreJob<FilesSourceConfig>): Promise<RestoreOutput> {
+  const job = { ...request, lostPaths: request.options.skipDamaged ? await findLostPaths(request) : undefined }
   const { config, dir, manifest } = job
   const { into } = job.options
+  const patterns = compilePatterns(job.options.parts ?? ['*'])
+  const skipped = [...(job.lostPaths ?? [])].filter((path) => matchPathOrAncestor(patterns, path) !== undefined)
+  const warnings = await reportSkippedItems(dir, skipped.map(formatPath))
   const describe = (kind: RestoredInstance['kind'], tree: string, original: string): RestoreOutput => ({
     target: { kind, dir, connection: tree, database: basename(original) || '/', connect: `ls -la ${quoteShellArg(tree)}` },
     bytes: manifest.sizeBytes,
+    warnings,
   })
   if (into !== undefined) {
     const root = await restoreInto({ ...job, options: { ...job.options, mode: 'empty' } }, into)

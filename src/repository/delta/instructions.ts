@@ -25,7 +25,7 @@ export function writeInstruction(to: Buffer, at: number, { base, offset, copyByt
   to.writeUInt32LE(insertBytes, at + 20)
 }
 
-const parseInstruction = (from: Buffer): Instruction => ({
+export const parseInstruction = (from: Buffer): Instruction => ({
   base: from.readUInt32LE(0),
   offset: Number(from.readBigUInt64LE(4)),
   copyBytes: Number(from.readBigUInt64LE(12)),
