@@ -279,7 +279,7 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
     const previousCheckpoint = checkpoint && { checkpoint, source: artifacts }
     const readPrevious = async () => {
       const [previous] = (await catalog.listEarlierPoints(source, id)).toSorted(newestFirst)
-      return previous && (previous.id === base?.id ? base : catalog.findManifest(source, previous.id))
+      return previous && catalog.findManifest(source, previous.id)
     }
     const output = await driver.backup(
       context,
