@@ -1,5 +1,5 @@
 /** Tests how the files driver and the directory swaps recognize Holdfast's own storage. */
-import { readdir, rm } from 'node:fs/promises'
+import { mkdir, readdir, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { expect, it } from 'vitest'
 import { filesSource } from '../../src/drivers/files/config.ts'
@@ -7,7 +7,7 @@ import { driver } from '../../src/drivers/files/driver.ts'
 import { createOwnKeyTest, NO_OWN_STORAGE, type OwnStorage, requireNoOwnStorage } from '../../src/drivers/kit/own-storage.ts'
 import { run } from '../../src/process/run.ts'
 import { openTestSource } from '../conformance/driver.ts'
-import { put, restoreOver, root, take, text, useFolder } from '../support/files/in-place.ts'
+import { dir, put, restoreOver, root, take, text, useFolder } from '../support/files/in-place.ts'
 
 useFolder()
 
@@ -42,6 +42,24 @@ it.each(Object.entries(UNCONFIGURED))('neither backs up nor restores over %s', a
     expect(await Promise.all(['a', marker, data].map(text))).toEqual(['a', marker, 'newer'])
   }
   await expect(requireNoOwnStorage({ ...NO_OWN_STORAGE, stanzas: ['main'] }, root)).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
+})
+
+it.runIf(process.getuid?.() === 0).each(['holdfast', 'holdfast/v1/orders'])('spares a bind mount of %s in a repository', async (part) => {
+  const repository = join(dir, 'repository')
+  for (const folder of [join(repository, part), join(root, 'm')]) await mkdir(folder, { recursive: true })
+  await writeFile(join(repository, 'holdfast-repository.json'), '{}')
+  await run({ program: 'mount', args: ['--bind', join(repository, part), join(root, 'm')] })
+  try {
+    await putAll('a', 'm/old')
+    const manifest = await take(open())
+    expect(manifest).toMatchObject({ fileCount: 1, omissions: [{ names: ['m/'] }] })
+    await put('m/new')
+    await (await restoreOver(manifest, {}, open())).swap()
+    expect((await readdir(join(repository, part))).sort()).toEqual(['new', 'old'])
+    await expect(take(open({}, { root: join(root, 'm') }))).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
+  } finally {
+    await run({ program: 'umount', args: [join(root, 'm')] })
+  }
 })
 
 it('backs up folders that only have similar names', async () => {

@@ -56,9 +56,7 @@ async function restoreFirstOfTwo(source: string, change: () => Promise<unknown>)
 it('a restore of a bucket keeps the repository in that bucket, and restores the objects beside it', async () => {
   await putObject('backups/notes.txt', 'old')
   const { omissions } = await restoreFirstOfTwo('photos', () => putObject('backups/notes.txt', 'new'))
-  expect(omissions).toMatchObject([
-    { reason: "Holdfast's own storage", names: expect.arrayContaining(['backups/holdfast-repository.json']) },
-  ])
+  expect(omissions).toMatchObject([{ reason: "Holdfast's own storage", names: ['backups/holdfast-repository.json', 'backups/holdfast/'] }])
   expect(await shop.text('backups/notes.txt')).toBe('old')
 })
 

@@ -51,9 +51,14 @@ export function recordingSelection(job: SelectionJob, omissions: OmissionCollect
   const { config } = job
   if (config.prefix !== '') omissions.add(excludedBy('prefix'), [`all keys outside ${config.prefix}`])
   const [isSelected, matchesSettings] = [createKeyFilter(job), compileSettings(config)]
+  let lastOwnFolder: string | undefined
   return (key) => {
     if (isSelected(key)) return true
-    omissions.add(matchesSettings(key) ? OWN_STORAGE : excludedBy('include or exclude'), [key])
+    // A repository is named once, not by each of its keys.
+    const ownFolder = matchesSettings(key) ? key.replace(/^(.*\bholdfast\/).*/s, '$1') : undefined
+    if (ownFolder === undefined) omissions.add(excludedBy('include or exclude'), [key])
+    else omissions.add(OWN_STORAGE, ownFolder === lastOwnFolder ? [] : [ownFolder], 1)
+    lastOwnFolder = ownFolder
     return false
   }
 }

@@ -1,11 +1,13 @@
 /** Leaves Holdfast's own storage out of a source's tree. */
 import { readdir, realpath } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
-import { basename, dirname, join } from 'node:path'
+import { basename, dirname, join, relative } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import type { OmissionReason } from '../../core/omissions.ts'
+import { isAccessiblePath } from '../../repository/stores/missing-files.ts'
 import { REPOSITORY_ID_KEY } from '../../repository/stores/repository-id.ts'
 import type { SourceContext } from '../job.ts'
+import { listMountPoints, readMountTable } from '../kit/directory-swap.ts'
 import { hasOwnMarker, isPgBackRestKey, isPrivateFolder, listOwnFolders, NO_OWN_STORAGE } from '../kit/own-storage.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { type BytePath, formatPath, isWithin, joinBytePath, listAncestors, toFsPath, toText } from './paths.ts'
@@ -24,13 +26,14 @@ const listNames = (root: string, folder: BytePath): Promise<string[]> =>
  */
 export async function openFileSelection({ config, ownStorage = NO_OWN_STORAGE }: SourceContext<FilesSourceConfig>): Promise<FileSelection> {
   const roots = [config.root, await realpath(config.root).catch(() => config.root)].map((root) => join(root, '.'))
-  const repository = ownStorage.repositories.find((path) => roots.some((root) => isWithin(root, join(path, 'holdfast'))))
-  if (repository !== undefined)
-    throw errors.sourceUnfit(`Cannot use ${config.root} as a source: it is inside the repository ${repository}`, {
+  const isConfigured = ownStorage.repositories.some((path) => roots.some((root) => isWithin(root, join(path, 'holdfast'))))
+  if (isConfigured || (await isInRepository(config.root)))
+    throw errors.sourceUnfit(`Cannot use ${config.root} as a source: it is inside a repository`, {
       object: config.root,
       next: 'to copy backups to a second place, add replicas to their sources',
     })
   const folders = await listOwnFolders(ownStorage)
+  for (const mount of await listMountPoints(config.root)) if (await isInRepository(mount, { isResolved: true })) folders.push(mount)
   // The root and the system's temporary folder are never left out as a whole.
   const shared = [...folders, tmpdir(), ...((await listNames(config.root, '.')).includes(REPOSITORY_ID_KEY) ? roots : [])]
   const isOwnPath = (path: string, has: (name: string) => boolean) =>
@@ -41,6 +44,21 @@ export async function openFileSelection({ config, ownStorage = NO_OWN_STORAGE }:
     ...createFileSelection(config),
     isOwnStorage: (path, has) => hasOwnMarker(has) || roots.some((root) => isOwnPath(join(root, toText(path)), has)),
   }
+}
+
+/** Returns true if `folder` is part of the objects of a repository, also through a link or a bind mount. */
+async function isInRepository(folder: string, { isResolved = false } = {}): Promise<boolean> {
+  const path = isResolved ? folder : await realpath(folder).catch(() => folder)
+  const mounts = await readMountTable()
+  const mount = mounts.toSorted((a, b) => a.path.length - b.path.length).findLast((candidate) => isWithin(path, candidate.path))
+  if (!mount) return false
+  const origin = join(mount.origin, relative(mount.path, path))
+  for (const { index } of origin.matchAll(/\/holdfast(?=\/|$)/g)) {
+    const idFile = join(origin.slice(0, index) || '/', REPOSITORY_ID_KEY)
+    for (const view of mounts.filter(({ device, origin: shown }) => device === mount.device && isWithin(idFile, shown)))
+      if (await isAccessiblePath(join(view.path, relative(view.origin, idFile)))) return true
+  }
+  return false
 }
 
 /** Returns true if the path is one of Holdfast's folders in the live tree. Does not check its ancestors. */
@@ -72,6 +90,7 @@ export async function reportForeignFiles(root: string, selection: FileSelection,
     const names = await listNames(root, folder)
     const isStanza = names.includes('archive.info') || names.includes('backup.info')
     if (isStanza || OWN_NAME.test(basename(folder)) || isPrivateFolder((name) => names.includes(name))) continue
+    if (await isInRepository(join(root, toText(folder)))) continue
     const paths = names.filter((name) => !EXPECTED_NAME.test(name)).map((name) => joinBytePath(folder, name))
     omissions.add(FOREIGN_FILES, paths.filter((path) => isSelectedByName(selection, path, 'folder')).map(formatPath))
   }

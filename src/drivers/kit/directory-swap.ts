@@ -243,10 +243,18 @@ async function removeStagingDirs(target: SwapTarget): Promise<void> {
 export async function listMountPoints(path: string): Promise<string[]> {
   const root = await realpath(path).catch(ifMissing(undefined))
   if (root === undefined) return []
+  return (await readMountTable()).map((mount) => mount.path).filter((mount) => mount === root || mount.startsWith(`${root}/`))
+}
+
+/** Lists all mounts. `origin` is the directory of the file system `device` that appears at `path`. See proc_pid_mountinfo(5). */
+export async function readMountTable(): Promise<{ device: string; origin: string; path: string }[]> {
   const lines = (await readFile('/proc/self/mountinfo', 'utf8').catch(ifMissing(''))).split('\n')
-  // The fifth field is the mount point, with octal escapes for white space.
+  // Paths have octal escapes for white space.
   const decode = (field = '') => field.replace(/\\([0-7]{3})/g, (_, code: string) => String.fromCharCode(Number.parseInt(code, 8)))
-  return lines.map((line) => decode(line.split(' ')[4])).filter((mount) => mount === root || mount.startsWith(`${root}/`))
+  return lines.map((line) => {
+    const [, , device = '', origin, path] = line.split(' ')
+    return { device, origin: decode(origin), path: decode(path) }
+  })
 }
 
 /** Throws SOURCE_UNFIT if the live directory is or contains a mount point. A rename would fail, or take the mount to the old directory. */
