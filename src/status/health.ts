@@ -254,7 +254,12 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
     yield { ...backUp, code: 'verificationFailed', text: `The verification of ${id} failed`, command: showPoint(id), recoveryPoint: id }
   if (points === 0) return yield { ...backUpAndVerify, code: 'neverBackedUp', text: 'No backup was ever taken' }
   if (!verified) yield { ...verify, code: 'neverVerified', text: 'No recovery point was ever verified' }
-  if (fresh === false) yield { ...backUp, code: 'backupStale', text: `The newest recovery point is ${formatDuration(ageHours * 3600)} old` }
+  const age = formatDuration(ageHours * 3600)
+  const isBackupRecent = freshness !== undefined && now - Date.parse(facts.newestAt ?? '') <= 1000 * parseDurationSeconds(freshness)
+  if (fresh === false && isBackupRecent) {
+    const detail = 'repair its replication, or back up the primary'
+    yield { code: 'backupStale', text: `The newest backup read a replica whose data is ${age} old`, detail, command: showPoint(newest) }
+  } else if (fresh === false) yield { ...backUp, code: 'backupStale', text: `The newest recovery point is ${age} old` }
   else if (
     verified &&
     freshness !== undefined &&

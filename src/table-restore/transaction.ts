@@ -15,7 +15,7 @@ import { applyGrants } from './privileges.ts'
 import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from './run-as-owner.ts'
 import { LIVE_LOCK_TIMEOUT } from './sessions.ts'
 import type { StagedRows } from './stage-rows.ts'
-import { changedRowsError, disableTriggers, listLiveTriggers, requireNoRelatedInserts } from './triggers.ts'
+import { changedRowsError, disableTriggers, findLiveTriggers, requireNoRelatedInserts } from './triggers.ts'
 
 export type CopiedTables = Omit<CopyBackResult, 'source' | 'instance'>
 
@@ -107,8 +107,8 @@ const forcesPolicies = (plan: TableRestorePlan): boolean => plan.way === 'merge'
 
 /** Throws SOURCE_UNFIT unless the live tables have every restored row with its original values. Only a trigger can change a value. */
 async function requireSameRows(live: Client, all: readonly PreparedTable[], { isSuperuser, losses }: WriteTablesOptions): Promise<void> {
-  const triggers = all.flatMap(({ plan }) => listLiveTriggers(plan))
-  if (triggers.length === 0) return
+  const triggers = findLiveTriggers(all.map(({ plan }) => plan))
+  if (triggers.names.length === 0) return
   for (const { plan, rows } of all)
     for (const { findDifferences } of rows) {
       const count = await runAsOwner(live, getTargetOwner(plan), [findDifferences], { bypassPolicies: isSuperuser && forcesPolicies(plan) })

@@ -5,10 +5,6 @@ import { quoteShellArg } from '../core/shell.ts'
 import { type Client, queryColumn } from '../postgres/client.ts'
 import type { TableRestorePlan } from './choose-strategy.ts'
 
-/** Returns the insert triggers that fire for a plan, as `trigger on table`. A new table gets its triggers after its rows. */
-export const listLiveTriggers = (plan: TableRestorePlan): string[] =>
-  plan.way === 'merge' ? plan.existing.triggers.map((name) => `${name} on ${plan.target}`) : []
-
 /**
  * Disables the insert triggers of the live tables, which their owner may do without being a superuser. Other sessions never see them
  * disabled, but cannot write to these tables until the transaction ends.
@@ -25,17 +21,34 @@ export async function disableTriggers(live: Client, plans: readonly TableRestore
   return rows.map(({ table, name }) => `alter table only ${table} enable trigger ${name}`)
 }
 
-const NO_TRIGGERS_HINT = 'add --no-triggers to copy the rows exactly as they are in the backup'
+/** The triggers that fire during a copy-back, and the command that avoids them. */
+export interface LiveTriggers {
+  names: string[]
+  next: string
+}
+
+/** Returns the insert triggers of the live tables. A new table gets its triggers after its rows. */
+export function findLiveTriggers(plans: readonly TableRestorePlan[]): LiveTriggers {
+  const tables = plans.flatMap((plan) => (plan.way === 'merge' ? [plan.existing] : []))
+  const into = 'add --into NAME to get the rows in a new table'
+  return {
+    names: tables.flatMap(({ name, triggers }) => triggers.map((trigger) => `${trigger} on ${name}`)),
+    // The copy refuses to disable a trigger that is ENABLE ALWAYS or ENABLE REPLICA.
+    next: tables.some(({ hasReplicaTriggers }) => hasReplicaTriggers)
+      ? into
+      : `add --no-triggers to copy the rows exactly as they are in the backup, or ${into}`,
+  }
+}
 
 /** Builds the error for rows that are missing or have other values after the triggers have fired. */
-export const changedRowsError = (table: string, count: number, triggers: readonly string[]) =>
+export const changedRowsError = (table: string, count: number, triggers: LiveTriggers) =>
   errors.sourceUnfit(
-    `Cannot copy ${table} back, and no row was written: ${plural(count, 'row')} would be missing or differ from the backup. These triggers can change or displace rows: ${triggers.join(', ')}`,
-    { object: table, next: `${NO_TRIGGERS_HINT}, or add --into NAME to get them in a new table` },
+    `Cannot copy ${table} back, and no row was written: ${plural(count, 'row')} would be missing or differ from the backup. These triggers can change or displace rows: ${triggers.names.join(', ')}`,
+    { object: table, next: triggers.next },
   )
 
 /** Throws SOURCE_UNFIT if a trigger has filled a related table, because the new rows could block a later copy-back of its lost rows. */
-export async function requireNoRelatedInserts(live: Client, related: readonly string[], triggers: readonly string[]): Promise<void> {
+export async function requireNoRelatedInserts(live: Client, related: readonly string[], triggers: LiveTriggers): Promise<void> {
   const [table] = await queryColumn(
     live,
     `select name from unnest($1::text[]) name where exists (
@@ -45,7 +58,7 @@ export async function requireNoRelatedInserts(live: Client, related: readonly st
   )
   if (table === undefined) return
   throw errors.sourceUnfit(
-    `Cannot copy back, and no row was written: ${table} has lost rows too, and one of these triggers would insert other rows into it: ${triggers.join(', ')}`,
-    { object: table, next: `add --table ${quoteShellArg(table)}, and ${NO_TRIGGERS_HINT}` },
+    `Cannot copy back, and no row was written: ${table} has lost rows too, and one of these triggers would insert other rows into it: ${triggers.names.join(', ')}`,
+    { object: table, next: `${triggers.next}. Also copy back --table ${quoteShellArg(table)}` },
   )
 }

@@ -48,6 +48,14 @@ describe('triggers and rules of the live table', () => {
     expect(await values('select distinct tgenabled from pg_trigger')).toEqual(['O'])
   })
 
+  it('does not advise --no-triggers for a trigger that it cannot disable', async () => {
+    await mistake(
+      SECRETS,
+      `delete from t; ${trigger('encrypt', 'new.secret = md5(new.secret)')} alter table t enable always trigger encrypt`,
+    )
+    await expect(copyBack('t')).rejects.toMatchObject({ next: 'add --into NAME to get the rows in a new table' })
+  })
+
   it('accepts a trigger that changes nothing, whatever the time zone of the live database', async () => {
     await mistake(
       SECRETS,

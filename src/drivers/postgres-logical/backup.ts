@@ -203,6 +203,7 @@ async function backUpSnapshot(
       sizeBytes: Math.max(0, ...stats.map(({ bytes }) => bytes)),
       fileCount: artifacts.length,
       warnings: [...warnings],
+      note: standby && `the server is a standby, and had all writes up to ${standby.dataTime}`,
       omissions: omissions.list(),
       content: mergeDumpStats(stats, unrestorable),
       inventory,

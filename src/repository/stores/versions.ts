@@ -14,7 +14,7 @@ export function selectVersion({ versions, markers }: ObjectHistory, time: number
 export const noVersionsError = (name: string) =>
   errors.storeUnsupported(`${name} keeps no older versions: only an S3 bucket with versioning does`, {
     object: name,
-    next: 'use a replica with --repository, or leave --as-of out; see docs/ransomware.md',
+    next: 'put the lost files back from a copy or a replica, or restore with --repository REPLICA and without --as-of; see docs/ransomware.md',
   })
 
 /** Returns the version operations of a store. Throws STORE_UNSUPPORTED if its type has none. */

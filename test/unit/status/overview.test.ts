@@ -39,6 +39,10 @@ describe('a source', () => {
   it('is as old as the data that its replica had, not as its backup', () => {
     const facts = buildSourceFacts('orders', known({ points: [{ ...point(1, true), dataTime: ago(30) }] }))
     expect(facts).toMatchObject({ fresh: false, ageHours: 30, lossSeconds: 30 * 3600 })
+    expect(assess({ at: ago(0), sources: [facts] }).reasons[0]).toMatchObject({
+      code: 'backupStale',
+      text: expect.stringContaining('read a replica'),
+    })
   })
 
   it.each([
