@@ -37,6 +37,7 @@ const FAILOVER = [
   'drivers/failover-complete-fence',
   'drivers/failover-failback',
   'drivers/failover-fence',
+  'drivers/failover-fence-checks',
   'drivers/failover-promote',
   'drivers/failover-readiness',
   'drivers/failover-synchronous',
