@@ -7,7 +7,7 @@ import { mapConcurrently } from '../process/concurrency.ts'
 import type { RepositoryOpener } from '../repository/audit-replication.ts'
 import { isHomeOfChain } from '../repository/catalog/audit-log.ts'
 import { type ChainProblem, describeMissing, type verifyAuditLog } from '../repository/catalog/audit-verification.ts'
-import { auditLogPrefix, numberedKey } from '../repository/catalog/layout.ts'
+import { auditRecordKey } from '../repository/catalog/layout.ts'
 import { readRepositoryId } from '../repository/stores/repository-id.ts'
 import { listAuditRecords } from './audit-records.ts'
 
@@ -31,11 +31,15 @@ export interface AuditIntegrity {
 
 type ChainCopy = Awaited<ReturnType<typeof verifyAuditLog>> & { repository: string }
 
-/** Reads every audit record in every repository, with one request each. An unreachable repository is reported in the result. */
+/**
+ * Reads the audit records in every repository, with one request each. An unreachable repository is reported in the result.
+ *
+ * @param options - With `storedSince`, in epoch milliseconds, each chain is checked from its last record before that time.
+ */
 export async function verifyAuditLogs(
   services: RepositoryOpener,
   config: Config,
-  onRecord?: (record: AuditRecord) => void,
+  { onRecord, storedSince = 0 }: { onRecord?: (record: AuditRecord) => void; storedSince?: number } = {},
 ): Promise<AuditIntegrity> {
   const { keys, unreachable } = await listAuditRecords(services, config)
   const readEach = async <T>(names: string[], read: (repository: string) => Promise<T>): Promise<T[]> => {
@@ -58,9 +62,10 @@ export async function verifyAuditLogs(
 
   const chains: ChainVerification[] = []
   for (const writer of [...new Set(keys.map(({ writer }) => writer))].sort()) {
+    const first = keys.find((key) => key.writer === writer && key.storedAt < storedSince)?.number
     const verify = async (repository: string) => ({
       repository,
-      ...(await (await services.catalog(repository)).verifyAuditLog(writer, onRecord)),
+      ...(await (await services.catalog(repository)).verifyAuditLog(writer, onRecord, first)),
     })
     const homes = ids.filter(({ id }) => isHomeOfChain(id, writer)).map(({ name }) => name)
     const others = all.filter((name) => !homes.includes(name))
@@ -78,7 +83,7 @@ export async function verifyAuditLogs(
 function compareCopies(writer: string, copies: ChainCopy[], reference: ChainCopy | undefined): ChainVerification {
   const problems: ChainVerification['problems'] = []
   const report = (repository: string, number: number, problem: string) =>
-    problems.push({ repository, key: numberedKey(auditLogPrefix(writer), number), problem })
+    problems.push({ repository, key: auditRecordKey(writer, number), problem })
   const seen = new Map<number, ChainCopy>()
   for (const copy of copies) {
     const { repository, digests } = copy

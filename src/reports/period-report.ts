@@ -8,6 +8,7 @@ import { findDatabasesWithoutSource, readSourceCoverage } from './backup-coverag
 import { formatUtcTime, type Report, type ReportDocument, type ReportSection, type RichText } from './document.ts'
 import type { Period } from './period.ts'
 import {
+  CLOCK_MARGIN_MS,
   listRecoveries,
   readPeriodRuns,
   summarizeBackups,
@@ -17,7 +18,7 @@ import {
 } from './period-runs.ts'
 import { compareTestsWithSchedules, type TestAttendance } from './period-tests.ts'
 
-/** Reads and verifies the whole audit log, and asks each PostgreSQL server for its databases. Needs no Temporal server. */
+/** Reads and verifies the audit log from the start of the period, and asks each PostgreSQL server for its databases. Needs no Temporal server. */
 export async function buildPeriodReport(services: RepositoryOpener, config: Config, period: Period): Promise<Report> {
   const data = await collectEvidence(services, config, period)
   const sections = [describeCoverage, describeGaps, describeBackups, describeTests, describeRecoveries, describeFailures, describeHosts]
@@ -37,7 +38,7 @@ async function collectEvidence(services: RepositoryOpener, config: Config, perio
     readPeriodRuns(services, config, period),
     readSourceCoverage(services, config),
     findDatabasesWithoutSource(config),
-    verifyAuditLogs(services, config),
+    verifyAuditLogs(services, config, { storedSince: period.since - CLOCK_MARGIN_MS }),
   ])
   const recorded = { ...period, since: recordedSince }
   const tests = compareTestsWithSchedules(config, runs, recorded)
@@ -199,7 +200,10 @@ function describeHosts({ verifications, sources }: Evidence): ReportSection {
 
 function describeAuditLog({ auditLog }: Evidence): ReportSection {
   const chains = auditLog.chains.map((chain) => describeChain(chain, auditLog))
-  const paragraph: RichText = ['This report is based on signed records. To repeat their check: ', { code: 'holdfast audit verify' }]
+  const paragraph: RichText = [
+    'The signed records were checked from the start of the period. To check all of them: ',
+    { code: 'holdfast audit verify' },
+  ]
   return { heading: 'The audit log', blocks: [{ paragraph }, { list: [...chains, ...listIntegrityProblems(auditLog)] }] }
 }
 

@@ -30,7 +30,6 @@ export type PeriodRun = Pick<AuditRecord, 'workflow' | 'subject' | 'workflowId' 
  */
 export async function readPeriodRuns(services: CatalogProvider, config: Config, { since, until }: Period) {
   const { keys } = await listAuditRecords(services, config)
-  // A record is stored after its time. The margin allows for a store whose clock is behind.
   const candidates = keys.filter(({ storedAt }) => storedAt >= since - CLOCK_MARGIN_MS)
   // A retry in another repository can store a second record of a run.
   const runs = new Map<string, PeriodRun>()
@@ -44,7 +43,8 @@ export async function readPeriodRuns(services: CatalogProvider, config: Config, 
   return { runs: [...runs.values()].sort((a, b) => a.at - b.at), recordedSince: Math.max(since, firstAt) }
 }
 
-const CLOCK_MARGIN_MS = 86_400_000
+/** A record is stored after its time. The margin allows for a store whose clock is behind. */
+export const CLOCK_MARGIN_MS = 86_400_000
 
 function toPeriodRun({ workflow, subject, workflowId, runId, at, outcome, report }: AuditRecord): PeriodRun {
   const details = detailsSchema.parse(report)

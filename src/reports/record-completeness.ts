@@ -22,7 +22,7 @@ const backupReportSchema = z.object({ source: z.string(), storedIn: z.array(z.ob
 /** Reads every audit record, and lists every source. Reports an unreachable repository or Temporal server in the result. */
 export async function verifyRecords(services: RepositoryOpener, config: Config): Promise<RecordCompleteness> {
   const named: MissingRecords[] = []
-  const integrity = await verifyAuditLogs(services, config, (record) => named.push(...listStoredPoints(config, record)))
+  const integrity = await verifyAuditLogs(services, config, { onRecord: (record) => named.push(...listStoredPoints(config, record)) })
   const connection = createConnection(config.temporal)
   const findMissing = createMissingRecordFinder(services, config)
   const result: RecordCompleteness = { ...integrity, missingRecords: [] }

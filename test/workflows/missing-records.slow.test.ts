@@ -150,7 +150,7 @@ test('finds garbage, a shorter audit log and an emptied repository, and continue
   const { backUp, hide, hot, status, listMissing, cli } = await install()
   const { id } = await backUp()
   const [writer = ''] = await readdir(join(hot, AUDIT_ROOT))
-  const last = (await readdir(join(hot, AUDIT_ROOT, writer))).sort().at(-1)
+  const last = (await readdir(join(hot, AUDIT_ROOT, writer), { recursive: true })).sort().at(-1)
   const reveal = await hide(`${AUDIT_ROOT}${writer}/${last}`)
   expect(await cli('audit', 'verify')).toMatchObject({ code: 7, stdout: expect.stringContaining('DAMAGED') })
   await backUp()

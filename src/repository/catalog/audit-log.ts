@@ -10,7 +10,7 @@ import { type AuditRecord, auditRecordSchema } from '../../core/records.ts'
 import { listObjects, readObject, type StoreReader } from '../stores/store.ts'
 import { canonicalBytes, blake3Hex } from './signing.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
-import { AUDIT_INDEX_ROOT, AUDIT_ROOT, auditLogPrefix, numberedKey, listKeyNumbers } from './layout.ts'
+import { AUDIT_INDEX_ROOT, AUDIT_ROOT, auditLogPrefix, auditRecordKey, listAuditNumbers, parseAuditKey } from './layout.ts'
 import type { AuditLink, CachingContext } from './memory-cache.ts'
 import { parseSignedRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 
@@ -30,12 +30,14 @@ export const getLocalAuditWriter = (repositoryId: string | undefined): string =>
 export const isHomeOfChain = (repositoryId: string | undefined, writer: string): boolean => writer.endsWith(formatChainSuffix(repositoryId))
 
 /** The catalog of another repository, which may have a copy of a chain. */
-type ChainCopyReader = { readAuditTail(writer: string): Promise<AuditLink[]> }
+type ChainCopyReader = { readAuditTail(writer: string, reached?: number): Promise<AuditLink[]> }
 
 /** The number of recent audit records that are searched for a duplicate before an append, so that a retry adds no second record. */
 const DEDUPLICATION_WINDOW = 8
 /** How far back a retry searches for the record of an earlier attempt. Longer than the two minutes for which a run retries. */
 const RETRY_WINDOW_MS = 180_000
+/** More records than a writer appends within that time. */
+const MAX_RETRY_RECORDS = 5_000
 const MAX_CONFLICTS = 50
 
 /**
@@ -68,7 +70,7 @@ async function addToIndex({ store }: CachingContext, { workflow, writer, number,
 
 /** Copies a record from the store of another repository. Idempotent. Returns false, and copies nothing, if the record is invalid there. */
 export async function copyAuditRecord(context: CachingContext, from: StoreReader, writer: string, number: number): Promise<boolean> {
-  const bytes = await readObject(from, numberedKey(auditLogPrefix(writer), number))
+  const bytes = await readObject(from, auditRecordKey(writer, number))
   const { key, record } = parseLink(context, writer, number, bytes)
   if (!record) return false
   // The record is written last, because only a missing record causes another attempt.
@@ -77,9 +79,9 @@ export async function copyAuditRecord(context: CachingContext, from: StoreReader
   return true
 }
 
-/** Reads the newest records of a chain, oldest first. */
-export async function readAuditTail(context: CatalogReadContext, writer: string): Promise<AuditLink[]> {
-  const numbers = await listKeyNumbers(context.store, auditLogPrefix(writer))
+/** Reads the newest records of a chain, oldest first. `reached` is a number that the chain has reached, which shortens the listing. */
+export async function readAuditTail(context: CatalogReadContext, writer: string, reached = 0): Promise<AuditLink[]> {
+  const numbers = await listAuditNumbers(context.store, writer, reached - DEDUPLICATION_WINDOW)
   return mapConcurrently(numbers.slice(-DEDUPLICATION_WINDOW), (number) => readLink(context, writer, number))
 }
 
@@ -88,7 +90,7 @@ const isInRetryWindow = ({ record }: AuditLink, { at }: NewAuditRecord): boolean
 
 /** Returns the number of an identical record within the retry window, if any. */
 async function findRecentRecord(context: CachingContext, writer: string, audit: NewAuditRecord): Promise<number | undefined> {
-  const numbers = await listKeyNumbers(context.store, auditLogPrefix(writer))
+  const numbers = await listAuditNumbers(context.store, writer, (await readWitnessedHead(context, writer)).number - MAX_RETRY_RECORDS)
   while (numbers.length > 0) {
     const links = await mapConcurrently(numbers.splice(-DEDUPLICATION_WINDOW), (number) => readLink(context, writer, number))
     const duplicate = links.find(({ record }) => record && hasSameContent(record, audit))
@@ -98,27 +100,31 @@ async function findRecentRecord(context: CachingContext, writer: string, audit: 
   return undefined
 }
 
+/** Returns the newest record of a chain that the witness knows of. Its number is 0 if there is none. */
+async function readWitnessedHead({ witness }: CachingContext, writer: string): Promise<AuditLink> {
+  const [last = '0', digest = ''] = (await witness?.read(AUDIT_SCOPE))?.[writer]?.split(' ') ?? []
+  return { key: auditRecordKey(writer, Number(last)), number: Number(last), digest }
+}
+
 async function appendToChain(context: CachingContext, writer: string, audit: NewAuditRecord, copies: readonly ChainCopyReader[]) {
-  const prefix = auditLogPrefix(writer)
   // A damaged record must not block new ones. The chain continues after it, and `verifyAuditLog` reports the damage.
   const readTail = async () => {
-    const readCopy = (copy: ChainCopyReader) => copy.readAuditTail(writer).catch(() => [])
-    const [own, ...others] = await Promise.all([readAuditTail(context, writer), ...copies.map(readCopy)])
+    const head = await readWitnessedHead(context, writer)
+    const readCopy = (copy: ChainCopyReader) => copy.readAuditTail(writer, head.number).catch(() => [])
+    const [own, ...others] = await Promise.all([readAuditTail(context, writer, head.number), ...copies.map(readCopy)])
     const found = others.reduce(
       (newest, other) => ((other.at(-1)?.record?.number ?? 0) > (newest.at(-1)?.number ?? 0) ? other : newest),
       own,
     )
     // Reusing the numbers of hidden records would erase the evidence, and prevent their recovery.
-    const [last, digest = ''] = (await context.witness?.read(AUDIT_SCOPE))?.[writer]?.split(' ') ?? []
-    const number = Number(last)
-    return number > (found.at(-1)?.number ?? 0) ? [...found, { key: numberedKey(prefix, number), number, digest }] : found
+    return head.number > (found.at(-1)?.number ?? 0) ? [...found, head] : found
   }
   let tail = context.cache?.auditTails.get(writer) ?? (await readTail())
   for (let conflicts = 0; conflicts < MAX_CONFLICTS; conflicts++) {
     const duplicate = tail.find(({ record }) => record && hasSameContent(record, audit))
     if (duplicate) return duplicate.number
     const number = (tail.at(-1)?.number ?? 0) + 1
-    const key = numberedKey(prefix, number)
+    const key = auditRecordKey(writer, number)
     const record = { format: 'holdfast/v1', type: 'audit', writer, number, previous: tail.at(-1)?.digest, ...audit } as const
     const { bytes, digest, signed } = signRecord(context, auditRecordSchema, record)
     if ((await context.store.put(key, bytes, { ifAbsent: true })) === 'created') {
@@ -130,7 +136,7 @@ async function appendToChain(context: CachingContext, writer: string, audit: New
     tail = conflicts < DEDUPLICATION_WINDOW ? [...tail, await readLink(context, writer, number)] : await readTail()
   }
   throw errors.storeConflict(`Cannot write the audit record: ${MAX_CONFLICTS} write conflicts with other runs of ${writer}`, {
-    object: prefix,
+    object: auditLogPrefix(writer),
     retryable: true,
     next: 'start it again',
   })
@@ -148,12 +154,12 @@ export interface AuditKey {
 export async function listAuditKeys({ store }: CatalogReadContext): Promise<AuditKey[]> {
   const keys: AuditKey[] = []
   for (const { key, modified } of (await listObjects(store, AUDIT_ROOT)).reverse()) {
-    const [, writer, number] = /^([a-z0-9][a-z0-9_-]{0,62})\/(\d{12})\.json$/.exec(key.slice(AUDIT_ROOT.length)) ?? []
-    if (writer === undefined) continue
+    const position = parseAuditKey(key)
+    if (!position) continue
     // Copying a repository can change modification times, which must not reorder a chain.
     const successor = keys.at(-1)
-    const storedAt = Math.min(modified.getTime(), successor?.writer === writer ? successor.storedAt : Number.POSITIVE_INFINITY)
-    keys.push({ writer, number: Number(number), storedAt })
+    const storedAt = Math.min(modified.getTime(), successor?.writer === position.writer ? successor.storedAt : Number.POSITIVE_INFINITY)
+    keys.push({ ...position, storedAt })
   }
   return keys
 }
@@ -196,18 +202,18 @@ export async function readAuditEntry(context: CatalogReadContext, key: AuditKey)
   if (!link) return { ...key, problem: 'it is missing' }
   const { record, problem } = link
   if (!record || number === 1) return { ...key, record, problem }
-  const previous = await readObject(context.store, numberedKey(auditLogPrefix(writer), number - 1)).catch(ignoreErrorCodes('NOT_FOUND'))
+  const previous = await readObject(context.store, auditRecordKey(writer, number - 1)).catch(ignoreErrorCodes('NOT_FOUND'))
   if (!previous) return { ...key, record, problem: `record ${number - 1} is missing` }
   return { ...key, record, problem: record.previous === blake3Hex(previous) ? undefined : `it is not chained to record ${number - 1}` }
 }
 
 /** Reads an audit record and checks its signature, but not its link to the previous record. */
 export async function readLink(context: CatalogReadContext, writer: string, number: number): Promise<AuditLink> {
-  return parseLink(context, writer, number, await readObject(context.store, numberedKey(auditLogPrefix(writer), number)))
+  return parseLink(context, writer, number, await readObject(context.store, auditRecordKey(writer, number)))
 }
 
 function parseLink({ verifier }: CatalogReadContext, writer: string, number: number, bytes: Buffer): AuditLink {
-  const key = numberedKey(auditLogPrefix(writer), number)
+  const key = auditRecordKey(writer, number)
   const link = { key, number, digest: blake3Hex(bytes) }
   try {
     const { record } = parseSignedRecord(verifier, auditRecordSchema, key, bytes)

@@ -2,7 +2,7 @@
  * Finds records that are gone without a signed deletion. A witness outside the repository learns of each record after it was written, and
  * a deletion is signed before it begins. A check that reads the witness first and the repository second is therefore free of races.
  *
- * Keys in this module are relative to their scope: `<id>/manifest.json` for a source, and `<writer>/<number>.json` for the audit log.
+ * Keys in this module are relative to their scope: `<id>/manifest.json` for a source, and `<writer>/<folder>/<number>.json` for the audit log.
  */
 import { z } from 'zod'
 import { AUDIT_SCOPE, type ExpectedRecords, SETS_SCOPE } from '../../contract/expected-records.ts'
@@ -12,7 +12,18 @@ import { defineRecord } from '../../core/records.ts'
 import { mapConcurrently } from '../../process/concurrency.ts'
 import { listObjects, type Store } from '../stores/store.ts'
 import { isHomeOfChain } from './audit-log.ts'
-import { AUDIT_ROOT, auditLogPrefix, DELETIONS_ROOT, isWitnessed, numberedKey, parsePointKey, SETS_PREFIX, sourcePrefix } from './layout.ts'
+import {
+  AUDIT_ROOT,
+  auditLogPrefix,
+  auditRecordKey,
+  DELETIONS_ROOT,
+  isWitnessed,
+  listAuditNumbers,
+  parseAuditKey,
+  parsePointKey,
+  SETS_PREFIX,
+  sourcePrefix,
+} from './layout.ts'
 import { listCatalog } from './list.ts'
 import type { CachingContext } from './memory-cache.ts'
 import { readOrReport, readRecord, signRecord } from './signed-records.ts'
@@ -38,7 +49,7 @@ export function witnessWrites({ store, witness, repositoryId }: Omit<CachingCont
     async put(key, body, options) {
       const outcome = await store.put(key, body, options)
       if (outcome === 'exists') return outcome
-      const [writer, number] = key.startsWith(AUDIT_ROOT) ? key.slice(AUDIT_ROOT.length).split(/[/.]/) : []
+      const { writer, number } = parseAuditKey(key) ?? {}
       // Copies of a chain can have gaps while they catch up.
       if (writer && isHomeOfChain(repositoryId, writer)) await witness.change(AUDIT_SCOPE, { [writer]: `${number} ${blake3Hex(body)}` })
       if (key.startsWith(SETS_PREFIX)) await witness.change(SETS_SCOPE, { [key.slice(SETS_PREFIX.length)]: '1' })
@@ -124,12 +135,15 @@ export async function findMissingSets(context: CachingContext, expected: Expecte
 export async function findMissingAuditRecords(context: CachingContext, heads: ExpectedRecords): Promise<string[]> {
   const { store, cache } = context
   const gaps = await mapConcurrently(Object.entries(heads), async ([writer, head]) => {
-    const [prefix, last] = [auditLogPrefix(writer), Number.parseInt(head, 10)]
+    const last = Number.parseInt(head, 10)
     const skipped = Math.max(0, last - AUDIT_WINDOW)
-    const page = await store.listPage?.(prefix, numberedKey(prefix, skipped))
+    const page = await store.listPage?.(auditLogPrefix(writer), auditRecordKey(writer, skipped))
     const isCovered = page && (page.isLast || page.objects.length >= AUDIT_WINDOW)
-    const listed = new Set((isCovered ? page.objects : await listObjects(store, prefix)).map(({ key }) => key))
-    return Array.from({ length: last - skipped }, (_, at) => numberedKey(prefix, skipped + at + 1)).filter((key) => !listed.has(key))
+    const listed = new Set(
+      isCovered ? page.objects.map(({ key }) => parseAuditKey(key)?.number) : await listAuditNumbers(store, writer, skipped),
+    )
+    const expected = Array.from({ length: last - skipped }, (_, at) => skipped + at + 1)
+    return expected.flatMap((number) => (listed.has(number) ? [] : auditRecordKey(writer, number)))
   })
   const keys = gaps.flat().map((key) => key.slice(AUDIT_ROOT.length))
   const missing = await omitDeleted(

@@ -64,6 +64,39 @@ export async function listKeyNumbers(store: StoreReader, prefix: string): Promis
   return names.filter((name) => /^\d{12}\.json$/.test(name)).map((name) => Number.parseInt(name, 10))
 }
 
+/**
+ * The number of audit records per folder. The folder depends on the number and not on the date, so that two workers which append at the turn
+ * of a month still compete for the same key.
+ */
+const AUDIT_FOLDER_SIZE = 10_000
+const auditFolder = (writer: string, number: number): string =>
+  `${auditLogPrefix(writer)}${String(Math.floor(number / AUDIT_FOLDER_SIZE)).padStart(8, '0')}/`
+
+export const auditRecordKey = (writer: string, number: number): string => numberedKey(auditFolder(writer, number), number)
+
+/** Returns the position of an audit record, or undefined if the key is not that of a record. */
+export function parseAuditKey(key: string): { writer: string; number: number } | undefined {
+  const [, writer = '', digits] = /^([^/]+)\/\d+\/(\d+)\.json$/.exec(key.slice(AUDIT_ROOT.length)) ?? []
+  const number = Number(digits)
+  return NAME_PATTERN.test(writer) && key === auditRecordKey(writer, number) ? { writer, number } : undefined
+}
+
+/**
+ * Returns the numbers of a writer's audit records, in ascending order.
+ *
+ * @param from - A number that the chain has reached. The listing then begins at its folder, and ends before the next empty folder.
+ */
+export async function listAuditNumbers(store: StoreReader, writer: string, from = 0): Promise<number[]> {
+  const list = async (prefix: string) => (await listObjects(store, prefix)).flatMap(({ key }) => parseAuditKey(key)?.number ?? [])
+  if (from < AUDIT_FOLDER_SIZE) return list(auditLogPrefix(writer))
+  const numbers = await list(auditFolder(writer, from))
+  for (let next = from + AUDIT_FOLDER_SIZE; ; next += AUDIT_FOLDER_SIZE) {
+    const found = await list(auditFolder(writer, next))
+    if (found.length === 0) return numbers
+    numbers.push(...found)
+  }
+}
+
 export interface PointKey {
   source: string
   id: string

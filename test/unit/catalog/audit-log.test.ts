@@ -1,16 +1,16 @@
 import { beforeEach, describe, expect, it } from 'vitest'
 import { canonicalBytes } from '../../../src/repository/catalog/signing.ts'
-import type { Catalog } from '../../../src/repository/catalog/catalog.ts'
+import { type Catalog, createCatalog } from '../../../src/repository/catalog/catalog.ts'
 import type { NewAuditRecord } from '../../../src/repository/catalog/audit-log.ts'
-import { auditLogPrefix, numberedKey } from '../../../src/repository/catalog/layout.ts'
+import { auditLogPrefix, auditRecordKey } from '../../../src/repository/catalog/layout.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { createRetryingStore } from '../../../src/repository/stores/retrying.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
-import { catalogOn, signer, stranger } from '../../support/catalog.ts'
+import { catalogOn, signer, stranger, verifier } from '../../support/catalog.ts'
 import { createFaultyStore } from '../../support/faulty.ts'
 
 const WRITER = 'worker-1'
-const key = (number: number) => numberedKey(auditLogPrefix(WRITER), number)
+const key = (number: number) => auditRecordKey(WRITER, number)
 const audit = (run: number, outcome = 'ok'): NewAuditRecord => ({
   at: '2026-01-02T03:04:05Z',
   workflow: 'failover',
@@ -37,6 +37,22 @@ describe('the audit log chain', () => {
     await write(12)
     expect(await catalog.verifyAuditLog(WRITER)).toMatchObject({ records: 12, problems: [], last: 12 })
     expect(await catalog.verifyAuditLog('nobody')).toMatchObject({ records: 0, problems: [] })
+  })
+
+  it('continues a long chain in a new folder, and lists only its newest folders', async () => {
+    const prefixes: string[] = []
+    const witness = { read: async () => ({ [WRITER]: '29998 digest' }), change: async () => {} }
+    const list = (prefix: string) => {
+      prefixes.push(prefix)
+      return store.list(prefix)
+    }
+    const open = () => createCatalog({ store: { ...store, list }, signer, verifier, witness })
+    for (const run of [1, 2, 3]) await open().appendAuditRecord(WRITER, audit(run))
+    expect(key(30_000)).toBe(`${auditLogPrefix(WRITER)}00000003/000000030000.json`)
+    expect(await catalog.verifyAuditLog(WRITER, undefined, 29_999)).toMatchObject({ records: 3, problems: [], last: 30_001 })
+    expect(new Set(prefixes.map((prefix) => prefix.slice(auditLogPrefix(WRITER).length)))).toEqual(
+      new Set(['00000002/', '00000003/', '00000004/']),
+    )
   })
 
   it('stores a repeated record of the same run only once', async () => {

@@ -9,7 +9,7 @@ import { verifyAuditLogs } from '../../../src/reports/audit-integrity.ts'
 import { listRecoveryRecords } from '../../../src/reports/audit-records.ts'
 import { findRecordedRun } from '../../../src/reports/find-run.ts'
 import { appendToAuditLogs, catchUpAuditLogs } from '../../../src/repository/audit-replication.ts'
-import { auditLogPrefix, numberedKey } from '../../../src/repository/catalog/layout.ts'
+import { auditLogPrefix, auditRecordKey } from '../../../src/repository/catalog/layout.ts'
 import { inActivity } from '../../support/activity.ts'
 import { catalogOn, keysIn } from '../../support/catalog.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
@@ -99,7 +99,7 @@ it('sends no request while no copy is missing', async () => {
 it('does not spread a forged record, and reports from the valid copy of an altered one', async () => {
   const { stores, config, services, append, catchUp } = createRegions()
   const { writer } = await append('altered')
-  for (const number of [1, 2]) await stores.main.put(numberedKey(auditLogPrefix(writer), number), Buffer.from('{}'), { ifAbsent: false })
+  for (const number of [1, 2]) await stores.main.put(auditRecordKey(writer, number), Buffer.from('{}'), { ifAbsent: false })
   await catchUp()
   expect(await keysIn(stores.dr, auditLogPrefix(writer))).toHaveLength(1)
   expect((await findRecordedRun(services, config, 'altered')).run.repository).toBe('dr')

@@ -2,14 +2,14 @@
 import { cp, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { expect, it } from 'vitest'
-import { auditLogPrefix, numberedKey } from '../../../src/repository/catalog/layout.ts'
+import { auditRecordKey } from '../../../src/repository/catalog/layout.ts'
 import { createAuditFixture, WRITER } from './audit-fixture.ts'
 
 /** Writes five records, and copies those with the numbers `copied` to the second repository. */
 async function createLog(copied: number[] = []) {
   const fixture = await createAuditFixture()
   for (let day = 1; day <= 5; day++) await fixture.append(`2026-01-0${day}`, 'backup')
-  const pathOf = (number: number, repository = 'hot') => join(fixture.dir, repository, numberedKey(auditLogPrefix(WRITER), number))
+  const pathOf = (number: number, repository = 'hot') => join(fixture.dir, repository, auditRecordKey(WRITER, number))
   for (const number of copied) await cp(pathOf(number), pathOf(number, 'dr'))
   return { ...fixture, pathOf, verify: () => fixture.holdfast('audit', 'verify') }
 }

@@ -1,9 +1,9 @@
 /** Tests `holdfast report --since` on an audit log with known dates. */
-import { rm } from 'node:fs/promises'
+import { rm, utimes } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { join } from 'node:path'
 import { expect, it } from 'vitest'
-import { auditLogPrefix, numberedKey } from '../../../src/repository/catalog/layout.ts'
+import { auditRecordKey } from '../../../src/repository/catalog/layout.ts'
 import { addPoint } from '../../support/catalog.ts'
 import { createAuditFixture, WRITER } from './audit-fixture.ts'
 
@@ -83,9 +83,22 @@ it('counts a drill that failed at its notice for its own due time, and the faile
 
 it('warns at the top if a record of the period was removed', async () => {
   const { holdfast, dir } = await createHistory()
-  await rm(join(dir, 'hot', numberedKey(auditLogPrefix(WRITER), 6)))
+  await rm(join(dir, 'hot', auditRecordKey(WRITER, 6)))
   const [, , summary] = (await holdfast('report', ...PERIOD)).stdout.split('\n\n')
   expect(summary).toContain('The audit log is damaged')
+})
+
+it('reads only the last record before the period, and notices a gap after it', async () => {
+  const { holdfast, append, dir } = await createAuditFixture()
+  const pathOf = (number: number) => join(dir, 'hot', auditRecordKey(WRITER, number))
+  for (const [index, day] of ['2024-05-01', '2025-05-01', '2026-01-10', '2026-01-11'].entries()) {
+    await append(day, 'backup')
+    await utimes(pathOf(index + 1), new Date(day), new Date(day))
+  }
+  const readAuditLog = async () => JSON.parse((await holdfast('--json', 'report', '--since', '2026-01-01')).stdout).auditLog
+  expect(await readAuditLog()).toMatchObject({ ok: true, chains: [{ records: 3 }] })
+  await rm(pathOf(3))
+  expect(await readAuditLog()).toMatchObject({ ok: false, chains: [{ problems: [{ problem: 'record 3 is missing' }] }] })
 })
 
 it('counts due tests from the first record if the log begins within the period, and says so', async () => {

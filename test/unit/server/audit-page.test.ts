@@ -2,7 +2,7 @@
 import { afterEach, beforeEach, expect, it, vi } from 'vitest'
 import { openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 import { errors } from '../../../src/core/errors.ts'
-import { auditLogPrefix, numberedKey } from '../../../src/repository/catalog/layout.ts'
+import { auditRecordKey } from '../../../src/repository/catalog/layout.ts'
 import { readObject, type Store } from '../../../src/repository/stores/store.ts'
 import { catalogOn } from '../../support/catalog.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
@@ -26,7 +26,7 @@ afterEach(() => page.close())
 
 const get = async (url: string) => (await page.server.inject({ url, headers: { host: 'localhost' } })).body
 const listUsers = (body: string) => [...body.matchAll(/&#60;user-(\d+)/g)].map(([, number]) => Number(number))
-const keyOf = (number: number) => numberedKey(auditLogPrefix('host'), number)
+const keyOf = (number: number) => auditRecordKey('host', number)
 
 it('pages newest first, and reads only the displayed records and their predecessors', async () => {
   const reads = vi.spyOn(store, 'get')

@@ -69,7 +69,7 @@ const request = (path = PATH, { token = admin, ...init }: RequestInit & { token?
 
 /** Reads the chain whose home is `repository`. Its copy in another repository, `from`, is written last. */
 async function readAuditLog(repository = 'hot', from = repository): Promise<AuditRecord[]> {
-  const folder = join(dir, from, auditLogPrefix(getLocalAuditWriter(config.repositories[repository]?.id)))
+  const folder = join(dir, from, auditLogPrefix(getLocalAuditWriter(config.repositories[repository]?.id)), '00000000')
   const names = (await readdir(folder).catch(() => [])).filter((name) => /^\d+\.json$/.test(name)).sort()
   return Promise.all(names.map(async (name) => JSON.parse(await readFile(join(folder, name), 'utf8'))))
 }

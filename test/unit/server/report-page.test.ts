@@ -4,7 +4,7 @@ import { openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts
 import { SAMPLE_FAILOVER_RECORD } from '../../../scripts/samples/audit-records.ts'
 import type { DrillReport } from '../../../src/contract/drills.ts'
 import { formatSeconds } from '../../../src/core/measurement.ts'
-import { AUDIT_INDEX_ROOT, auditLogPrefix, numberedKey } from '../../../src/repository/catalog/layout.ts'
+import { AUDIT_INDEX_ROOT, auditRecordKey } from '../../../src/repository/catalog/layout.ts'
 import { readObject, type Store } from '../../../src/repository/stores/store.ts'
 import { catalogOn } from '../../support/catalog.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
@@ -84,7 +84,7 @@ it.each([
 })
 
 it('refuses an altered record, and names it as a gap in the report of its parent', async () => {
-  const key = numberedKey(auditLogPrefix('host'), 1)
+  const key = auditRecordKey('host', 1)
   await store.put(key, Buffer.from((await readObject(store, key)).toString().replaceAll('"bo"', '"eve"')), { ifAbsent: false })
   expect((await get(`/reports/${FAILOVER.runId}`)).json()).toMatchObject({ code: 'INTEGRITY' })
   const { body } = await get('/reports/d1')

@@ -67,7 +67,7 @@ export async function auditProblems({ services, config }: Lane, source: string, 
   const writers = new Set<string>()
   let records = 0
   for await (const { key } of store.list(AUDIT_ROOT)) {
-    writers.add(key.split('/').at(-2) ?? '')
+    writers.add(key.split('/').at(-3) ?? '')
     const text = await readText(await store.get(key))
     if ((JSON.parse(text) as { runId?: string }).runId === runId) records += 1
   }
