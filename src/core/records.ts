@@ -48,7 +48,7 @@ export type StoredObject = z.infer<typeof storedObjectSchema>
 /** One part of a recovery point, and the object that stores it. */
 export const artifactSchema = z.looseObject({
   ...storedObjectSchema.shape,
-  /** The artifact's purpose for the driver, such as `database`, `globals`, `schema`, `directory-entry` or `passphrase`. */
+  /** The artifact's purpose for the driver, such as `database`, `globals`, `settings` or `passphrase`. */
   role: z.string(),
   required: z.boolean(),
   /** Set if the object is a delta: the objects of the full backup that its instructions copy from. */

@@ -96,8 +96,7 @@ export function listDumpLoadCommands(
     return found && quoteShellArg(join(into, found.part))
   }
   const [globals, whole, schema, data, plain, corrections] = ['globals', 'database', 'schema', 'data', 'plain', 'corrections'].map(file)
-  const directory = artifacts.some(({ role }) => role === 'directory-entry') ? quoteShellArg(join(into, 'directory')) : undefined
-  const archive = whole ?? (findSplitArchive(manifest) ? quoteShellArg(join(into, 'database')) : directory)
+  const archive = whole ?? (findSplitArchive(manifest) ? quoteShellArg(join(into, 'database')) : undefined)
   const loadRoles = globals ? [`psql -X -d postgres -f ${globals}`] : []
   const { before: prepare, after } = listExtensionCommands({ versions: manifest.versions ?? {} }, name)
   // The definitions that pg_dump omits must be in place before the rows are loaded.

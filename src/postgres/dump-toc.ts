@@ -27,8 +27,6 @@ export interface TocEntry {
   sql: string
   /** For table data, the COPY statement. */
   copy: string
-  /** In the directory format, the name of the data file. */
-  file: string
   /** Ids of the entries that this entry depends on. */
   needs: number[]
   /**
@@ -72,8 +70,8 @@ export const loadTargetName = (entry: TocEntry): string =>
 export const isLoadedDirectly = (entry: TocEntry): boolean => unquoted(loadTargetName(entry)) === unquoted(qualifiedEntryName(entry))
 const unquoted = (name: string): string => name.replaceAll('"', '')
 
-/** The format codes in the header of a pg_dump archive. pg_dump writes 3, its code for tar, for the directory format too. */
-const FORMATS = { custom: 1, directory: 3 } as const
+/** The code of the custom format in the header of a pg_dump archive. */
+const CUSTOM_FORMAT = 1
 
 /** Thrown when the buffered bytes end inside a value. The parser then waits for the next chunk. */
 const NEED_MORE_BYTES = new Error('the TOC is incomplete')
@@ -143,7 +141,6 @@ export function createTocParser(patch: PatchSql, findDataOffset: DataOffsetLooku
 
 interface ArchiveHeader {
   minor: number
-  format: number
   isCompressed: boolean
   /** Number of TOC entries. */
   expected: number
@@ -194,16 +191,16 @@ function readArchiveHeader(cursor: Cursor): ArchiveHeader {
   const magic = String.fromCharCode(...Array.from({ length: 5 }, () => cursor.byte()))
   const [major, minor, , numberBytes] = [cursor.byte(), cursor.byte(), cursor.byte(), cursor.byte(), cursor.byte()]
   const format = cursor.byte()
-  if (magic !== 'PGDMP' || major !== 1 || minor < 14 || numberBytes !== NUMBER_BYTES - 1)
+  if (magic !== 'PGDMP' || major !== 1 || minor < 14 || format !== CUSTOM_FORMAT || numberBytes !== NUMBER_BYTES - 1)
     throw new UnknownArchiveError(`unsupported pg_dump archive: ${JSON.stringify(magic)}, format ${major}.${minor}`)
   // The compression field is a single byte since format 1.15.
   const isCompressed = (minor >= 15 ? cursor.byte() : cursor.number()) !== 0
   for (let field = 0; field < 7; field += 1) cursor.number()
   for (const _ of ['database', 'server version', 'pg_dump version']) cursor.text()
-  return { minor, format, isCompressed, expected: cursor.number() }
+  return { minor, isCompressed, expected: cursor.number() }
 }
 
-function readEntry(cursor: Cursor, { minor, format }: ArchiveHeader, patch: PatchSql, findDataOffset: DataOffsetLookup): TocEntry {
+function readEntry(cursor: Cursor, { minor }: ArchiveHeader, patch: PatchSql, findDataOffset: DataOffsetLookup): TocEntry {
   const id = cursor.number()
   cursor.number()
   const catalog = Number(cursor.text())
@@ -222,9 +219,8 @@ function readEntry(cursor: Cursor, { minor, format }: ArchiveHeader, patch: Patc
   cursor.text()
   const needs: number[] = []
   for (let other = cursor.text(); other !== ''; other = cursor.text()) needs.push(Number(other))
-  const file = format === FORMATS.directory ? cursor.text() : ''
-  if (format === FORMATS.custom) cursor.dataOffset(findDataOffset(id))
-  return { id, oid, catalog, kind, name, schema, owner, sql, copy, file, needs, drop, tablespace, ...(section && { section }) }
+  cursor.dataOffset(findDataOffset(id))
+  return { id, oid, catalog, kind, name, schema, owner, sql, copy, needs, drop, tablespace, ...(section && { section }) }
 }
 
 const OFFSET_BYTES = 8

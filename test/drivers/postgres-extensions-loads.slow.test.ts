@@ -89,7 +89,7 @@ describe.skipIf(!lookUpProgram('postgres-18-extensions'))('a dump with extension
 
   it('gives a restore of selected tables the rows of the extensions', async () => {
     await createDatabase('selected', `${SAMPLES.timescaledb.create}; ${SAMPLES.pointcloud.create}`)
-    const driver = driverFor('selected', { format: 'directory' })
+    const driver = driverFor('selected')
     const sql = `select (select count(*)::int from m) as rows, (select count(*)::int from show_chunks('m')) as chunks, pc_get(p, 'X') as x from points`
     const read = async ({ connection }: RestoredInstance, warnings: string[]) => [warnings, await answerOf(connection, sql)]
     expect(await withRestored(driver, await backUp(driver), read, { tables: ['m', 'points'] })).toEqual([

@@ -66,13 +66,10 @@ describe('backup of a busy server', () => {
        ${POSTGRES_BIN}/psql -q "${cluster.connection('rotating')}" -c 'begin; alter table log rename to log_old; create table log (n int); commit' || exit 1; fi;; esac`,
     )
     try {
-      for (const format of ['custom', 'directory'] as const) {
-        const driver = driverOf({ binDir, format, parts: ['database'], scratchDir: root }, cluster.connection('rotating'))
-        const { content } = await takePoint(driver, repository, nextRequest())
-        expect([content?.tables['public.log']?.rows, content?.tables['public.log_old']?.rows]).toEqual([0, 100])
-        await rm(rotated, { recursive: true })
-        await cluster.query('drop table log; alter table log_old rename to log', 'rotating')
-      }
+      const driver = driverOf({ binDir, parts: ['database'], scratchDir: root }, cluster.connection('rotating'))
+      const { content } = await takePoint(driver, repository, nextRequest())
+      expect([content?.tables['public.log']?.rows, content?.tables['public.log_old']?.rows]).toEqual([0, 100])
+      await rm(rotated, { recursive: true })
     } finally {
       await rm(binDir, { recursive: true, force: true })
     }

@@ -55,7 +55,6 @@ describe('a migration between the snapshot and the locks', () => {
   it.each([
     ['one pg_dump', { jobs: 1 }, {}],
     ['a parallel dump', { jobs: 2 }, { minParallelBytes: 10_000 }],
-    ['the directory format', { format: 'directory' }, {}],
   ] as const)('does not make %s store values that never existed', async (_, config, tuning) => {
     const { connection, binDir } = await prepareMigration(REPLACE_PRICE)
     const driver = driverOf({ binDir, parts: ['database'], scratchDir: root, ...config }, connection, tuning)
@@ -88,7 +87,7 @@ describe('a migration between the snapshot and the locks', () => {
 
   it('starts the backup again if it makes pg_dump fail', async () => {
     const { connection, binDir, countSnapshots } = await prepareMigration('alter table item rename price to amount')
-    await takePoint(driverOf({ binDir, parts: ['database'], format: 'directory', scratchDir: root }, connection), repository, nextRequest())
+    await takePoint(driverOf({ binDir, parts: ['database'], scratchDir: root }, connection), repository, nextRequest())
     expect(await countSnapshots()).toBe(2)
   })
 

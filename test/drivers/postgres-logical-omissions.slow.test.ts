@@ -159,7 +159,7 @@ describe('a selection', () => {
   })
 
   it('of a partition or a child has the definitions of its ancestors, and none of their other rows', async () => {
-    const { manifest, rows } = await restore({ tables: ['parts.new', 'parts.cats', 'app.notes'], format: 'directory' })
+    const { manifest, rows } = await restore({ tables: ['parts.new', 'parts.cats', 'app.notes'] })
     expect(rows).toEqual(sorted('app.animals=1 app.events=1 app.notes=1 parts.cats=1 parts.new=1'))
     expect(listAccepted(manifest)).toContain('app.animals')
   })

@@ -1,13 +1,12 @@
-import { chmod, mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
+import { chmod, mkdtemp, readdir, readFile, writeFile } from 'node:fs/promises'
 import { type AddressInfo, createServer } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { freePort } from '../../scripts/toolbox/ports.ts'
-import { createPostgresDir, formatPostgresSettings, openCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
+import { createPostgresDir, formatPostgresSettings, openCluster } from '../../scripts/toolbox/postgres.ts'
 import type { LogicalSourceConfig } from '../../src/config/schema.ts'
 import { listPhysicalOmissions } from '../../src/postgres/table-selection.ts'
-import { run } from '../../src/process/run.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import {
   closeLogicalCases,
@@ -18,9 +17,7 @@ import {
   openShopCases,
   repository,
   restoreAndAsk,
-  root,
   roundTrip,
-  source,
 } from '../support/logical-cases.ts'
 import { connect } from '../support/session.ts'
 
@@ -38,20 +35,6 @@ describe('logical backup, restore and verification', () => {
     expect(rows).toEqual([{ memory: '5MB', about: 'a shop', clerk: true }])
     expect(keys).toEqual(['chunk-index', 'database.zst.age', 'globals.zst.age', 'settings.zst.age'])
     expect(Object.keys(manifest.content?.tables ?? {})).toContain('sales.events_rest')
-  })
-
-  it('supports a parallel dump in directory format that pg_restore -Fd can read', async () => {
-    const { checks, manifest, keys } = await roundTrip(driverOf({ format: 'directory', jobs: 2, scratchDir: root }))
-    expect(failures(checks)).toEqual([])
-    expect(keys).toContain('directory/toc.dat.zst.age')
-    const folder = join(root, 'by-hand')
-    await run({ program: 'mkdir', args: ['-p', folder] })
-    for (const artifact of manifest.artifacts.filter(({ role }) => role === 'directory-entry'))
-      await source().toFile(artifact, join(folder, artifact.part.replace('directory/', '')))
-    const { stdout } = await run({ program: join(POSTGRES_BIN, 'pg_restore'), args: ['-Fd', '--list', folder] })
-    expect(stdout).toContain('TABLE DATA sales orders')
-    await rm(folder, { recursive: true })
-    expect(await readdir(root)).toEqual([])
   })
 
   it('supports separate schema and data parts, and plain SQL', async () => {

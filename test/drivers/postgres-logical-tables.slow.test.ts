@@ -58,7 +58,6 @@ function createRecordingSource(manifest: Manifest) {
   return { read, from: createArtifactSource({ store: { ...repository.store, get }, identityFile: repository.identity.file }) }
 }
 
-const listParts = (objects: Iterable<StoredObject>) => [...objects].map(({ part }) => part)
 const countDataBytes = (objects: Iterable<StoredObject>) =>
   [...objects].reduce((sum, { part, plainBytes = 0 }) => sum + (part.startsWith('database/data') ? plainBytes : 0), 0)
 /** The size of the table `notes` as COPY text, with the end-of-data marker. */
@@ -125,15 +124,6 @@ describe('a dump stored in segments', () => {
     expect(countDataBytes(read)).toBe(NOTES_BYTES)
   })
 
-  it('reads only the data file of the selected table from a dump in directory format', async () => {
-    const manifest = await takePoint(driverOf({ format: 'directory' }), repository, nextRequest())
-    const { read, rows } = await restoreTables(manifest, ['notes'], 'select count(*)::int from notes')
-    expect([rows, listParts(read)]).toEqual([
-      [{ count: 8000 }],
-      ['settings', 'globals', 'directory/toc.dat', expect.stringMatching(/\d\.dat$/)],
-    ])
-  })
-
   it('stores only the chunks around changed rows, even if a new table shifts the dump IDs', async () => {
     await cluster.query(
       `create table added as select 1 as n; delete from notes where id between 101 and 180; update notes set note = 'changed' where id % 4000 = 3000;
@@ -151,19 +141,18 @@ describe('a dump stored in segments', () => {
     expect(countDataBytes([...read].filter(({ key }) => key.includes(base.id)))).toBe(NOTES_BYTES)
   })
 
-  it.each<Partial<LogicalSourceConfig>>([
-    { format: 'directory' },
-    { parts: ['schema', 'data', 'globals'] },
-    { parts: ['plain', 'globals'] },
-  ])('stores a small delta with %j, and restores it', async (config) => {
-    const full = await takePoint(driverOf(config), repository, nextRequest())
-    const note = JSON.stringify(config)
-    await cluster.query(`update notes set note = '${note}' where id = 5000`, 'shop')
-    const delta = await takePoint(driverOf(config), repository, { ...nextRequest(), base: full })
-    expect(delta.storedBytes).toBeLessThan(full.storedBytes / 5)
-    const { rows } = await restoreAndAsk(driverOf(config), delta, 'select note from notes where id = 5000', { verify: false })
-    expect(rows).toEqual([{ note }])
-  })
+  it.each<Partial<LogicalSourceConfig>>([{ parts: ['schema', 'data', 'globals'] }, { parts: ['plain', 'globals'] }])(
+    'stores a small delta with %j, and restores it',
+    async (config) => {
+      const full = await takePoint(driverOf(config), repository, nextRequest())
+      const note = JSON.stringify(config)
+      await cluster.query(`update notes set note = '${note}' where id = 5000`, 'shop')
+      const delta = await takePoint(driverOf(config), repository, { ...nextRequest(), base: full })
+      expect(delta.storedBytes).toBeLessThan(full.storedBytes / 5)
+      const { rows } = await restoreAndAsk(driverOf(config), delta, 'select note from notes where id = 5000', { verify: false })
+      expect(rows).toEqual([{ note }])
+    },
+  )
 
   it('can be restored with standard tools only, also from a delta', async () => {
     await cluster.query(`insert into notes values (8001, 'by hand')`, 'shop')

@@ -23,15 +23,7 @@ import { type DatabaseInfo, readDatabaseInfo, type RecordedSource, toRecordedDat
 import { readDatabaseProperties } from './database-properties.ts'
 import { mergeDumpStats } from './dump-stats.ts'
 import { listOmissionCandidates, recordDumpOmissions } from './dump/find-omissions.ts'
-import {
-  type DumpJob,
-  type DumpPart,
-  isArchivePart,
-  type RunningDump,
-  startDirectoryDump,
-  startDump,
-  storeGlobals,
-} from './dump/pg-dump.ts'
+import { type DumpJob, type DumpPart, isArchivePart, type RunningDump, startDump, storeGlobals } from './dump/pg-dump.ts'
 import { ParallelStartError, planTableGroups, startParallelDump, type TableGroup } from './dump/parallel-dump.ts'
 import { translateDumpError } from './dump/pg-dump-errors.ts'
 import { addDescendants, isSelected, resolveSelection } from './dump/resolve-selection.ts'
@@ -249,7 +241,6 @@ function recordMissingParts(omissions: OmissionCollector, config: LogicalSourceC
  */
 function startDumps(job: DumpJob, groups: readonly TableGroup[]): RunningDump[] {
   return [...new Set(listParts(job.config))].filter(isArchivePart).map((contents) => {
-    if (contents === 'database' && job.config.format === 'directory') return startDirectoryDump(job)
     if (contents === 'database' && groups.length > 0) return startParallelDump(job, groups)
     return startDump(job, { part: contents, role: contents, required: true, contents, script: contents === 'plain' })
   })

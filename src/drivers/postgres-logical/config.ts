@@ -119,7 +119,6 @@ export const logicalSource = z
       .boolean()
       .default(true)
       .describe('back up role passwords, which requires a superuser. Otherwise you must reset them after a total loss'),
-    format: z.enum(['custom', 'directory']).default('custom').describe('directory: store one file per table, which needs local disk space'),
     jobs: z
       .number()
       .int()

@@ -13,10 +13,7 @@ const DIGEST_METHOD = 'copy-1'
 
 const PROGRAM = fileURLToPath(new URL('./measure-program.ts', import.meta.url))
 
-const measureCommand = (mode: 'archive' | 'folder' | 'rows', ...args: string[]): Command => nodeCommand(PROGRAM, [mode, ...args])
-
-/** Returns the statistics of a dump in the directory format. */
-export const measureFolder = (folder: string, signal: AbortSignal) => runForJson<DumpStats>([measureCommand('folder', folder)], signal)
+const measureCommand = (mode: 'archive' | 'rows'): Command => nodeCommand(PROGRAM, [mode])
 
 /** Runs a dump, discards its output and returns its content statistics. */
 export const measureDump = async (dump: Command, signal: AbortSignal, unrestorable?: readonly string[]): Promise<DatabaseContent> =>

@@ -128,8 +128,7 @@ const newInstanceHint = ({ source, id }: Manifest): string =>
  */
 function requireFullBackup(manifest: Manifest): void {
   const hasRows =
-    findSplitArchive(manifest) !== undefined ||
-    manifest.artifacts.some(({ role }) => ['database', 'directory-entry', 'data', 'plain'].includes(role))
+    findSplitArchive(manifest) !== undefined || manifest.artifacts.some(({ role }) => ['database', 'data', 'plain'].includes(role))
   if (hasRows && listUsedSettings(readRecordedSource(manifest).selection).length === 0) return
   const object = `${manifest.source}/${manifest.id}`
   throw errors.sourceUnfit(

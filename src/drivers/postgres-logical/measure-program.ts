@@ -3,16 +3,14 @@
  * first argument selects the input:
  *
  * - `archive`: a pg_dump archive in the custom format on stdin.
- * - `folder FOLDER`: a dump in the directory format.
  * - `rows`: the COPY text of one table on stdin.
  */
 import { writeFileSync } from 'node:fs'
 import { messageOf } from '../../core/errors.ts'
 import { RowDigest } from '../../postgres/row-digest.ts'
-import { measureDirectoryDump, openArchive, readChunksSync, TRUNCATED } from './dump/measure-archive.ts'
+import { openArchive, readChunksSync, TRUNCATED } from './dump/measure-archive.ts'
 
-async function measure([mode, folder = '']: string[]): Promise<unknown> {
-  if (mode === 'folder') return measureDirectoryDump(folder)
+async function measure(mode: string | undefined): Promise<unknown> {
   const stdin = readChunksSync(0, Buffer.alloc(256 * 1024))
   if (mode === 'rows') {
     const digest = new RowDigest()
@@ -24,7 +22,7 @@ async function measure([mode, folder = '']: string[]): Promise<unknown> {
   return archive.measure()
 }
 
-measure(process.argv.slice(2)).then(
+measure(process.argv[2]).then(
   (result) => writeFileSync(1, JSON.stringify(result)),
   (error: unknown) => {
     // A truncated archive means that pg_dump failed. Print nothing, because a pipeline failure is attributed to the stage that wrote to

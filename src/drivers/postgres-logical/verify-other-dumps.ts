@@ -29,7 +29,7 @@ export function withOtherDumps<C extends LogicalSourceConfig>(verify: (job: Veri
 
 function listUnusedDumps(manifest: Manifest): string[][] {
   const hasRole = (role: string) => manifest.artifacts.some((artifact) => artifact.role === role)
-  const hasWholeArchive = hasRole('database') || hasRole('directory-entry') || findSplitArchive(manifest) !== undefined
+  const hasWholeArchive = hasRole('database') || findSplitArchive(manifest) !== undefined
   return OTHER_DUMPS.filter((roles) => roles.every(hasRole)).slice(hasWholeArchive ? 0 : 1)
 }
 
@@ -37,7 +37,7 @@ function listUnusedDumps(manifest: Manifest): string[][] {
 async function verifyDump(job: VerifyJob<LogicalSourceConfig> & { artifacts: ArtifactSource }, roles: string[]) {
   const label = `part ${roles.join(' and ')}`
   const dir = join(job.dir, 'part')
-  const hiddenRoles = ['database', 'directory-entry', ...OTHER_DUMPS.flat()].filter((role) => !roles.includes(role))
+  const hiddenRoles = ['database', ...OTHER_DUMPS.flat()].filter((role) => !roles.includes(role))
   const unsplit = findSplitArchive(job.manifest)?.others ?? job.manifest.artifacts
   const manifest = { ...job.manifest, artifacts: unsplit.filter(({ role }) => !hiddenRoles.includes(role)) }
   await destroyInstance(dir)

@@ -42,7 +42,7 @@ async function put(id: string, part: string, role: string, plain: string): Promi
 }
 
 async function publish(id: string, plain: string, source = 'orders'): Promise<void> {
-  const artifacts = [await put(id, 'globals', 'globals', '-- roles'), await put(id, 'directory/toc.dat', 'directory-entry', plain)]
+  const artifacts = [await put(id, 'globals', 'globals', '-- roles'), await put(id, 'database', 'database', plain)]
   const consistency = { time: '2026-01-01T00:00:00Z', database: { name: 'orders' }, selection: {} }
   await catalogOn(await createFolderStore(repository)).publishManifest(manifestOf(source, id, artifacts, { consistency }))
 }
@@ -70,22 +70,22 @@ describe('restore --offline', () => {
     expect(code).toBe(0)
     expect(JSON.parse(stdout)).toEqual({
       id: NEW,
-      files: [join(into, 'globals'), join(into, 'directory', 'toc.dat')],
+      files: [join(into, 'globals'), join(into, 'database')],
       warnings: [],
       next: [
         expect.stringContaining('PGHOST'),
         `psql -X -d postgres -f ${into}/globals`,
-        `pg_restore --create --dbname=postgres ${into}/directory`,
+        `pg_restore --create --dbname=postgres ${into}/database`,
       ],
     })
-    expect(await readFile(join(into, 'directory', 'toc.dat'), 'utf8')).toBe('the new rows')
+    expect(await readFile(join(into, 'database'), 'utf8')).toBe('the new rows')
     expect((await stat(into)).mode & 0o777).toBe(0o700)
   })
 
   it('restores the given recovery point', async () => {
     const into = fresh()
     expect((await offline(into, '--public-key', signed, 'orders', OLD)).code).toBe(0)
-    expect(await readFile(join(into, 'directory', 'toc.dat'), 'utf8')).toBe('the old rows')
+    expect(await readFile(join(into, 'database'), 'utf8')).toBe('the old rows')
   })
 
   it('rejects manifests that are not signed with the given keys', async () => {
@@ -108,7 +108,7 @@ describe('restore --offline', () => {
   it('names a corrupt artifact and leaves no folder behind', async () => {
     const broken = '20260103_000000_manual'
     await publish(broken, 'the broken rows')
-    const key = `holdfast/v1/orders/${broken}/data/directory/toc.dat.zst.age`
+    const key = `holdfast/v1/orders/${broken}/data/database.zst.age`
     const bytes = await readFile(join(repository, key))
     bytes[bytes.length - 3] = (bytes[bytes.length - 3] ?? 0) ^ 1
     await writeFile(join(repository, key), bytes)

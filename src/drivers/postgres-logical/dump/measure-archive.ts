@@ -1,7 +1,6 @@
 /** Measures a pg_dump archive in one pass: row counts and digests per table, large objects, sequences and a hash of the definitions. */
 import { hash } from 'node:crypto'
-import { closeSync, openSync, readFileSync, readSync } from 'node:fs'
-import { join } from 'node:path'
+import { readSync } from 'node:fs'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors } from '../../../core/errors.ts'
 import {
@@ -262,46 +261,6 @@ function createLargeObjectDigest() {
 /** Yields the content of a file descriptor. All chunks share one buffer, so the caller must copy the bytes that it keeps. */
 export function* readChunksSync(descriptor: number, buffer: Buffer): Generator<Buffer> {
   for (let length = readSync(descriptor, buffer); length > 0; length = readSync(descriptor, buffer)) yield buffer.subarray(0, length)
-}
-
-/**
- * Computes the row counts, digests and schema hash of a dump in pg_dump's directory format, which has a table of contents and one file per
- * table.
- */
-export function measureDirectoryDump(folder: string): DumpStats {
-  const head = createTocParser(() => {})
-  if (!head.take(readFileSync(join(folder, 'toc.dat'))).rest) throw new Error(`the table of contents in ${folder} is truncated`)
-  const buffer = Buffer.alloc(1024 * 1024)
-  const tables = new Map<number, RowDigest>()
-  const objects = createLargeObjectDigest()
-  let bytes = 0
-  const readFile = (name: string, use: (chunk: Buffer) => void): void => {
-    const file = openSync(join(folder, name), 'r')
-    try {
-      for (const chunk of readChunksSync(file, buffer)) {
-        bytes += chunk.length
-        use(chunk)
-      }
-    } finally {
-      closeSync(file)
-    }
-  }
-  for (const { id, kind, file } of head.entries) {
-    if (kind === 'TABLE DATA') {
-      const digest = new RowDigest()
-      tables.set(id, digest)
-      readFile(file, (chunk) => digest.updateFrom(chunk))
-    }
-    if (kind !== 'BLOBS') continue
-    for (const line of readFileSync(join(folder, file), 'utf8').split('\n')) {
-      const [oid, name] = line.split(' ')
-      if (name === undefined) continue
-      objects.begin(Number(oid))
-      readFile(name, objects.update)
-      objects.end()
-    }
-  }
-  return summarize(head.entries, { tables, objects }, bytes)
 }
 
 function measureSchema(entries: readonly TocEntry[]) {

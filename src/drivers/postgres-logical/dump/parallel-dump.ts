@@ -45,8 +45,8 @@ const FREE_SLOTS_SQL = `select least(
  * @param monitor - A session outside a transaction, because reading a table's size briefly locks the table.
  */
 export async function planTableGroups(monitor: Client, { config, info }: DumpJob, relations: SourceRelation[]): Promise<TableGroup[]> {
-  const { jobs, format, minParallelBytes = MIN_TABLE_BYTES } = config
-  if (jobs === 1 || format !== 'custom' || !listParts(config).includes('database') || info.bytes < 2 * minParallelBytes) return []
+  const { jobs, minParallelBytes = MIN_TABLE_BYTES } = config
+  if (jobs === 1 || !listParts(config).includes('database') || info.bytes < 2 * minParallelBytes) return []
   const selected = relations.filter((table) => table.kind === 'r' && isSelected(table) && !(info.replica && table.isUnlogged))
   const byOid = new Map(selected.map((table) => [table.oid, table]))
   const large: { table: SourceRelation; bytes: number }[] = []

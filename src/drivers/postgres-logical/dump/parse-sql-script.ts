@@ -245,5 +245,5 @@ export async function findSectionOffsets(file: string): Promise<number[]> {
 
 function entryFromHeading({ name = '', kind = '', schema = '', owner = '' }: Record<string, string>, id: number): TocEntry {
   const dashToEmpty = (word: string) => (word === '-' ? '' : word)
-  return { id, oid: 0, kind, name, schema: dashToEmpty(schema), owner: dashToEmpty(owner), sql: '', copy: '', file: '', needs: [] }
+  return { id, oid: 0, kind, name, schema: dashToEmpty(schema), owner: dashToEmpty(owner), sql: '', copy: '', needs: [] }
 }

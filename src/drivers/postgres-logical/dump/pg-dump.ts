@@ -1,28 +1,18 @@
 /** Runs the pg_dump commands of a backup, stores their output, and computes its row counts and digests. */
-import { createReadStream } from 'node:fs'
-import { readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import type { Artifact } from '../../../core/records.ts'
-import { type Client, queryRows } from '../../../postgres/client.ts'
 import { databaseArgument } from '../../../postgres/conninfo.ts'
-import { FIRST_USER_OID } from '../../../postgres/dependencies.ts'
-import { patchArchiveFile, type TocEntry } from '../../../postgres/dump-toc.ts'
+import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import { mergeDumpSettings } from '../../../postgres/extensions.ts'
 import { type DumpSelection, selectionArguments } from '../../../postgres/table-selection.ts'
 import { programEnvironment, psqlEnvironment } from '../../../postgres/session-settings.ts'
-import { blankAttverOptions } from '../../../postgres/sql.ts'
 import type { Command } from '../../../process/command.ts'
-import { forEachConcurrently } from '../../../process/concurrency.ts'
 import { startChain } from '../../../process/pipeline.ts'
 import { withProgramOutput } from '../../../process/read-output.ts'
-import { run } from '../../../process/run.ts'
-import { until } from '../../../process/wait.ts'
 import type { BackupJob, Job } from '../../job.ts'
-import { requireFreeSpace } from '../../kit/free-space.ts'
 import { getSplitSizes, type LogicalSourceConfig } from '../config.ts'
 import type { DatabaseInfo } from '../database-info.ts'
-import { measureFolder } from '../dump-stats.ts'
 import { type ArchiveReader, type DumpStats, openArchive } from './measure-archive.ts'
 import { storeArchive } from './store-archive.ts'
 
@@ -125,69 +115,6 @@ function createRelease(): Pick<RunningDump, 'release'> & { released: Promise<voi
   const { promise, resolve, reject } = Promise.withResolvers<void>()
   promise.catch(() => {})
   return { released: promise, release: async (shouldStore) => (shouldStore ? resolve() : reject(new Error('the dump was stopped'))) }
-}
-
-/** The time limit for pg_dump to lock its tables. The limit is long because pg_dump must first read the whole schema. */
-const LOCK_TIMEOUT_MS = 24 * 3_600_000
-
-/**
- * Starts a parallel dump in the directory format, which needs local disk space. Each file is stored under its own name, so that `pg_restore
- * -Fd` can read the downloaded folder.
- */
-export function startDirectoryDump(job: DumpJob): RunningDump {
-  const { config, info, signal } = job
-  const folder = join(job.folder, 'dump')
-  const { released, release } = createRelease()
-  let hasEnded = false
-  const runDump = async () => {
-    const next = 'choose another scratchDir, or set format: custom, which needs no disk space'
-    await requireFreeSpace(job.folder, info.bytes, `dump ${info.name}`, next)
-    const args = ['--format=directory', `--jobs=${config.jobs}`, '--no-sync', `--file=${folder}`]
-    const { stderr } = await run(pgDumpCommand(job, args), { signal })
-    hasEnded = true
-    reportWarnings(job, stderr)
-    return (await patchArchiveFile(join(folder, 'toc.dat'), blankAttverOptions)) ?? []
-  }
-  const entries = runDump()
-  const store = async () => {
-    await entries
-    const stats = await measureFolder(folder, signal)
-    await released
-    return { artifacts: await storeFiles(job, folder), stats }
-  }
-  const locked = async () => {
-    // pg_dump creates the first data file only after it has locked every table.
-    const hasBegun = async () => hasEnded || (await readdir(folder).catch(() => [])).some((name) => /^\d+\.dat$/.test(name))
-    await until(hasBegun, { timeoutMs: LOCK_TIMEOUT_MS, everyMs: 20, label: 'pg_dump to start dumping table data', signal })
-    const tables = await listLockedTables(job.connection, job.applicationName, { isGranted: true })
-    const userTables = tables.map(({ oid }) => oid).filter((oid) => oid >= FIRST_USER_OID)
-    return hasEnded || userTables.length === 0 ? listTableOids(await entries) : userTables
-  }
-  return { finished: store(), locked: () => [locked()], release }
-}
-
-/** Lists the relations that the named sessions have locked, or are waiting for. */
-export const listLockedTables = (on: Client | string, applicationName: string, { isGranted }: { isGranted: boolean }) =>
-  queryRows<{ oid: number; name: string }>(
-    on,
-    `select distinct l.relation::int8::float8 as oid, l.relation::pg_catalog.regclass::text as name
-     from pg_catalog.pg_locks l join pg_catalog.pg_stat_activity a on a.pid = l.pid
-     where a.application_name = $1 and l.locktype = 'relation' and l.granted = $2`,
-    applicationName,
-    isGranted,
-  )
-
-async function storeFiles({ config, sink }: DumpJob, folder: string): Promise<Artifact[]> {
-  const names = (await readdir(folder)).sort()
-  const artifacts: Artifact[] = []
-  await forEachConcurrently<string>(Readable.from(names), Math.min(config.jobs, 4), async (name) => {
-    const file = join(folder, name)
-    artifacts.push(
-      await sink.storeChunked({ part: `directory/${name}`, role: 'directory-entry', required: true, stream: createReadStream(file) }),
-    )
-    await rm(file)
-  })
-  return artifacts.sort((a, b) => (a.part < b.part ? -1 : 1))
 }
 
 /** Stores the roles and tablespaces of the server. */

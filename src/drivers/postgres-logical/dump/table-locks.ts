@@ -14,7 +14,7 @@ import {
 import { CATALOG_SETTINGS } from '../../../postgres/session-settings.ts'
 import { asPolling } from '../../../process/watchdog.ts'
 import { readColumns } from '../columns.ts'
-import { listLockedTables, type RunningDump } from './pg-dump.ts'
+import type { RunningDump } from './pg-dump.ts'
 
 /**
  * Signals that a definition changed between the snapshot and pg_dump's lock, so a new snapshot is needed. TRUNCATE and table rewrites also
@@ -112,10 +112,20 @@ async function requireNoLockQueue(monitor: Client | string, applicationName: str
   const allLocked = Promise.all(locked).then(() => true)
   await Promise.race([allLocked, ...locked])
   while (!(await Promise.race([allLocked, delay(100, false)]))) {
-    const waiting = await asPolling(() => listLockedTables(monitor, applicationName, { isGranted: false }))
+    const waiting = await asPolling(() => listAwaitedTables(monitor, applicationName))
     if (waiting.length > 0) throw new SchemaChangedError(waiting.map(({ name }) => name))
   }
 }
+
+/** Lists the relations for whose locks the named sessions are waiting. */
+const listAwaitedTables = (on: Client | string, applicationName: string) =>
+  queryRows<{ name: string }>(
+    on,
+    `select distinct l.relation::pg_catalog.regclass::text as name
+     from pg_catalog.pg_locks l join pg_catalog.pg_stat_activity a on a.pid = l.pid
+     where a.application_name = $1 and l.locktype = 'relation' and not l.granted`,
+    applicationName,
+  )
 
 /**
  * Converts an error to a `SchemaChangedError` if a table changed before pg_dump could lock the table. A dropped table or schema counts as

@@ -69,7 +69,7 @@ function pinVersions(sql: Buffer, manifest: Manifest): void {
 /** Edits a downloaded archive so that it creates the source's version of the extensions that need it. Returns the edited archive. */
 export async function pinArchiveVersions(archive: LocalArchive, manifest: Manifest): Promise<LocalArchive> {
   if (listPinnedExtensions(manifest).length === 0) return archive
-  const entries = await patchArchiveFile(archive.tocFile, (sql, kind) => kind === 'EXTENSION' && pinVersions(sql, manifest))
+  const entries = await patchArchiveFile(archive.path, (sql, kind) => kind === 'EXTENSION' && pinVersions(sql, manifest))
   return { ...archive, entries: entries ?? [] }
 }
 

@@ -98,8 +98,8 @@ async function restoreEntries(load: LoadJob, { path, download }: LocalArchive, r
  * Runs `restore` with a temporarily patched pg_dump archive, so that pg_restore uses the database's default search path. Without the patch,
  * a statement in the archive would set an empty search path.
  */
-async function withDatabaseSearchPath<T>({ tocFile, entries }: LocalArchive, restore: () => Promise<T>): Promise<T> {
-  const write = (text = '') => patchArchiveFile(tocFile, (sql, kind) => kind === 'SEARCHPATH' && sql.fill(' ').write(text))
+async function withDatabaseSearchPath<T>({ path, entries }: LocalArchive, restore: () => Promise<T>): Promise<T> {
+  const write = (text = '') => patchArchiveFile(path, (sql, kind) => kind === 'SEARCHPATH' && sql.fill(' ').write(text))
   await write('RESET search_path;')
   return restore().finally(() => write(entries.find(({ kind }) => kind === 'SEARCHPATH')?.sql))
 }
@@ -273,7 +273,7 @@ export function listExtensionData(definitions: readonly TocEntry[], data = defin
 }
 
 /** Returns the ids of the data entries that a restore of the named tables loads: their own, and those of the extensions. */
-export function findDataEntryIds(entries: readonly TocEntry[], names: readonly string[], manifest: Manifest): Set<number> {
+function findDataEntryIds(entries: readonly TocEntry[], names: readonly string[], manifest: Manifest): Set<number> {
   const tables = resolveTableNames(entries, names, manifest)
   return new Set([...entries.filter((entry) => isDataOfTables(tables, entry)), ...listExtensionData(entries)].map(({ id }) => id))
 }

@@ -59,10 +59,7 @@ export type LoadTarget = Pick<LoadJob, 'connection' | 'login' | 'database' | 'si
 
 /** A pg_dump archive that has been downloaded to the local disk for pg_restore. */
 export interface LocalArchive {
-  /** The file or folder to pass to pg_restore. */
   path: string
-  /** The file with the TOC: the archive itself, or `toc.dat` for the directory format. */
-  tocFile: string
   /** The entries in the archive's table of contents. Empty if the archive format is unsupported. */
   entries: readonly TocEntry[]
   /** The REFRESH statements for materialized views, which run last. */

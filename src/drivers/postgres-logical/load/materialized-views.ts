@@ -16,9 +16,9 @@ import { type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
  * database, such as `CREATE SCHEMA public`. Also blanks the REFRESH MATERIALIZED VIEW statements, and returns them in `views` so that the
  * caller can run them after pg_restore.
  */
-export async function prepareArchive(path: string, tocFile = path): Promise<LocalArchive> {
+export async function prepareArchive(path: string): Promise<LocalArchive> {
   const views: string[] = []
-  const entries = await patchArchiveFile(tocFile, (sql, kind) => {
+  const entries = await patchArchiveFile(path, (sql, kind) => {
     blankAttverOptions(sql)
     // A dump of selected schemas creates `public`, which already exists in a new database.
     if (kind === 'SCHEMA' && sql.toString('latin1').trim() === 'CREATE SCHEMA public;') sql.fill(' ')
@@ -26,7 +26,7 @@ export async function prepareArchive(path: string, tocFile = path): Promise<Loca
     views.push(sql.toString('utf8').trim())
     sql.fill(' ')
   })
-  return { path, tocFile, entries: entries ?? [], views: [...new Set(views)].filter((statement) => statement !== '') }
+  return { path, entries: entries ?? [], views: [...new Set(views)].filter((statement) => statement !== '') }
 }
 
 /**

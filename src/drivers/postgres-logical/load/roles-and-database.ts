@@ -1,6 +1,5 @@
 /** Loads a recovery point into a running server: creates the roles and the database, downloads the dump and restores it. */
-import { mkdir } from 'node:fs/promises'
-import { basename, join } from 'node:path'
+import { join } from 'node:path'
 import { setInterval as every } from 'node:timers/promises'
 import { errors } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
@@ -13,7 +12,7 @@ import { createDatabaseSql, readRecordedSource } from '../database-info.ts'
 import { createArchiveFile, findSplitArchive } from '../dump/split-archive.ts'
 import { restoreDefinitions } from './defer-definitions.ts'
 import { limitJobs, pinArchiveVersions, pinScriptVersions, runExtensionSteps } from './extension-steps.ts'
-import { findDataEntryIds, restoreContents, runRestorePass } from './load-archive.ts'
+import { restoreContents, runRestorePass } from './load-archive.ts'
 import { type LoadJob, type LocalArchive, runStatements, skipUnrestorable } from './load-job.ts'
 import { loadScript } from './load-script.ts'
 import { prepareArchive, refreshViews } from './materialized-views.ts'
@@ -139,7 +138,7 @@ function isCreatedByArchive({ manifest, database }: LoadJob): boolean {
  */
 function isScriptOnly(manifest: Manifest): boolean {
   const has = (role: string) => findArtifact(manifest, role) !== undefined
-  return has('plain') && !findSplitArchive(manifest) && !has('database') && !has('directory-entry') && !(has('schema') && has('data'))
+  return has('plain') && !findSplitArchive(manifest) && !has('database') && !(has('schema') && has('data'))
 }
 
 async function createDatabase({ manifest, connection, database }: LoadJob): Promise<void> {
@@ -158,8 +157,6 @@ async function createDatabase({ manifest, connection, database }: LoadJob): Prom
  */
 async function fetchArchives(load: LoadJob): Promise<{ archive: LocalArchive; rows?: LocalArchive }> {
   const { manifest } = load
-  const files = manifest.artifacts.filter(({ role }) => role === 'directory-entry')
-  if (files.length > 0) return { archive: await fetchDirectory(load, files) }
   const pieces = findSplitArchive(manifest)
   if (pieces) {
     const file = join(load.dir, 'database')
@@ -180,20 +177,6 @@ async function fetchFile(load: LoadJob, artifact: Artifact): Promise<string> {
   load.onProgress({ phase: `download ${artifact.part}`, totalBytes: artifact.storedBytes })
   await load.artifacts.toFile(artifact, file)
   return file
-}
-
-/** Downloads a dump in the directory format. The table of contents is downloaded first, to find the files of the selected tables. */
-async function fetchDirectory(load: LoadJob, files: Artifact[]): Promise<LocalArchive> {
-  const path = join(load.dir, 'directory')
-  await mkdir(path)
-  const outside = files.find(({ part }) => part !== `directory/${basename(part)}`)
-  if (outside) throw errors.integrity(`${outside.key} names a file outside of its folder`, { object: outside.key })
-  const { contents = [], data = [] } = Object.groupBy(files, ({ part }) => (basename(part) === 'toc.dat' ? 'contents' : 'data'))
-  for (const file of contents) await fetchFile(load, file)
-  const archive = await prepareArchive(path, join(path, 'toc.dat'))
-  const chosen = load.tables && findDataEntryIds(archive.entries, load.tables, load.manifest)
-  for (const file of data) if (chosen?.has(Number.parseInt(basename(file.part), 10)) ?? true) await fetchFile(load, file)
-  return archive
 }
 
 /**
