@@ -61,7 +61,12 @@ async function restoreSet(run: Run, input: ParsedInput<'recoverSite'>, record: S
   for (const member of record.members) {
     const fingerprint = targets.find(({ source }) => source === member.source)?.fingerprint
     // No safety backup is needed: the target systems are new, and the operator has confirmed their fingerprints.
-    const inPlace = { target: 'in-place', safetyBackup: false, confirm: fingerprint, to: findPlanned(member.source)?.to } as const
+    const inPlace = {
+      target: 'in-place',
+      safetyBackup: false,
+      confirm: fingerprint,
+      endOfLog: findPlanned(member.source)?.endOfLog,
+    } as const
     members.push(
       await restoreMember(run, member, members, { requestedBy, scenario, asOf, ...(fingerprint !== NEW_INSTANCE_FINGERPRINT && inPlace) }),
     )

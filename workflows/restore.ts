@@ -93,10 +93,16 @@ async function confirmRestore(run: Run, input: RestoreInput) {
 
 async function selectPoint(
   run: Run,
-  { source, recoveryPoint, repository, to }: RestoreInput,
+  { source, recoveryPoint, repository, time, endOfLog }: RestoreInput,
   resolved: ResolvedSource,
 ): Promise<ResolvedPoint> {
-  const selected = await resolvePoint(resolved, { source, recoveryPoint, usable: true, repository, replaysWal: to !== undefined })
+  const selected = await resolvePoint(resolved, {
+    source,
+    recoveryPoint,
+    usable: true,
+    repository,
+    replaysWal: endOfLog ?? time !== undefined,
+  })
   await requireReadable({ source, ...selected })
   run.warn(selected.fallbackWarning, ...(selected.warnings ?? []))
   if (selected.note) run.notes.push(selected.note)
@@ -261,8 +267,17 @@ async function requireNoGreaterLoss({ input, options, host, shown }: RestoreJob,
 }
 
 /** Returns the restore options of the input, or undefined if none is set. */
-function collectRestoreOptions({ parts, tables, into, mode, to, toSequence, skipDamaged }: RestoreInput): RestoreInputOptions | undefined {
-  const options = { parts, tables, into, mode, to, toSequence, skipDamaged }
+function collectRestoreOptions({
+  parts,
+  tables,
+  into,
+  mode,
+  time,
+  sequence,
+  endOfLog,
+  skipDamaged,
+}: RestoreInput): RestoreInputOptions | undefined {
+  const options = { parts, tables, into, mode, time, sequence, endOfLog, skipDamaged }
   return Object.values(options).some((value) => value !== undefined) ? options : undefined
 }
 

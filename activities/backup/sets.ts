@@ -21,8 +21,8 @@ export interface PlannedSetMember {
   required: boolean
   after: string[]
   host?: string
-  /** The point-in-time target when the set is restored. Undefined if no WAL is replayed after the recovery point. */
-  to?: string
+  /** Set if a restore of the set replays all archived WAL after the recovery point. */
+  endOfLog?: true
 }
 
 export interface SetPlan {
@@ -72,7 +72,7 @@ export function createSetActivities(services: Services) {
         const host = await (restored ? resolveRestoreHost : resolveLiveHost)(config, name)
         // Replays all archived WAL, because after a total loss the archive is the only source of writes newer than the set.
         const archived = isCluster(getSourceConfig(config, name))
-        return { name, required, after, host, to: archived ? 'latest' : undefined }
+        return { name, required, after, host, endOfLog: archived ? (true as const) : undefined }
       })
       return { members: await Promise.all(planned), parallel: getSetConfig(config, set).parallel, objectives }
     },

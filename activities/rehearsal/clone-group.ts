@@ -206,7 +206,7 @@ async function cloneGroup(services: Services, request: CloneRequest, context: At
       dir,
       onCreated,
       promote: true,
-      to: request.replaysWal ? { latest: true } : undefined,
+      to: request.replaysWal ? { endOfLog: true } : undefined,
     })
     const group = record.scratchGroup as FailoverGroupConfig
     const primary = await resolveSite(group, group.primary, signal)

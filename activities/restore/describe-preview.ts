@@ -53,12 +53,12 @@ export function describeRestorePreview({ manifest, options, safetyBackup, target
   }
 }
 
-function describeLostChanges({ to, toSequence, mode, parts }: DriverRestoreOptions, age: string): string {
+function describeLostChanges({ time, sequence, endOfLog, mode, parts }: DriverRestoreOptions, age: string): string {
   const scope = parts ? 'to the restored parts' : 'to the live data'
   if (mode === 'empty') return 'Nothing: the restore fails if the destination has data.'
   if (mode === 'upsert') return 'The current value of every item that is also in the recovery point.'
-  if (to === 'latest') return `All changes ${scope} that are not in the archived WAL.`
-  const start = to ?? (toSequence === undefined ? `the backup, ${age} ago` : `event ${toSequence}`)
+  if (endOfLog) return `All changes ${scope} that are not in the archived WAL.`
+  const start = time ?? (sequence === undefined ? `the backup, ${age} ago` : `event ${sequence}`)
   return `All changes ${scope} since ${start}, including those made after this preview.`
 }
 

@@ -6,6 +6,7 @@ import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import { amendError, errors, hasErrorCode } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
+import { toWalTarget } from '../../src/core/pitr-plan.ts'
 import type { InPlaceCommitResult } from '../../src/drivers/driver.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
 import { loadDriver } from '../../src/drivers/registry.ts'
@@ -68,7 +69,7 @@ export function createRestoreActivities(services: Services) {
           return { fingerprint: '' }
         }
         // Without a WAL switch, a target from a few seconds ago would be refused as out of range.
-        if (options.to !== undefined) await trySwitchWal(services, source)
+        if (toWalTarget(options)) await trySwitchWal(services, source)
         await inPlace.check(request, confirm)
         const all = listSourceDependents(config, source)
         const dependents = all && inPlace.restoresProjections(options) ? { ...all, projections: [] } : all
@@ -127,7 +128,7 @@ function createPreviewActivities(services: Services) {
         const inPlace = await requireInPlaceSupport(services, input)
         const request = await openPoint(services, context, input)
         // Only once, because each switch makes the server archive a WAL segment.
-        if (options.to !== undefined && !isRefresh) await trySwitchWal(services, source)
+        if (toWalTarget(options) && !isRefresh) await trySwitchWal(services, source)
         return describeRestorePreview({ manifest: request.manifest, options, safetyBackup, ...(await inPlace.preview(request)) })
       },
     ),
@@ -198,8 +199,8 @@ function getDataTime(
   { manifest, options }: { manifest: Manifest; options: DriverRestoreOptions },
   lastCommit?: string,
 ): string | undefined {
-  if (options.toSequence !== undefined) return undefined
-  return options.to === 'latest' ? lastCommit : (options.to ?? manifest.consistency.dataTime ?? manifest.consistency.time)
+  if (options.sequence !== undefined) return undefined
+  return options.endOfLog ? lastCommit : (options.time ?? manifest.consistency.dataTime ?? manifest.consistency.time)
 }
 
 function requireTableRestoreSupport(config: SourceConfig, source: string, target: RestoreTarget): void {

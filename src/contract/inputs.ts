@@ -62,12 +62,12 @@ export const pitrTarget = z
     xid: z.string().regex(/^\d+$/, 'an xid must be the number of a transaction, like 7431').optional(),
     name: z.string().optional(),
     sequence: sequence.optional(),
-    latest: z.literal(true).optional(),
+    endOfLog: z.literal(true).optional(),
     timeline: z.number(TIMELINE).int(TIMELINE).positive(TIMELINE).optional(),
   })
   .refine(
     ({ timeline: _, ...targets }) => Object.values(targets).filter((value) => value !== undefined).length === 1,
-    'specify exactly one of time, lsn, xid, name, sequence, latest',
+    'specify exactly one of time, lsn, xid, name, sequence, endOfLog',
   )
 export type PitrTarget = z.infer<typeof pitrTarget>
 
@@ -138,37 +138,43 @@ export const WORKFLOWS = {
   restore: {
     description: 'Restore a recovery point to a new instance, or in place after a confirmation',
     get schema() {
-      return z.strictObject({
-        source,
-        recoveryPoint: pointRef,
-        requestedBy: person,
-        target: z.enum(['new-instance', 'in-place']).default('new-instance'),
-        repository,
-        asOf,
-        scenario,
-        confirm: z.string().optional().describe('restore in place without a preview: the fingerprint of the live system that is replaced'),
-        ...confirmable,
-        credentials,
-        safetyBackup: z.boolean().default(true).describe('false: do not back up the live system before it is replaced'),
-        parts: z.array(z.string().min(1)).min(1).optional().describe('restore only these parts of the recovery point'),
-        tables: z
-          .array(z.string().min(1))
-          .min(1)
-          .optional()
-          .describe('PostgreSQL: restore these tables, and show what copyBack would change'),
-        relatedTables: z.boolean().optional().describe('false: do not also restore the tables that refer to `tables` by foreign keys'),
-        into: z.string().min(1).optional().describe('restore to this destination instead of the original location'),
-        mode: z.enum(['empty', 'replace', 'upsert']).optional().describe('how to handle existing data'),
-        to: z
-          .union([z.literal('latest'), z.iso.datetime({ offset: true })], { error: TIME })
-          .optional()
-          .describe('also replay the WAL up to this time, or latest, if the driver supports it'),
-        toSequence: sequence.optional().describe('omit the events after this sequence number, if the driver supports it'),
-        skipDamaged: z
-          .literal(true)
-          .optional()
-          .describe('restore the intact files or objects of a damaged recovery point, and list the rest'),
-      })
+      return z
+        .strictObject({
+          source,
+          recoveryPoint: pointRef,
+          requestedBy: person,
+          target: z.enum(['new-instance', 'in-place']).default('new-instance'),
+          repository,
+          asOf,
+          scenario,
+          confirm: z
+            .string()
+            .optional()
+            .describe('restore in place without a preview: the fingerprint of the live system that is replaced'),
+          ...confirmable,
+          credentials,
+          safetyBackup: z.boolean().default(true).describe('false: do not back up the live system before it is replaced'),
+          parts: z.array(z.string().min(1)).min(1).optional().describe('restore only these parts of the recovery point'),
+          tables: z
+            .array(z.string().min(1))
+            .min(1)
+            .optional()
+            .describe('PostgreSQL: restore these tables, and show what copyBack would change'),
+          relatedTables: z.boolean().optional().describe('false: do not also restore the tables that refer to `tables` by foreign keys'),
+          into: z.string().min(1).optional().describe('restore to this destination instead of the original location'),
+          mode: z.enum(['empty', 'replace', 'upsert']).optional().describe('how to handle existing data'),
+          time: time.optional().describe('also replay the WAL up to this time, if the driver supports it'),
+          endOfLog: z.literal(true).optional().describe('also replay all archived WAL, if the driver supports it'),
+          sequence: sequence.optional().describe('omit the events after this sequence number, if the driver supports it'),
+          skipDamaged: z
+            .literal(true)
+            .optional()
+            .describe('restore the intact files or objects of a damaged recovery point, and list the rest'),
+        })
+        .refine(
+          (input) => [input.time, input.sequence, input.endOfLog].filter((value) => value !== undefined).length <= 1,
+          'specify at most one of time, sequence, endOfLog',
+        )
     },
     example: { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana' },
   },
@@ -479,4 +485,7 @@ export type ParsedInput<T extends WorkflowType> = z.output<(typeof WORKFLOWS)[T]
 /** The input of the workflow that copies tables from a restored instance back into the live database, and of its activity. */
 export type CopyBackInput = Omit<ParsedInput<'copyBack'>, 'review' | keyof typeof confirmable>
 /** The restore options that are passed to the driver: which parts, the destination, the mode and the replay target. */
-export type RestoreInputOptions = Pick<ParsedInput<'restore'>, 'parts' | 'tables' | 'into' | 'mode' | 'to' | 'toSequence' | 'skipDamaged'>
+export type RestoreInputOptions = Pick<
+  ParsedInput<'restore'>,
+  'parts' | 'tables' | 'into' | 'mode' | 'time' | 'sequence' | 'endOfLog' | 'skipDamaged'
+>

@@ -86,7 +86,7 @@ export const ERRORS = {
   VERIFY_FAILED: entry(false, EXIT.integrity, 'read which checks failed (holdfast point show), then take a new backup'),
   ARCHIVE_UNHEALTHY: entry(false, EXIT.failed, 'repair archive_command, then run: holdfast doctor'),
   TARGET_OUT_OF_RANGE: entry(false, EXIT.refused, 'choose a target inside the recovery window: holdfast status --window'),
-  TARGET_NOT_REACHED: entry(false, EXIT.integrity, 'choose an earlier target, or "latest"'),
+  TARGET_NOT_REACHED: entry(false, EXIT.integrity, 'choose an earlier target, or --end-of-log'),
   TARGET_AMBIGUOUS: entry(false, EXIT.usage, 'specify the timeline with --timeline'),
   CONFIRM_MISMATCH: entry(false, EXIT.refused, 'repeat the command without --confirm, and review what it would change'),
   CONFIRM_EXPIRED: entry(false, EXIT.unconfirmed, 'start the request again, and confirm it before it expires'),

@@ -24,7 +24,7 @@ export interface RecoveryTargetSpec {
   lsn?: string
   xid?: string
   name?: string
-  latest?: boolean
+  endOfLog?: boolean
   timeline?: number
 }
 
@@ -163,7 +163,7 @@ type ParsedTarget =
   | { kind: 'lsn'; lsn: bigint }
   | { kind: 'xid'; xid: bigint }
   | { kind: 'name'; name: string }
-  | { kind: 'latest' }
+  | { kind: 'endOfLog' }
 
 /**
  * Validates and parses a recovery target.
@@ -172,7 +172,8 @@ type ParsedTarget =
  */
 export function parseRecoveryTarget(target: RecoveryTargetSpec): ParsedTarget {
   const named = (['time', 'lsn', 'xid', 'name'] as const).filter((key) => target[key] !== undefined)
-  if (named.length + (target.latest ? 1 : 0) !== 1) throw invalidTargetError('a target needs exactly one of time, lsn, xid, name, latest')
+  if (named.length + (target.endOfLog ? 1 : 0) !== 1)
+    throw invalidTargetError('a target needs exactly one of time, lsn, xid, name, endOfLog')
   if (target.time !== undefined) {
     const at = Date.parse(target.time)
     if (!/T.*(Z|[+-]\d\d:?\d\d)$/.test(target.time) || Number.isNaN(at))
@@ -185,7 +186,7 @@ export function parseRecoveryTarget(target: RecoveryTargetSpec): ParsedTarget {
     return { kind: 'xid', xid: BigInt(target.xid) }
   }
   if (target.name !== undefined) return { kind: 'name', name: target.name }
-  return { kind: 'latest' }
+  return { kind: 'endOfLog' }
 }
 
 /**
@@ -223,8 +224,8 @@ function selectBaseInRange(
     case 'lsn':
       if (goal.lsn > segmentEnd(range.last.number, archive.segmentBytes)) return undefined
       return usable.findLast((base) => parseLsn(base.lsnStop) <= goal.lsn)
-    // `latest` is only reachable in the last range. Otherwise replay would stop at a gap and treat it as the end of the WAL.
-    case 'latest':
+    // The end of the log is only reachable in the last range. Otherwise replay would stop at a gap and treat it as the end of the WAL.
+    case 'endOfLog':
       return isLastRange ? usable.at(-1) : undefined
     // A backup certainly precedes the commit only if it ended before the transaction ID was assigned.
     case 'xid':
@@ -368,8 +369,8 @@ const replacedTimelineError = (target: RecoveryTargetSpec, timeline: number, suc
 
 /** Formats a target for a message, such as `lsn 0/3000148 on timeline 2`. */
 export function describeTarget(target: RecoveryTargetSpec): string {
-  const { timeline, latest, ...rest } = target
-  const moment = latest
+  const { timeline, endOfLog, ...rest } = target
+  const moment = endOfLog
     ? 'the latest state'
     : Object.entries(rest)
         .filter(([, value]) => value !== undefined)
@@ -381,6 +382,12 @@ export function describeTarget(target: RecoveryTargetSpec): string {
 function invalidTargetError(message: string): HoldfastError {
   return errors.inputInvalid(message, {
     object: 'target',
-    next: 'for example {"time": "2025-10-18T21:45:30+00:00"}, {"lsn": "0/3000148"} or {"latest": true}',
+    next: 'for example {"time": "2025-10-18T21:45:30+00:00"}, {"lsn": "0/3000148"} or {"endOfLog": true}',
   })
+}
+
+/** Returns the target up to which a restore of a recovery point replays WAL, or undefined if its options ask for no replay. */
+export function toWalTarget({ time, endOfLog }: Pick<RecoveryTargetSpec, 'time' | 'endOfLog'>): RecoveryTargetSpec | undefined {
+  if (endOfLog) return { endOfLog }
+  return time === undefined ? undefined : { time }
 }

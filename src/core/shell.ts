@@ -19,8 +19,9 @@ export interface InPlaceCommandOptions {
   parts?: readonly string[]
   into?: string
   mode?: string
-  to?: string
-  toSequence?: number
+  time?: string
+  sequence?: number
+  endOfLog?: boolean
   repository?: string
   asOf?: string
   /** A secret reference, never a secret. */
@@ -30,12 +31,14 @@ export interface InPlaceCommandOptions {
 
 /** Formats the `holdfast restore --in-place` command line for a request, so that an error message can suggest it to the operator. */
 export function formatInPlaceCommand(request: InPlaceCommandOptions): string {
-  const { source, recoveryPoint, confirm, parts, into, mode, to, toSequence, repository, credentials, safetyBackup = true } = request
-  const options = { confirm, part: parts, into, mode, to, 'to-sequence': toSequence, repository, 'as-of': request.asOf, credentials }
+  const { source, recoveryPoint, confirm, parts, into, mode, time, sequence, repository, credentials, safetyBackup = true } = request
+  const options = { confirm, part: parts, into, mode, time, sequence, repository, 'as-of': request.asOf, credentials }
   const words = Object.entries(options).flatMap(([option, value]) =>
     [value ?? []].flat().map((item) => `--${option} ${quoteShellArg(String(item))}`),
   )
-  return ['holdfast restore', source, recoveryPoint, '--in-place', ...words, ...(safetyBackup ? [] : ['--no-safety-backup'])].join(' ')
+  if (request.endOfLog) words.push('--end-of-log')
+  if (!safetyBackup) words.push('--no-safety-backup')
+  return ['holdfast restore', source, recoveryPoint, '--in-place', ...words].join(' ')
 }
 
 /** Returns the command that copies tables from a restored instance into the live database. */

@@ -184,10 +184,12 @@ export interface DriverRestoreOptions {
    * and `upsert` keeps such data.
    */
   mode?: 'empty' | 'replace' | 'upsert'
-  /** The target of a point-in-time recovery: a time with a UTC offset, or `latest` to replay all archived WAL. */
-  to?: string
+  /** Replays the WAL up to this time, which has a UTC offset. */
+  time?: string
+  /** If true, replays all archived WAL. */
+  endOfLog?: boolean
   /** The sequence number of the last event to restore. */
-  toSequence?: number
+  sequence?: number
   /** If true, restores the items that are intact, and returns a warning that names the others. */
   skipDamaged?: boolean
 }
@@ -200,7 +202,7 @@ export interface ReplayStopTarget {
   name?: string
   /** The sequence number of the last event to replay, for a source that is an event store. */
   sequence?: number
-  latest?: boolean
+  endOfLog?: boolean
   timeline?: number
 }
 

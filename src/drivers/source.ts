@@ -74,7 +74,7 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
     async restore(context: DriverContext, manifest: Manifest, artifacts: ArtifactSource, request: NewInstanceRequest) {
       const { dir, options = {}, to, promote, depth } = request
       requireOptions(options)
-      if (to && !to.latest && !driver.pointInTime) throw noReplayError(manifest)
+      if (to && !to.endOfLog && !driver.pointInTime) throw noReplayError(manifest)
       await destroy({ dir })
       await createMarkedDir(dir)
       await request.onCreated?.()

@@ -55,7 +55,8 @@ export async function estimateLoss({ connection, manifest, options, signal }: Es
       object: manifest.id,
       next: `restore to a new instance and compare there: holdfast restore ${manifest.source}`,
     })
-  if (options.parts || options.to) throw refuse('tables are compared only if the whole backup is restored, without later WAL')
+  if (options.parts || options.time || options.endOfLog)
+    throw refuse('tables are compared only if the whole backup is restored, without later WAL')
   if (!manifest.content) throw refuse(`${manifest.id} does not record its tables`)
   const backedUp = new Map(Object.entries(manifest.content.tables).map(([name, { rows }]) => [name, rows]))
   const limited = { signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]) }

@@ -186,7 +186,7 @@ function describeRestore(report: RestoreReport): Partial<RunFindings> {
 
 function describePointInTimeRecovery(report: RecoveryReport): Partial<RunFindings> {
   const { source, base, instance, target, stoppedAt, host, notes } = report
-  const expected = Object.entries(target).map(([kind, value]) => (kind === 'latest' ? 'the end of the archive' : `${kind} ${value}`))
+  const expected = Object.entries(target).map(([kind, value]) => (kind === 'endOfLog' ? 'the end of the archive' : `${kind} ${value}`))
   return {
     summary: `${source} was recovered from ${base} and its WAL to the new instance ${instance}.`,
     recoveries: toRecoveries('restore', report),

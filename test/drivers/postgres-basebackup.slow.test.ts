@@ -113,7 +113,7 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17 with summarize_wal
     await source.driver.pointInTime.switchWal()
     for (const [target, visits] of [
       [{ time: at }, 1],
-      [{ latest: true }, 2],
+      [{ endOfLog: true }, 2],
     ] as const) {
       const choice = await source.driver.pointInTime.plan(target, [full])
       expect(choice?.pointId).toBe(full.id)
@@ -168,7 +168,7 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17 with summarize_wal
     await source.cluster.query('create table late as select generate_series(1, 150) as id')
     const live = bindInPlace(source.driver, source.artifacts, source.scratch())
     const confirm = await live.fingerprint()
-    const choice = { to: 'latest' }
+    const choice = { endOfLog: true }
     await live.check(full, confirm, choice)
     const made = await live.stage(full, choice)
     // These rows are written after staging, so they exist only in the WAL.
@@ -201,7 +201,7 @@ describe('a promoted server whose timeline history is missing from the archive',
   afterAll(() => source?.destroy())
 
   it('is recovered to the end of the WAL', async () => {
-    expect(await inCopy(source, full, { latest: true }, (_, query) => query('select id from orders'))).toEqual([{ id: 1 }])
+    expect(await inCopy(source, full, { endOfLog: true }, (_, query) => query('select id from orders'))).toEqual([{ id: 1 }])
   })
 
   it('takes a full backup and warns if its version does not support incremental backups', async () => {

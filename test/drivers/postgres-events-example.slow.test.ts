@@ -120,7 +120,7 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
   })
 
   it('goes back to an event, empties the graphs and views, and rebuilds them with one request per world', async () => {
-    const { notes, warnings } = await restore({ toSequence: 6 })
+    const { notes, warnings } = await restore({ sequence: 6 })
     expect([await cypher(NOTES), await run('table lens_rel.notes_per_world'), warnings]).toEqual(['', [], []])
     expect(notes).toContainEqual(expect.stringMatching(/^lens_graph .* holdfast projection rebuild graph$/))
     expect(await rebuild('graph')).toEqual({ projection: 'graph', response: { status: 'accepted' } })
@@ -155,7 +155,7 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
 
   it('refuses a restore to an event with a wrong projector before it stages anything', async () => {
     const live = inPlaceOf(openNexus(cluster.user, [/(lens_rel: \{ projector:) \w+/, '$1 rel']))
-    await expect(live.check(manifest, await live.fingerprint(), { toSequence: 6 })).rejects.toThrow(/"rel" .*projector_rel/)
+    await expect(live.check(manifest, await live.fingerprint(), { sequence: 6 })).rejects.toThrow(/"rel" .*projector_rel/)
   })
 
   it('refuses a lens whose projector was renamed or whose schemas were extended after the backup', async () => {
@@ -192,7 +192,7 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
     expect(await failedChecks(withoutGraphs)).toMatchObject([{ required: false, detail: uncovered }])
     expect(await failedChecks(withoutGraphs, ['      lenses:', '      otherTables: [g_*.*]\n      lenses:'])).toEqual([])
     expect((await restoreLens('lens_rel', withoutGraphs)).warnings).toEqual([uncovered])
-    expect((await restore({ toSequence: 6 }, withoutGraphs)).warnings).toEqual([uncovered])
+    expect((await restore({ sequence: 6 }, withoutGraphs)).warnings).toEqual([uncovered])
   })
 
   it('does not take an accepted request and an old watermark for a rebuild', async () => {

@@ -76,7 +76,7 @@ describe('importing an event store dump', () => {
     const live = inPlaceOf(driver(), repository)
     const confirm = await live.fingerprint()
     const outOfRange = { code: 'TARGET_OUT_OF_RANGE', message: expect.stringContaining('it was imported') }
-    await expect(live.check(manifest, confirm, { toSequence: 5 })).rejects.toMatchObject(outOfRange)
+    await expect(live.check(manifest, confirm, { sequence: 5 })).rejects.toMatchObject(outOfRange)
     await expect(
       driver().restore(contextFor(), manifest, source(), { dir: join(root, 'never'), to: { sequence: 5 } }),
     ).rejects.toMatchObject(outOfRange)

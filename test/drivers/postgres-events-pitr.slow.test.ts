@@ -159,7 +159,7 @@ describe('restoring to an event in a new instance', () => {
 describe('restoring to an event in place', () => {
   it('truncates the store at the target, keeps the old database and does not reuse event numbers', async () => {
     await appendEvents(cluster, 'nexus', 5)
-    const choice = { toSequence: 20 }
+    const choice = { sequence: 20 }
     const confirm = await live.fingerprint()
     await live.check(manifest, confirm, choice)
     await live.stage(manifest, choice)
@@ -182,9 +182,9 @@ describe('restoring to an event in place', () => {
 
   it('the preflight check rejects a target beyond the settled events and invalid option combinations', async () => {
     const confirm = await live.fingerprint()
-    await expect(live.check(manifest, confirm, { toSequence: 31 })).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
+    await expect(live.check(manifest, confirm, { sequence: 31 })).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
     await expect(live.check(manifest, confirm, { mode: 'upsert' })).rejects.toMatchObject({ code: 'INPUT_INVALID' })
-    await expect(live.check(manifest, confirm, { parts: ['lens_rel'], mode: 'upsert', toSequence: 3 })).rejects.toMatchObject({
+    await expect(live.check(manifest, confirm, { parts: ['lens_rel'], mode: 'upsert', sequence: 3 })).rejects.toMatchObject({
       code: 'INPUT_INVALID',
     })
   })

@@ -74,7 +74,7 @@ it('quotes pgBackRest, and does not suggest another target, if a WAL segment can
   const file = join(archive, String((await readdir(archive, { recursive: true })).find((path) => path.includes(`${wal}-`))))
   await chmod(file, 0)
   onTestFinished(() => chmod(file, 0o640))
-  for (const to of [undefined, { latest: true }])
+  for (const to of [undefined, { endOfLog: true }])
     await expect(withRestoredInstance(source, base, { to }, async () => {})).rejects.toMatchObject({
       message: expect.stringContaining('Permission denied'),
       next: expect.not.stringContaining('earlier target'),

@@ -70,7 +70,7 @@ describe('restoring a cluster in place', () => {
         { change: 'changed', name: 'public.orders' },
       ],
     })
-    expect((await live.preview(manifest, { to: 'latest' })).difference).toContain('without later WAL')
+    expect((await live.preview(manifest, { endOfLog: true })).difference).toContain('without later WAL')
     await callService(service().stop)
     expect((await live.preview(manifest)).difference).toContain('Cannot connect')
   })
@@ -108,7 +108,7 @@ describe('restoring a cluster in place', () => {
   it('replays to the end of the archive for the target latest, also after an earlier restore', async () => {
     await source.cluster.query(`insert into orders values ('later') on conflict do nothing`)
     await source.driver.pointInTime.switchWal()
-    const choice = { to: 'latest' }
+    const choice = { endOfLog: true }
     const confirm = await live.fingerprint()
     await live.check(manifest, confirm, choice)
     const { staged } = await live.stage(manifest, choice)
@@ -127,7 +127,7 @@ describe('restoring a cluster in place', () => {
     await source.cluster.query(`create tablespace apart location '${space}'`)
     await source.cluster.query(`create table far tablespace apart as select generate_series(1, 1000) as n`)
     await source.driver.pointInTime.switchWal()
-    const choice = { to: 'latest' }
+    const choice = { endOfLog: true }
     const confirm = await live.fingerprint()
     await callService(service().stop)
     const files = async (dir: string) =>
@@ -164,10 +164,10 @@ describe('restoring a cluster in place', () => {
     await source.driver.pointInTime.switchWal()
     const { timeline: now } = (await source.driver.pointInTime.window()).windows.at(-1) ?? { timeline: 0 }
     expect(now).toBe(Number.parseInt(String(await timeline()), 16))
-    const choice = { to: String(row?.['now']) }
+    const choice = { time: String(row?.['now']) }
     const { staged } = await live.stage(manifest, choice)
     const done = await live.commit(manifest, await live.fingerprint(), staged)
-    expect(done.notes?.join()).toContain(`time ${choice.to}`)
+    expect(done.notes?.join()).toContain(`time ${choice.time}`)
     expect(await notes()).toContain('in time')
     expect(await notes()).not.toContain('too late')
   })
@@ -339,7 +339,7 @@ describe('restoring in place on a host that lost its cluster', () => {
     await source.driver.pointInTime.switchWal()
     await lose(false)
     const confirm = await live.fingerprint()
-    const choice = { to: 'latest' }
+    const choice = { endOfLog: true }
     const { staged } = await live.stage(manifest, choice)
     const away = `${source.configFile}.away`
     await rename(source.configFile, away)

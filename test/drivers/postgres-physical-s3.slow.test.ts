@@ -121,7 +121,7 @@ test('--as-of is refused if pgBackRest is too old', async ({ skip }) => {
 
 describe('in a bucket with versioning', () => {
   const countRows = (driver: PhysicalDriver) =>
-    withRestoredInstance(source, point, { driver, to: { latest: true } }, (_, rows) => rows('select count(*)::int as n from orders'))
+    withRestoredInstance(source, point, { driver, to: { endOfLog: true } }, (_, rows) => rows('select count(*)::int as n from orders'))
   let earlier: string
   beforeAll(async () => {
     for (const note of ['earlier', 'later']) {
@@ -160,8 +160,8 @@ describe('in a bucket with versioning', () => {
     await source.driver.pointInTime.switchWal()
     await useNewestPgbackrest()
     const confirm = await live.fingerprint()
-    await live.check(point, confirm, { to: 'latest' })
-    const { staged } = await live.stage(point, { to: 'latest' })
+    await live.check(point, confirm, { endOfLog: true })
+    const { staged } = await live.stage(point, { endOfLog: true })
     expect((await live.commit(point, confirm, staged)).warnings).toBeUndefined()
     expect(await source.cluster.query('select count(*)::int as n from orders')).toEqual([{ n: 502 }])
     await expect(live.check(point, await live.fingerprint())).rejects.toThrow('its WAL archive has a later timeline')

@@ -109,7 +109,7 @@ describe('the trial start', () => {
     await source.cluster.query(`rollback prepared 'open'`)
     await source.driver.pointInTime.switchWal()
     await breakFile(join(dataDir, 'postgresql.conf'), 'max_prepared_transactions = 0')
-    await expectRefusal(/maximum number of prepared transactions reached/, { to: 'latest' })
+    await expectRefusal(/maximum number of prepared transactions reached/, { endOfLog: true })
   })
 })
 
@@ -216,7 +216,7 @@ it('restores to a time after CREATE TABLESPACE, for a tablespace that still exis
   await source.cluster.query('delete from in_kept; drop table in_dropped')
   await source.cluster.query('drop tablespace dropped')
   await source.driver.pointInTime.switchWal()
-  const { warnings } = await restore({ to })
+  const { warnings } = await restore({ time: to })
   expect(await value('select (select count(*) from in_kept)::int + (select count(*) from in_dropped)::int')).toBe(200)
   expect(await value(`select pg_tablespace_location(oid) from pg_tablespace where spcname = 'kept'`)).toBe(kept)
   const oid = await value(`select oid from pg_tablespace where spcname = 'dropped'`)
@@ -244,7 +244,7 @@ it('does not start a restored subscription, and the advice in the result brings 
   await awaitRows('1,2')
   await source.driver.pointInTime.switchWal()
 
-  const { notes = [] } = await restore({ to }, point)
+  const { notes = [] } = await restore({ time: to }, point)
   expect(await value('select subenabled from pg_subscription')).toBe(false)
   expect(await value(`select count(*)::int from pg_stat_activity where backend_type ~ 'logical replication'`)).toBe(0)
   expect(notes.join()).toMatch(/subscriptions are disabled. To resume: restart the server.*drop each subscription, empty its tables/)

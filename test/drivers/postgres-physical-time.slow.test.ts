@@ -97,7 +97,7 @@ describe.each(['pgbackrest', 'basebackup'] as const)('%s', (engine) => {
   it('stops a restore in place at the same position', async () => {
     const live = bindInPlace(source.driver, source.artifacts, source.scratch())
     const confirm = await live.fingerprint()
-    await live.commit(base, confirm, (await live.stage(base, { to: beforeDrop.time })).staged)
+    await live.commit(base, confirm, (await live.stage(base, { time: beforeDrop.time })).staged)
     expect(await source.cluster.query(STATE)).toEqual(STATE_BEFORE_DROP)
   })
 

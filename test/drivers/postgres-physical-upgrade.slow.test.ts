@@ -109,7 +109,7 @@ describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newe
       await withRestoredInstance(source, before, { driver, to }, async (_, rows) => {
         expect(await rows('select note from orders order by 1')).toEqual([{ note: 'before' }, { note: 'kept' }])
       })
-      expect(await driver.pointInTime.plan({ latest: true }, [before, after])).toMatchObject({ label: after.reference?.label })
+      expect(await driver.pointInTime.plan({ endOfLog: true }, [before, after])).toMatchObject({ label: after.reference?.label })
     })
 
     it('the preflight check rejects restoring the old version in place of the new version', async () => {

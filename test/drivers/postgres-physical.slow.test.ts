@@ -309,7 +309,7 @@ describe('point-in-time recovery', () => {
     const before = await archived()
     const files = async () => (await readdir(source.root, { recursive: true })).filter((name) => name.startsWith('repo/archive')).sort()
     const listing = await files()
-    await withRestoredInstance(source, points.get('loaded') as Manifest, { to: { latest: true } }, async ({ stoppedAt }, rows) => {
+    await withRestoredInstance(source, points.get('loaded') as Manifest, { to: { endOfLog: true } }, async ({ stoppedAt }, rows) => {
       expect(stoppedAt?.paused).toBe(false)
       expect(Number((await rows('select count(*) as n from orders'))[0]?.n)).toBe(await count())
       await rows(`insert into orders (note) select repeat('x', 1000) from generate_series(1, 1000)`)
@@ -424,7 +424,7 @@ describe('point-in-time recovery', () => {
     await source.cluster.start()
     await source.cluster.query(`insert into orders (note) values ('after the raise')`)
     await source.driver.pointInTime.switchWal()
-    expect((await recovered({ latest: true })).count).toBe(await count())
+    expect((await recovered({ endOfLog: true })).count).toBe(await count())
   })
 
   test('reports both timelines after a promotion and can recover to each', async () => {
@@ -439,9 +439,9 @@ describe('point-in-time recovery', () => {
     await source.driver.pointInTime.switchWal()
     const { windows } = await source.driver.pointInTime.window()
     expect(windows.map(({ timeline }) => timeline)).toEqual([1, 2])
-    const plan = await source.driver.pointInTime.plan({ latest: true }, [])
+    const plan = await source.driver.pointInTime.plan({ endOfLog: true }, [])
     expect(plan.timeline).toBe(2)
-    expect((await recovered({ latest: true })).count).toBe(before + 1)
+    expect((await recovered({ endOfLog: true })).count).toBe(before + 1)
     const old = await recovered({ lsn: String(at?.lsn), timeline: 1 })
     expect(old).toMatchObject({ count: before, stoppedAt: { timeline: 1 } })
   })
@@ -460,7 +460,7 @@ describe('point-in-time recovery', () => {
       code: 'TARGET_OUT_OF_RANGE',
       message: expect.stringMatching(/1 WAL segments between .* are missing/),
     })
-    await expect(recovered({ latest: true })).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
+    await expect(recovered({ endOfLog: true })).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
   })
 })
 

@@ -306,7 +306,7 @@ describe('an event store', () => {
     )
   })
 
-  it.each([{ parts: ['lens_rel'], mode: 'replace' as const }, { toSequence: 3 }])(
+  it.each([{ parts: ['lens_rel'], mode: 'replace' as const }, { sequence: 3 }])(
     'is changed by a login without superuser rights (%j)',
     async (options) => {
       const live = inPlaceOf(driver())

@@ -99,7 +99,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
       windows: [{}, {}],
       gaps: [{ missing: last - first + 1, counts: 'entries' }],
     })
-    for (const to of [{ latest: true }, later])
+    for (const to of [{ endOfLog: true }, later])
       await expect(driver.pointInTime?.plan(to, [manifest])).rejects.toMatchObject({
         code: 'TARGET_OUT_OF_RANGE',
         message: expect.stringContaining(`entries ${first} to ${last}`),
@@ -172,11 +172,11 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     const places = async () => [shop, { ...shop, store: copy, replicaRepository: 'dr' }]
     const wiring = { source: 'orders', archive: async () => ({ ...shop, replicas: places }) }
     const named = openTestSource(raftDriver, source.config({ wal: { archive: 'shop' } }), wiring)
-    const { target, warnings } = await named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { latest: true } })
+    const { target, warnings } = await named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { endOfLog: true } })
     expect(warnings).toEqual([expect.stringMatching(/\.zst\.age has .*; it was read from dr$/)])
     await named.destroy({ dir: target.dir })
     await damage(copy)
-    await expect(named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { latest: true } })).rejects.toMatchObject({
+    await expect(named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { endOfLog: true } })).rejects.toMatchObject({
       code: 'INTEGRITY',
       object: key,
     })
@@ -210,7 +210,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     // Deleting one more segment makes recovery impossible.
     const [needle] = held.filter(({ name }) => !prunable.includes(name))
     await deleteWalFiles(shop, needle ? [needle] : [])
-    await expect(named.pointInTime?.plan({ latest: true }, [taken])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
+    await expect(named.pointInTime?.plan({ endOfLog: true }, [taken])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
   })
 
   it('a backup records the name of the WAL archive in its manifest', async () => {
@@ -274,7 +274,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     expect(await source.contents({ url: `http://${addr}` })).toBe(wanted.contents)
     await driver.destroy({ dir: instanceDir })
     // The replica may end before the original WAL does, so recovery to the latest entry causes a warning.
-    const end = await recover({ latest: true })
+    const end = await recover({ endOfLog: true })
     expect(end.notes).toBeUndefined()
     expect(end.warnings).toEqual([expect.stringContaining('read from its replica in dr')])
     await driver.destroy({ dir: instanceDir })
@@ -286,7 +286,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
   it('restores the live cluster in place only after a new archive is configured for later WAL', async () => {
     const live = driver.inPlace as InPlace
     const confirm = await live.fingerprint(contextFor())
-    const request = { context: contextFor(), manifest, artifacts: artifacts(), dir: scratch(), options: { to: wanted.time } }
+    const request = { context: contextFor(), manifest, artifacts: artifacts(), dir: scratch(), options: { time: wanted.time } }
     await expect(live.check(request, confirm)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: archive })
     const next = `${archive}-2`
     await mkdir(next)
@@ -310,7 +310,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     expect((await takePoint(moved, repository, nextRequest())).inventory?.['wal']).toEqual({ archive: next })
     const mixed = await takePoint(driver, repository, nextRequest())
     expect(mixed.warnings).toEqual([expect.stringContaining('Configure a new archive')])
-    await expect(driver.pointInTime?.plan({ latest: true }, [mixed])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
+    await expect(driver.pointInTime?.plan({ endOfLog: true }, [mixed])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
   })
 })
 

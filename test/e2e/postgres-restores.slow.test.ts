@@ -88,7 +88,7 @@ describe('an event store', { timeout: 300_000 }, () => {
   })
 
   it('is restored in place to a sequence number after a safety backup, and passes the baseline check', async () => {
-    const store = { ...LIVE, recoveryPoint: id, toSequence: 400 }
+    const store = { ...LIVE, recoveryPoint: id, sequence: 400 }
     const restored = await stack.run('restore', { ...store, confirm: await fingerprint() })
     expect(restored.safetyBackup).toMatch(/_pre_restore$/)
     expect(restored.warnings).toBeUndefined()

@@ -144,7 +144,7 @@ it('recovers to the end of the WAL from west if the WAL in east ends earlier', a
     await cluster.query(`insert into orders values ('b')`)
     await archiveWal()
   })
-  const recovered = await stack.run('pointInTimeRecovery', { source: 'shop', target: { latest: true }, switchWal: false })
+  const recovered = await stack.run('pointInTimeRecovery', { source: 'shop', target: { endOfLog: true }, switchWal: false })
   expect(recovered).toMatchObject({ repository: 'dr' })
   expect(await readAndDiscard(recovered)).toBe('a,b')
 })

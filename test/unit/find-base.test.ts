@@ -60,7 +60,7 @@ describe('base backup selection for a Raft cluster', () => {
     const refusal = { code: 'NOT_FOUND', message: expect.stringMatching(/^Cannot read the WAL of pages from any repository: /) }
     const next = (id: string) => expect.stringContaining(`: holdfast restore pages ${id} --repository dr; or wait`)
     await expect(find([{ to: 'dr', wal: false }])).rejects.toMatchObject({ ...refusal, next: next(OLD) })
-    await expect(find([{ to: 'dr', wal: false }], { latest: true })).rejects.toMatchObject({ ...refusal, next: next(YOUNG) })
+    await expect(find([{ to: 'dr', wal: false }], { endOfLog: true })).rejects.toMatchObject({ ...refusal, next: next(YOUNG) })
   })
 
   it('suggests a recovery point in the primary repository if only the WAL is lost', async () => {

@@ -76,7 +76,7 @@ describe('request validation', () => {
       inPlace: { check: async () => asked.push('check'), restoresProjections: () => false, postChecks: [] },
     })
     const { checkRestore } = createRestoreActivities({ ...services, driver, repositoryDriver: driver } as unknown as Services)
-    const options = { to: '2026-12-22T10:00:00Z' }
+    const options = { time: '2026-12-22T10:00:00Z' }
     await inActivity(() => checkRestore({ source: 'shop', id: 'x', target: 'in-place', confirm: 'east/1', options }))
     expect(asked).toEqual(['switchWal', 'check'])
   })
@@ -99,10 +99,10 @@ describe('request validation', () => {
         driver,
         repositoryDriver: driver,
       } as unknown as Services)
-      const options = { to: '2026-12-22T10:00:00Z' }
+      const options = { time: '2026-12-22T10:00:00Z' }
       expect(await refusalOf(() => inActivity(() => checkRestore({ source: 'photos', id: 'x', target, options })))).toMatchObject({
         code: 'INPUT_INVALID',
-        message: 'Cannot restore photos with "to": the bucket driver does not support this option',
+        message: 'Cannot restore photos with "time": the bucket driver does not support this option',
         next: `remove the option; supported options: ${target === 'in-place' ? 'parts, into, mode' : 'parts, skipDamaged'}`,
       })
     },

@@ -130,7 +130,7 @@ describe('a run fails before any activity and names the invalid input', () => {
       { source: 'orders', target: { time: '2026-01-15T12:00:00' } },
       'write a time with its offset',
     ],
-    ['two targets', 'pointInTimeRecovery', { source: 'orders', target: { lsn: '0/1', latest: true } }, 'specify exactly one of'],
+    ['two targets', 'pointInTimeRecovery', { source: 'orders', target: { lsn: '0/1', endOfLog: true } }, 'specify exactly one of'],
     ['an unknown mode', 'failover', { group: 'shop', mode: 'quick', reason: 'x', requestedBy: 'ana' }, 'at mode'],
     ['a person without a name', 'restore', { source: 'orders', recoveryPoint: 'latest', requestedBy: '' }, 'at requestedBy'],
     ['a version with a space', 'migrate', { source: 'orders', run: 'default', schemaVersion: '3 marker' }, 'at schemaVersion'],

@@ -16,7 +16,7 @@ beforeAll(async () => {
 })
 afterAll(async () => source?.destroy())
 
-const recover = (target: object = { latest: true }, tables = ['public.kept']) =>
+const recover = (target: object = { endOfLog: true }, tables = ['public.kept']) =>
   source.run<RecoveryReport & RunCompletion>('pointInTimeRecovery', { source: 'shop', target, tables })
 const discard = (instance: string, name = 'shop') => source.run<{ host?: string }>('discardInstance', { source: name, instance })
 const folderOf = ({ instance, host = '' }: { instance: string; host?: string }) => join(source.scratchDir, host, instance)
@@ -105,7 +105,7 @@ describe('while both sites are down', () => {
 
   test('a point-in-time recovery uses the archived WAL, and reports the skipped WAL switch and a missing table', async () => {
     await source.served(ALL_ROLES, async () => {
-      const copy = await recover({ latest: true }, ['nope', 'public.kept'])
+      const copy = await recover({ endOfLog: true }, ['nope', 'public.kept'])
       expect(copy).toMatchObject({ walSwitched: false, host: 'east', tables: [{ name: 'public.kept', rows: 500 }] })
       expect(copy).toMatchObject({ outcome: 'degraded', warnings: ['the restored database has no table nope'] })
       expect(await notes(copy.connection)).toBe(500)

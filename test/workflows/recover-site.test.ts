@@ -113,7 +113,7 @@ test('recovers a member with a WAL archive to the end of the WAL, and other memb
   const own: Fakes = {
     planSet: async () => ({
       members: [
-        { name: 'db', required: true, after: [], to: 'latest' },
+        { name: 'db', required: true, after: [], endOfLog: true },
         { name: 'graph', required: true, after: [] },
       ],
       parallel: 1,
@@ -126,7 +126,7 @@ test('recovers a member with a WAL archive to the end of the WAL, and other memb
   await stage.play(siteFakes([member('db'), member('graph')], [], own), async () => {
     await (await start()).result()
     expect(asked).toEqual([
-      ['db', { to: 'latest' }],
+      ['db', { endOfLog: true }],
       ['graph', undefined],
     ])
   })

@@ -232,9 +232,9 @@ test('the error of a failed restore includes the cleanup steps that failed', asy
     throw nonRetryableFailure('CONFIRM_MISMATCH', 'it is another one by now', 'look', { fingerprint: FINGERPRINT })
   }
   await stage.play(sourceFakes({ commitRestore, rollBackRestore }), async () => {
-    const end = await awaitFailureDetails((await restore({ ...LIVE, to: 'latest' })).result())
+    const end = await awaitFailureDetails((await restore({ ...LIVE, endOfLog: true })).result())
     expect(end.message).toContain('it is another one by now. Rollback failed: rollBackRestore: no route to the server')
-    expect(end.next).toBe('holdfast restore orders latest --in-place --to latest')
+    expect(end.next).toBe('holdfast restore orders latest --in-place --end-of-log')
   })
 })
 
@@ -268,7 +268,7 @@ test('a point-in-time recovery keeps its instance and ends as degraded if a requ
   const warnings = ['the restored database has no table nope']
   const recoverToPoint = async () => ({ stoppedAt: { time: '2026-01-15T12:00:00Z' }, tables: [], warnings })
   await stage.play(sourceFakes({ recoverToPoint }), async () => {
-    const run = await start('pointInTimeRecovery', { target: { latest: true }, tables: ['nope'] })
+    const run = await start('pointInTimeRecovery', { target: { endOfLog: true }, tables: ['nope'] })
     expect(await run.result()).toMatchObject({ outcome: 'degraded', warnings })
     expect(await outcomeOf(run)).toBe('degraded')
     expect(stage.ran).not.toContain('discardInstance')

@@ -29,13 +29,12 @@ test('a restore in place with a wrong confirmation suggests the command that pre
       parts: ['a.txt', 'of ana'],
       into: 'other/deep/',
       mode: 'replace',
-      to: 'latest',
-      toSequence: 12,
+      sequence: 12,
       repository: 'dr',
       safetyBackup: false,
     }
     const { next, message } = await awaitFailureDetails((await restore({ ...LIVE, confirm: 'other', ...chosen })).result())
-    const command = `holdfast restore orders latest --in-place --part a.txt --part 'of ana' --into other/deep/ --mode replace --to latest --to-sequence 12 --repository dr --no-safety-backup`
+    const command = `holdfast restore orders latest --in-place --part a.txt --part 'of ana' --into other/deep/ --mode replace --sequence 12 --repository dr --no-safety-backup`
     expect(next).toBe(command)
     expect(message).toBe(`confirm is "other", the live target is ${FINGERPRINT}. Next: ${command}`)
     expect(await awaitFailureDetails((await restore({ ...LIVE, confirm: 'other' })).result())).toMatchObject({

@@ -144,8 +144,7 @@ async function testSource(drill: RestoreDrill, choice: DrillChoice, liveServerHi
 async function restoreSource(drill: RestoreDrill, { source, id = '', replaysWal, moment }: DrillChoice): Promise<RestoredSource> {
   const { request, settings, skipped } = drill
   const { scenario } = settings
-  if (!moment)
-    return runChild('restore', source, { ...request, source, scenario, recoveryPoint: id, to: replaysWal ? 'latest' : undefined })
+  if (!moment) return runChild('restore', source, { ...request, source, scenario, recoveryPoint: id, endOfLog: replaysWal || undefined })
   const input = { source, scenario, reason: request.reason, switchWal: false }
   try {
     return await runChild('pointInTimeRecovery', source, { ...input, target: moment })
@@ -153,7 +152,7 @@ async function restoreSource(drill: RestoreDrill, { source, id = '', replaysWal,
     // PostgreSQL recognizes a target time only by a later commit, which the archive of a quiet database may not have.
     if (rootFailure(error).code !== 'TARGET_NOT_REACHED') throw error
     skipped.push(`${source} was restored to the end of its WAL archive, because replay found no commit after ${moment.time}`)
-    return runChild('pointInTimeRecovery', `${source}-latest`, { ...input, target: { latest: true, timeline: moment.timeline } })
+    return runChild('pointInTimeRecovery', `${source}-latest`, { ...input, target: { endOfLog: true, timeline: moment.timeline } })
   }
 }
 

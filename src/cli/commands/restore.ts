@@ -35,8 +35,6 @@ interface RestoreCommandOptions {
   relatedTables: boolean
   part?: string[]
   mode?: string
-  to?: string
-  toSequence?: number
   skipDamaged?: true
   time?: string
   lsn?: string
@@ -67,8 +65,6 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--part <name>', 'restore only this part, such as a file, a collection or a schema; repeatable', collectRepeated)
     .option('--into <target>', 'folder, name or new table to restore into; with --offline, a new folder')
     .addOption(new Option('--mode <mode>', 'refuse existing data (empty), replace it, or add to it (upsert)').choices(MODES))
-    .option('--to <time>', 'then replay the WAL up to this time, or "latest"; if the driver supports it')
-    .option('--to-sequence <number>', 'omit the events after this one; if the driver supports it', Number)
     .option('--skip-damaged', 'restore the intact files or objects of a damaged backup; list the rest')
     .option('--repository <name>', 'read from this repository; with --offline, also a URL such as s3://bucket/prefix')
     .option(...AS_OF_OPTION)
@@ -76,7 +72,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .option(...SCENARIO_OPTION)
     .option(...REASON_OPTION)
     .addOption(byOption())
-    .optionsGroup('Point-in-time recovery to a new instance (choose one target):')
+    .optionsGroup('Point-in-time recovery (choose one target):')
     .option('--time <time>', 'recover to this time, such as 2026-01-15T12:00:00Z')
     .option('--lsn <lsn>', 'recover to this WAL position, such as 16/B374D848')
     .option('--xid <xid>', 'recover to this transaction')
@@ -106,7 +102,9 @@ export function addRestoreCommands(program: CliCommand): void {
 
 const MODES = ['empty', 'replace', 'upsert']
 const TARGET_FLAGS = ['--time', '--lsn', '--xid', '--restore-point', '--sequence', '--end-of-log']
-const DRIVER_FLAGS = ['--part', '--mode', '--to', '--to-sequence', '--skip-damaged']
+/** The flags of a recovery that cannot start from a named recovery point or run in place. */
+const NEW_INSTANCE_FLAGS = ['--lsn', '--xid', '--restore-point', '--timeline']
+const DRIVER_FLAGS = ['--part', '--mode', '--skip-damaged']
 
 /** Maps each `restore` flag that is valid only together with another flag to that other flag. */
 const REQUIRED_FLAGS = {
@@ -144,10 +142,13 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, { recoveryP
       'add --offline, or choose a repository of holdfast.yaml that has replicas of the source',
     )
 
-  if (target) {
-    refuseCombination(target, ['--in-place'], '. To roll back in place, name an earlier recovery point and use --to or --to-sequence')
+  if (target && (recoveryPoint !== undefined || used.has('--in-place'))) {
+    const start = used.has('--in-place') ? '--in-place' : 'a recovery point'
+    refuseCombination(start, NEW_INSTANCE_FLAGS, '. Such a restore can stop at --time, --sequence or --end-of-log')
+    const flag = ['--table', '--offline'].find((candidate) => used.has(candidate))
+    if (flag) throw refuse(target, `cannot be combined with both a recovery point and ${flag}`, `leave ${recoveryPoint} out`)
+  } else if (target) {
     refuseCombination(target, table || used.has('--offline') ? DRIVER_FLAGS : [...DRIVER_FLAGS, '--into'])
-    if (recoveryPoint !== undefined) throw refuse(target, 'cannot be combined with a recovery point', `leave ${recoveryPoint} out`)
   } else if (used.has('--timeline')) throw refuse('--timeline', 'needs --time', 'add --time or another target, or leave --timeline out')
 
   for (const [flag, required] of Object.entries(REQUIRED_FLAGS))
@@ -162,23 +163,25 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, { recoveryP
 }
 
 /** Returns the target of a point-in-time recovery, or undefined if no option sets one. */
-function getRecoveryTarget({ time, lsn, xid, restorePoint: name, sequence, endOfLog: latest, timeline }: RestoreCommandOptions) {
-  const target = { time, lsn, xid, name, sequence, latest, timeline }
-  return Object.values(target).some((value) => value !== undefined) ? target : undefined
+function getRecoveryTarget({ time, lsn, xid, restorePoint: name, sequence, endOfLog, timeline }: RestoreCommandOptions) {
+  const target = { time, lsn, xid, name, sequence, endOfLog, timeline }
+  const given = Object.entries(target).filter(([, value]) => value !== undefined)
+  return given.length > 0 ? (Object.fromEntries(given) as Partial<typeof target>) : undefined
 }
 
 /** Returns the workflow that performs the restore, and its input. */
 function selectRestoreWorkflow(options: RestoreCommandOptions) {
   const { source, repository, asOf, scenario, table: tables } = options
   const recoveryTarget = getRecoveryTarget(options)
-  if (recoveryTarget) return ['pointInTimeRecovery', { source, repository, asOf, scenario, tables, target: recoveryTarget }] as const
+  if (recoveryTarget && options.recoveryPoint === undefined && !options.inPlace)
+    return ['pointInTimeRecovery', { source, repository, asOf, scenario, tables, target: recoveryTarget }] as const
 
-  const { recoveryPoint = 'latest', requestedBy, reason, confirm, safetyBackup, part: parts, mode, to, toSequence, skipDamaged } = options
+  const { recoveryPoint = 'latest', requestedBy, reason, confirm, safetyBackup, part: parts, mode, skipDamaged } = options
   const target = options.inPlace ? 'in-place' : 'new-instance'
   const relatedTables = options.relatedTables && options.into === undefined
   const scope = tables
     ? { tables, relatedTables }
-    : { parts, into: options.into, mode, to, toSequence, skipDamaged, credentials: options.credentials }
+    : { parts, into: options.into, mode, ...recoveryTarget, skipDamaged, credentials: options.credentials }
   return [
     'restore',
     { source, repository, asOf, scenario, recoveryPoint, requestedBy, reason, target, confirm, safetyBackup, ...scope },

@@ -40,7 +40,7 @@ const databaseDriver: Driver<LogicalSourceConfig> = {
 
 const createEventStoreDriver = ({ table, outbox, watermarks }: EventsConfig): Driver<EventStoreConfig> => ({
   ...common,
-  restoreOptions: ['toSequence'],
+  restoreOptions: ['sequence'],
   partsHint: 'lenses',
   preflight: preflightEventStore,
   backup: backUpEventStore,

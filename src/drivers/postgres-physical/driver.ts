@@ -28,7 +28,7 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
   const { binDir } = config
   return {
     ...engine.capabilities,
-    restoreOptions: ['to'],
+    restoreOptions: ['time', 'endOfLog'],
     isIncremental: true,
     startsServers: true,
     programs: () => [

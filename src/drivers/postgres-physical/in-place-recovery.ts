@@ -2,7 +2,7 @@
 import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { hasErrorCode } from '../../core/errors.ts'
-import { describeTarget, isInTimelineHistory } from '../../core/pitr-plan.ts'
+import { describeTarget, isInTimelineHistory, toWalTarget } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
 import { listBranchTimelines, newestSegment, type WalArchiveListing } from '../../core/wal-lsns.ts'
 import { giveToPostgres, SCRATCH_SETTINGS_FILE } from '../../postgres/isolated-instance.ts'
@@ -14,7 +14,7 @@ import { preferBundledWal } from './bundled-wal.ts'
 import type { WalArchive } from './engine.ts'
 import { pitrBaseFromManifest } from './pitr-bases.ts'
 import { getTablespaceSettings, type RecoveryStop, recoverySettings, type TargetTimeline } from './recovery-settings.ts'
-import { planReplay, RESTORED_SETTINGS, toRestoreTarget, toTargetTimeline } from './restore.ts'
+import { planReplay, RESTORED_SETTINGS, toTargetTimeline } from './restore.ts'
 
 /** The position and timeline at which a server stops WAL replay. */
 interface Recovery {
@@ -33,15 +33,15 @@ export interface InPlaceRecoveryTarget {
   stagingTarget?: ReplayStopTarget
   /**
    * The recovery settings for the live server, which continues WAL replay after its data directory was replaced. Set only for the target
-   * `latest`. For other targets, a temporary server has already replayed all required WAL.
+   * `endOfLog`. For other targets, a temporary server has already replayed all required WAL.
    */
   liveRecovery?: Recovery
-  /** The newest WAL segment in the archive, which the live server must reach. Set only for the target `latest`. */
+  /** The newest WAL segment in the archive, which the live server must reach. Set only for the target `endOfLog`. */
   lastSegment?: { name: string; timeline: number; segmentBytes: number }
 }
 
 /**
- * Determines how far a restore in place replays WAL. Without the option `to`, replay stops at the end of the backup.
+ * Determines how far a restore in place replays WAL. Without a target, replay stops at the end of the backup.
  * @throws TARGET_OUT_OF_RANGE if the backup and the archive cannot reach the target.
  * @throws TARGET_AMBIGUOUS if no single timeline can be chosen.
  */
@@ -50,9 +50,9 @@ export async function planInPlaceRecovery(
   { manifest, options }: Pick<RestoreJob<unknown>, 'manifest' | 'options'>,
 ): Promise<InPlaceRecoveryTarget> {
   const listing = await archive.archive(manifest.consistency.systemId)
-  const to = toRestoreTarget(options)
+  const to = toWalTarget(options)
   if (!to) return { description: `the end of ${manifest.id}, without later writes` }
-  if (!to.latest) {
+  if (!to.endOfLog) {
     const stagingTarget = { ...to, timeline: selectTimeline(listing, manifest, to) }
     return { description: describeTarget(stagingTarget), stagingTarget }
   }

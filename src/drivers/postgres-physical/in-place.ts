@@ -74,7 +74,7 @@ export interface StagedCluster extends StagedDirectory {
 
 /** Creates the steps of a restore in place for the given backup engine (pgBackRest or pg_basebackup). */
 export const createInPlace = (engine: PhysicalEngine): InPlace<PhysicalSourceConfig, StagedCluster> => ({
-  restoreOptions: ['to'],
+  restoreOptions: ['time', 'endOfLog'],
   identify,
   check: (job) => check(engine, job),
   diff: estimateLoss,
@@ -223,7 +223,7 @@ async function commit(
     ...(await describeReplicationEffects(keptAs, job.connection)),
     subscriptionNote,
   ].filter((note) => typeof note === 'string')
-  const dataTime = started && 'lsn' in started && job.options.to === 'latest' && (await readLastReplayedCommit(job.connection))
+  const dataTime = started && 'lsn' in started && job.options.endOfLog && (await readLastReplayedCommit(job.connection))
   return { database: dataDir, ...(dataTime && { dataTime }), keptAs, notes, warnings: warnings.length > 0 ? warnings : undefined }
 }
 

@@ -70,7 +70,7 @@ export function selectBaseAcrossSystems(
 ): PitrChoice {
   const failures: unknown[] = []
   // `latest` always uses the newest system identifier. Other targets may be earlier than a major upgrade.
-  for (const { archive, bases } of target.latest ? systems.slice(0, 1) : systems) {
+  for (const { archive, bases } of target.endOfLog ? systems.slice(0, 1) : systems) {
     try {
       return choosePitrBase(bases, target, archive)
     } catch (error) {

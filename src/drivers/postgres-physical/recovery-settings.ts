@@ -32,7 +32,7 @@ function targetSettings(stop: RecoveryStop): Record<string, string> {
   if (stop.lsn !== undefined) return { recovery_target_lsn: stop.lsn, recovery_target_inclusive: 'off' }
   if (stop.xid !== undefined) return { recovery_target_xid: stop.xid }
   if (stop.name !== undefined) return { recovery_target_name: stop.name }
-  if (stop.latest) return {}
+  if (stop.endOfLog) return {}
   throw errors.inputInvalid('the target has no lsn, xid, name or latest', { object: 'target' })
 }
 

@@ -3,7 +3,7 @@ import { chmod, copyFile, rename, stat, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { omittedNames } from '../../core/omissions.ts'
-import { choosePitrBase, describeTarget, parseRecoveryTarget } from '../../core/pitr-plan.ts'
+import { choosePitrBase, describeTarget, parseRecoveryTarget, toWalTarget } from '../../core/pitr-plan.ts'
 import type { Manifest, Omission } from '../../core/records.ts'
 import { newestSegment, parseLsn, segmentName, segmentNumberBefore, timelineAt, type WalArchiveListing } from '../../core/wal-lsns.ts'
 import { formatConnection, withClient } from '../../postgres/client.ts'
@@ -22,7 +22,7 @@ import { findBinDir, parseMajorVersion, readProgramVersion } from '../../postgre
 import { configureScratchInstance } from '../../postgres/scratch-settings.ts'
 import { listPhysicalOmissions } from '../../postgres/table-selection.ts'
 import { SCRATCH_USER } from '../../process/launch.ts'
-import type { DriverRestoreOptions, ReplayStopTarget, RestoredInstance, RestoreJob, RestoreOutput } from '../job.ts'
+import type { ReplayStopTarget, RestoredInstance, RestoreJob, RestoreOutput } from '../job.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
 import { installWalRequestScript, serveWal, walRequestCommand, walRequestDir } from './basebackup/serve-wal.ts'
 import { downloadBundledWal, hasBundledWal, preferBundledWal } from './bundled-wal.ts'
@@ -73,7 +73,7 @@ export const STOP_FILE = 'holdfast-stop.json'
  * @throws INTEGRITY if the backup differs from its manifest or replay fails.
  */
 export async function restore(engine: PhysicalEngine, job: PhysicalRestoreJob): Promise<RestoreOutput> {
-  const stopAt = job.stopAt ?? toRestoreTarget(job.options)
+  const stopAt = job.stopAt ?? toWalTarget(job.options)
   if (stopAt) parseRecoveryTarget(stopAt)
   const { target, stoppedAt, setup } = await restoreAndReplay({ ...job, stopAt }, await engine.openBackup(job, stopAt !== undefined))
   const warnings = [...setup.warnings, ...(await listRestoreWarnings(target.connection))]
@@ -96,12 +96,6 @@ export const listRestoreWarnings = (connection: string): Promise<string[]> =>
 /** Returns a note that names the unlogged tables, which are the only omissions of a physical backup. Empty if there are none. */
 export const describeEmptyTables = (omissions: readonly Omission[] = []): string[] =>
   omissions.map((omission) => `unlogged tables are empty after a physical restore: ${omittedNames(omission)}`)
-
-/** Converts the `to` option of a restore to a target. */
-export function toRestoreTarget({ to }: DriverRestoreOptions): ReplayStopTarget | undefined {
-  if (to === undefined) return undefined
-  return to === 'latest' ? { latest: true } : { time: to }
-}
 
 /**
  * Returns the directory of the PostgreSQL programs for a restored instance.
@@ -252,7 +246,7 @@ async function replay(
     await writeAutoConf(dataDir, { ...RESTORED_INSTANCE_SETTINGS, ...recovery, ...raised }, SCRATCH_USER)
     const readLog = followLog(logFile, restarts === 0 ? 0 : (await stat(logFile)).size)
     const outcome = await startInstance({ dataDir, binDir, mounts, logFile, timeoutMs: REPLAY_TIMEOUT_MS, signal: job.signal }).then(
-      () => awaitReplayStop({ dataDir, connection, readLog, isUnbounded: job.stopAt?.latest === true }, job),
+      () => awaitReplayStop({ dataDir, connection, readLog, isUnbounded: job.stopAt?.endOfLog === true }, job),
       async (error: unknown) => {
         const log = await readLog()
         if (Object.keys(log.raised).length > 0) return { raised: log.raised }
@@ -286,7 +280,7 @@ function requireTargetReached(stopped: ReplayStopPosition, to: ReplayStopTarget,
     })
   // PostgreSQL treats a network failure of `restore_command` as the end of the archive.
   const lastReplayed = /[0-9A-F]{24}/.exec(stopped.reason)?.[0] ?? ''
-  if (to.latest && newest && lastReplayed < newest)
+  if (to.endOfLog && newest && lastReplayed < newest)
     throw errors.targetNotReached(`replay ended ${stopped.reason}, before the end of the archive: ${newest}`, {
       object: newest,
       retryable: true,

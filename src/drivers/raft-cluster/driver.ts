@@ -24,7 +24,7 @@ export const driver = ({ wal, keepSnapshots }: RaftClusterConfig): Driver<RaftCl
   restore,
   verify,
   inPlace,
-  restoreOptions: ['to'],
+  restoreOptions: ['time', 'endOfLog'],
   startsServers: true,
   programs: () => [
     { program: 'tar', purpose: 'unpacks snapshots' },

@@ -3,6 +3,7 @@ import { rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
+import { type RecoveryTargetSpec, toWalTarget } from '../../core/pitr-plan.ts'
 import { startChain } from '../../process/pipeline.ts'
 import type { InPlace } from '../driver.ts'
 import { readPart } from '../kit/manifest.ts'
@@ -34,10 +35,10 @@ import {
 import type { RaftClusterConfig } from './config.ts'
 import { provisionNodes, requireService } from './node-lifecycle.ts'
 import { replaceCluster, rollBackCommit, type StagedData } from './replace-cluster.ts'
-import { localWalDir, planReplay, replayWal, requireNewArchive, toStopTarget } from './wal.ts'
+import { localWalDir, planReplay, replayWal, requireNewArchive } from './wal.ts'
 
 export const inPlace: InPlace<RaftClusterConfig, StagedData> = {
-  restoreOptions: ['to'],
+  restoreOptions: ['time', 'endOfLog'],
 
   /**
    * Returns an identifier of the live cluster (its fingerprint), which the operator must enter to confirm that the cluster may be
@@ -56,7 +57,8 @@ export const inPlace: InPlace<RaftClusterConfig, StagedData> = {
     const nodes = listNodes(job)
     // A node that keeps running would rejoin with its old data.
     for (const node of nodes) requireService(node)
-    if (options.to !== undefined) await planReplay(job, toStopTarget(options.to), manifest)
+    const target = toWalTarget(options)
+    if (target) await planReplay(job, target, manifest)
     await requireNewArchive(job, manifest)
     for (const node of await listReachableNodes(job)) await requireSameFileSystem(node)
     if (await awaitsProvisioning(nodes[0])) return
@@ -75,7 +77,8 @@ export const inPlace: InPlace<RaftClusterConfig, StagedData> = {
     // Use a new directory in each attempt, so that a stale attempt cannot write to this attempt's data.
     const dir = `${stagingPrefix(node, manifest)}${crypto.randomUUID().slice(0, 8)}`
     await unpackAndCheck(job, node, dir)
-    if (options.to !== undefined) await replayWalOnNode(job, node, dir, options.to)
+    const target = toWalTarget(options)
+    if (target) await replayWalOnNode(job, node, dir, target)
     await runOnNode(node, setOwnerScript(node, dir), sh`sync -f ${dir}`)
     return { database: manifest.source, staged: { node: node.name, dir }, bytes: manifest.sizeBytes }
   },
@@ -146,7 +149,7 @@ async function unpackAndCheck(job: RaftRestoreJob, node: RaftNode, dir: string):
 }
 
 /** Copies the WAL segments to the node and replays them offline on the staging directory. */
-async function replayWalOnNode(job: RaftRestoreJob, node: RaftNode, dataDir: string, to: string): Promise<void> {
+async function replayWalOnNode(job: RaftRestoreJob, node: RaftNode, dataDir: string, to: RecoveryTargetSpec): Promise<void> {
   const walDir = `${dataDir}-wal`
   const copySegments = async () => {
     const tar = { program: 'tar', args: ['--create', '--file=-', `--directory=${localWalDir(job.dir)}`, '.'] }
@@ -155,7 +158,7 @@ async function replayWalOnNode(job: RaftRestoreJob, node: RaftNode, dataDir: str
     await chain.done
   }
   await rm(localWalDir(job.dir), { recursive: true, force: true })
-  await replayWal(job, toStopTarget(to), { dataDir, walDir, prepare: copySegments, run: (command) => runLongOnNode(node, sh`${command}`) })
+  await replayWal(job, to, { dataDir, walDir, prepare: copySegments, run: (command) => runLongOnNode(node, sh`${command}`) })
   await runOnNode(node, sh`rm -rf -- ${walDir}`)
 }
 

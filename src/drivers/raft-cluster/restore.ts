@@ -1,6 +1,7 @@
 /** Restores a recovery point to a local data directory and, if `scratch` is configured, starts a node on a copy of it. */
 import { join } from 'node:path'
 import { hasErrorCode } from '../../core/errors.ts'
+import { toWalTarget } from '../../core/pitr-plan.ts'
 import { run } from '../../process/run.ts'
 import type { RestoreOutput } from '../job.ts'
 import {
@@ -14,11 +15,11 @@ import {
 } from './artifacts.ts'
 import { buildOfflineCommand, listNodes, sh, toCommand } from './client.ts'
 import { addressFilePath, copyForScratchNode, describeLocalNode, startScratchNode } from './scratch.ts'
-import { localWalDir, replayWal, toStopTarget } from './wal.ts'
+import { localWalDir, replayWal } from './wal.ts'
 
 export async function restore(job: RaftRestoreJob): Promise<RestoreOutput> {
   const { config, dir, manifest, options, signal } = job
-  const to = job.stopAt ?? (options.to === undefined ? undefined : toStopTarget(options.to))
+  const to = job.stopAt ?? toWalTarget(options)
   job.onProgress({ phase: 'restore', bytes: 0, totalBytes: manifest.sizeBytes })
   await unpackState(job, describeLocalNode(job), restoredDataDir(dir))
   job.onProgress({ phase: 'configuration' })

@@ -154,7 +154,7 @@ interface WalReplayPlan extends SegmentChain {
 }
 
 /**
- * Selects the archived WAL segments to replay on top of a recovery point, in order to reach the target `to` (a time or `latest`).
+ * Selects the archived WAL segments to replay on top of a recovery point, in order to reach the target `to` (a time or `endOfLog`).
  * @throws TARGET_OUT_OF_RANGE if the recovery point is newer than the target, or if the archive has a gap that may precede the target.
  */
 export async function planReplay(source: RaftSource, to: ReplayStopTarget, manifest: Manifest): Promise<WalReplayPlan> {
@@ -210,7 +210,7 @@ export async function selectBaseBackup(source: RaftSource, to: ReplayStopTarget,
   const current = requireCurrentArchive(source.config)
   // `latest` refers to the current history, so the recovery point must use the current archive.
   const [newest] = manifests
-    .filter((manifest) => (to.latest ? getRecordedArchive(manifest) === current : getRecordedArchive(manifest) !== undefined))
+    .filter((manifest) => (to.endOfLog ? getRecordedArchive(manifest) === current : getRecordedArchive(manifest) !== undefined))
     .filter(({ consistency }) => Date.parse(consistency.time) <= until)
     .sort((a, b) => Date.parse(b.consistency.time) - Date.parse(a.consistency.time))
   if (newest) {
@@ -225,7 +225,7 @@ export async function selectBaseBackup(source: RaftSource, to: ReplayStopTarget,
 }
 
 function requireTimeOrLatest(to: ReplayStopTarget): void {
-  if (to.time !== undefined || to.latest) return
+  if (to.time !== undefined || to.endOfLog) return
   throw errors.inputInvalid('Cannot recover to this target: Raft WAL can be replayed only to a time or to its end', {
     object: Object.keys(to)[0] ?? 'target',
     next: 'use --time, like --time 2026-01-15T12:00:00Z, or --end-of-log',
@@ -309,9 +309,6 @@ export async function markRestored(job: RaftRestoreJob): Promise<void> {
   if (old !== undefined) for (const node of listNodes(job)) await writeNodeFile(node, restoreMarkerPath(node), `${old}\n`)
 }
 
-/** Converts the restore option `to`, which is a timestamp or `latest`, into the target at which WAL replay stops. */
-export const toStopTarget = (to: string): ReplayStopTarget => (to === 'latest' ? { latest: true } : { time: to })
-
 /** A timestamp later than every WAL entry. It is used as the target to replay all of the WAL. */
 const END_OF_TIME = '9999-12-31T23:59:59Z'
 
@@ -374,7 +371,7 @@ function requireCompleteUntil({ archive, gap, segments, through, completeUntil }
   const end = segments.length > 0 ? `, last written at ${completeUntil.toISOString()}` : ''
   throw errors.targetNotReached(`the archive ${archive.name} ends with entry ${through}${end}; later writes up to ${time} may be missing`, {
     object: id,
-    next: 'wait until the WAL is archived, choose an earlier time, or use "latest" to replay all archived WAL',
+    next: 'wait until the WAL is archived, choose an earlier time, or use --end-of-log to replay all archived WAL',
   })
 }
 

@@ -92,6 +92,8 @@ describe('invalid arguments', () => {
     [['verify', 'orders', '--depth', 'deep'], 'verifyRestore'],
     [['restore', 'orders', '--time', '2026-01-15 12:00'], 'pointInTimeRecovery'],
     [['restore', 'orders', '--end-of-log', '--xid', '7'], 'pointInTimeRecovery'],
+    [['restore', 'orders', 'latest', '--time', '2026-01-15 12:00'], 'restore'],
+    [['restore', 'orders', '--in-place', '--end-of-log', '--sequence', '7'], 'restore'],
     [['failover', 'orders', '--reason', 'x', '--failed-at', 'noon'], 'failover'],
   ] as const)('%j are refused before connecting to a server, with a valid example', async (args, type) => {
     const { code, stderr } = await holdfast('--json', ...NOWHERE, ...args)
@@ -114,10 +116,12 @@ describe('invalid arguments', () => {
     [['--offline', '--part', 'x'], '--part cannot be combined with --offline, which restores the whole recovery point'],
     [['--repository', 'folder:/b'], '--repository needs --offline'],
     [['--timeline', '2'], '--timeline needs --time'],
-    [['--time', '2026-01-15T12:00:00Z', '--in-place'], '--in-place cannot be combined with --time'],
+    [['--lsn', '0/1', '--in-place'], '--lsn cannot be combined with --in-place'],
+    [['latest', '--end-of-log', '--timeline', '2'], '--timeline cannot be combined with a recovery point'],
     [['--lsn', '0/1', '--part', 'x'], '--part cannot be combined with --lsn'],
     [['--xid', '7', '--into', 'x'], '--into cannot be combined with --xid'],
-    [['20260115_120000_manual', '--end-of-log'], '--end-of-log cannot be combined with a recovery point'],
+    [['latest', '--end-of-log', '--table', 'a'], '--end-of-log cannot be combined with both a recovery point and --table'],
+    [['latest', '--end-of-log', '--offline'], '--end-of-log cannot be combined with both a recovery point and --offline'],
     [['--offline', '--sequence', '0'], '--sequence cannot be combined with --offline, which restores the whole recovery point'],
     [['--identity', 'i'], '--identity needs --offline'],
     [['--public-key', 'a=YQ=='], '--public-key needs --offline'],

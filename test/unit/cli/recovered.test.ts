@@ -5,7 +5,7 @@ it('a recovery report prints runnable commands, and only a warning for a table t
   const copyBack = 'holdfast instance copy-back shop pitr-1 --table public.kept'
   const lines = formatRecoveryReport({
     source: 'shop',
-    target: { latest: true },
+    target: { endOfLog: true },
     database: 'shop',
     walSwitched: true,
     instance: 'pitr-1',

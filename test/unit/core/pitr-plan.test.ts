@@ -39,7 +39,7 @@ describe('choosing a base backup', () => {
     expect(choosePitrBase(bases, { time: at(10) }, whole)).toMatchObject({ label: 'b', timeline: 1 })
     expect(choosePitrBase(bases, { lsn: lsn(8) }, whole).label).toBe('b')
     expect(choosePitrBase(bases, { lsn: lsn(8, 0x80) }, whole).label).toBe('a')
-    expect(choosePitrBase(bases, { latest: true }, whole).label).toBe('c')
+    expect(choosePitrBase(bases, { endOfLog: true }, whole).label).toBe('c')
   })
 
   test('skips a backup that ended in the same second as the target', () => {
@@ -90,12 +90,12 @@ describe('unreachable targets', () => {
 
   test('a WAL gap makes later targets unreachable until the next base backup', () => {
     const holed = archive({ 1: [...upTo(2, 9), ...upTo(12, 20)] })
-    expect(() => choosePitrBase([base('a', 3)], { latest: true }, holed)).toThrow(
+    expect(() => choosePitrBase([base('a', 3)], { endOfLog: true }, holed)).toThrow(
       refused('TARGET_OUT_OF_RANGE', /2 WAL segments between 000000010000000000000009 and 00000001000000000000000C are missing/),
     )
     expect(() => choosePitrBase([base('a', 3)], { lsn: lsn(13) }, holed)).toThrow(refused('TARGET_OUT_OF_RANGE'))
     expect(choosePitrBase([base('a', 3)], { lsn: lsn(9) }, holed).label).toBe('a')
-    expect(choosePitrBase([base('a', 3), base('b', 14)], { latest: true }, holed).label).toBe('b')
+    expect(choosePitrBase([base('a', 3), base('b', 14)], { endOfLog: true }, holed).label).toBe('b')
     expect(() => choosePitrBase([base('a', 3), base('b', 14)], { lsn: lsn(13) }, holed)).toThrow(refused('TARGET_OUT_OF_RANGE'))
   })
 
@@ -139,7 +139,7 @@ describe('unreachable targets', () => {
       { time: '2026-01-01T00:05:00' },
       { time: '2026-01-01 00:05:00+00' },
       {},
-      { lsn: '0/1', latest: true },
+      { lsn: '0/1', endOfLog: true },
       { xid: 'x' },
     ]) {
       expect(() => choosePitrBase([base('a', 3)], target, archive({ 1: upTo(2, 9) }))).toThrow(refused('INPUT_INVALID'))
@@ -147,10 +147,10 @@ describe('unreachable targets', () => {
   })
 
   test('backups of another database system are not used', () => {
-    expect(() => choosePitrBase([base('a', 3)], { latest: true }, archive({ 1: upTo(2, 9) }), { systemId: 'other' })).toThrow(
+    expect(() => choosePitrBase([base('a', 3)], { endOfLog: true }, archive({ 1: upTo(2, 9) }), { systemId: 'other' })).toThrow(
       refused('TARGET_AMBIGUOUS'),
     )
-    expect(() => choosePitrBase([], { latest: true }, archive({}))).toThrow(refused('NOT_FOUND'))
+    expect(() => choosePitrBase([], { endOfLog: true }, archive({}))).toThrow(refused('NOT_FOUND'))
   })
 })
 
@@ -160,10 +160,10 @@ describe('forked timelines', () => {
   const bases = [base('a', 3), base('old', 12), base('new', 12, { timeline: 2 })]
 
   test('a target after the fork requires a timeline if the old timeline continued', () => {
-    for (const target of [{ latest: true }, { lsn: lsn(13) }, { time: at(13) }]) {
+    for (const target of [{ endOfLog: true }, { lsn: lsn(13) }, { time: at(13) }]) {
       expect(() => choosePitrBase(bases, target, forked)).toThrow(refused('TARGET_AMBIGUOUS', /timelines 1 and 2/))
     }
-    expect(choosePitrBase(bases, { latest: true, timeline: 2 }, forked)).toMatchObject({ label: 'new', timeline: 2 })
+    expect(choosePitrBase(bases, { endOfLog: true, timeline: 2 }, forked)).toMatchObject({ label: 'new', timeline: 2 })
     expect(choosePitrBase(bases, { lsn: lsn(13), timeline: 1 }, forked)).toMatchObject({ label: 'old', timeline: 1 })
   })
 
@@ -183,7 +183,7 @@ describe('forked timelines', () => {
 
   test('after a clean switchover, recovery follows the new timeline automatically', () => {
     const clean = archive({ 1: upTo(2, 9), 2: upTo(10, 16) }, history)
-    expect(choosePitrBase([base('a', 3)], { latest: true }, clean)).toMatchObject({ label: 'a', timeline: 2 })
+    expect(choosePitrBase([base('a', 3)], { endOfLog: true }, clean)).toMatchObject({ label: 'a', timeline: 2 })
     expect(computePitrWindows(clean, [base('a', 3)]).windows.map(({ timeline }) => timeline)).toEqual([1, 2])
   })
 

@@ -34,13 +34,13 @@ import { listBaselineCommands, runCheckCommand } from './verify.ts'
  * database in one transaction.
  */
 export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
-  restoreOptions: ['parts', 'mode', 'toSequence'],
+  restoreOptions: ['parts', 'mode', 'sequence'],
   identify: databaseInPlace.identify,
   diff: databaseInPlace.diff,
   async check(job) {
-    const { parts, toSequence } = job.options
+    const { parts, sequence } = job.options
     requireValidOptions(job.options)
-    if (toSequence !== undefined) requireRewindable(job.config.events, job.manifest, toSequence)
+    if (sequence !== undefined) requireRewindable(job.config.events, job.manifest, sequence)
     if (!parts) return databaseInPlace.check(job)
     requireWatermarksArtifact(job.manifest)
     await withClient(job.connection, {}, async (client) => {
@@ -50,11 +50,11 @@ export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
     })
   },
   async stage(job) {
-    const { parts, toSequence } = job.options
+    const { parts, sequence } = job.options
     if (!parts) {
       const warnings: string[] = []
       const staged = await stageDatabase(job, async (connection, role) => {
-        if (toSequence !== undefined) warnings.push(...(await rewindToEvent(job.config.events, connection, job.manifest, toSequence, role)))
+        if (sequence !== undefined) warnings.push(...(await rewindToEvent(job.config.events, connection, job.manifest, sequence, role)))
       })
       return warnings.length > 0 ? { ...staged, warnings: [...(staged.warnings ?? []), ...warnings] } : staged
     }
@@ -62,10 +62,10 @@ export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
     return { database: parts.join(', '), bytes: selected.reduce((sum, { storedBytes }) => sum + storedBytes, 0), staged: '' }
   },
   async commit(job, oid) {
-    const { parts, toSequence } = job.options
+    const { parts, sequence } = job.options
     if (parts) return commitLenses(job)
     const result = await databaseInPlace.commit(job, oid)
-    if (toSequence !== undefined) result.notes?.push(...describeRewind(job.config.events, job.manifest, toSequence))
+    if (sequence !== undefined) result.notes?.push(...describeRewind(job.config.events, job.manifest, sequence))
     return result
   },
   async rollback(job) {
@@ -82,7 +82,7 @@ export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
 const readLoginName = async ({ connection }: { connection: string }): Promise<string> =>
   formatLoginName(await queryValue(connection, 'select current_database()::text'))
 
-function requireValidOptions({ parts, mode, toSequence }: DriverRestoreOptions): void {
+function requireValidOptions({ parts, mode, sequence }: DriverRestoreOptions): void {
   const refuse = (object: string, message: string, next: string): never => {
     throw errors.inputInvalid(message, { object, next })
   }
@@ -91,8 +91,8 @@ function requireValidOptions({ parts, mode, toSequence }: DriverRestoreOptions):
     const message = `Cannot restore ${parts.join(', ')} into the live database without --mode: the mode decides what happens to existing rows`
     refuse('mode', message, 'add --mode empty, replace or upsert')
   }
-  if (parts && toSequence !== undefined)
-    refuse('toSequence', 'Cannot restore a lens up to an event', 'omit --to-sequence, or rebuild the lens from the events')
+  if (parts && sequence !== undefined)
+    refuse('sequence', 'Cannot restore a lens up to an event', 'omit --sequence, or rebuild the lens from the events')
 }
 
 /** Loads the selected lenses into the live database, and returns a note for the operator about each lens. */

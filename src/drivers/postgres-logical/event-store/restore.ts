@@ -22,7 +22,7 @@ import { checkInvariants } from './verify.ts'
 
 export async function restoreEventStore(job: RestoreJob<EventStoreConfig>): Promise<RestoreOutput> {
   const { config, manifest, stopAt } = job
-  const sequence = stopAt ? requireTargetSequence(stopAt) : job.options.toSequence
+  const sequence = stopAt ? requireTargetSequence(stopAt) : job.options.sequence
   if (sequence !== undefined) requireRewindable(config.events, manifest, sequence)
   // The option `tables` is dropped, because an event store is always restored with all its rows.
   const restored = await restoreDatabase({ ...job, options: {} })
@@ -76,7 +76,7 @@ function requireSettled(manifest: Manifest, sequence: number): void {
   if (manifest.imported)
     throw errors.targetOutOfRange(
       `Cannot restore ${object} up to event ${sequence}: it was imported, and does not record how far its event log is complete`,
-      { object, next: 'restore it without --to-sequence, or choose a recovery point that Holdfast took' },
+      { object, next: 'restore it without --sequence, or choose a recovery point that Holdfast took' },
     )
   const { max, settled, inFlightNumbers } = readRecordedLog(manifest)
   if (BigInt(sequence) <= settled) return
@@ -170,7 +170,7 @@ export async function rewindToEvent(
       throw errors.sourceUnfit(`Cannot remove the events after ${target}: ${messageOf(error)}`, {
         object: events.table,
         cause: error,
-        next: 'restore to a new instance without --to-sequence, and find the rows that reference these events',
+        next: 'restore to a new instance without --sequence, and find the rows that reference these events',
       })
     }
     await client.query(triggers.on)

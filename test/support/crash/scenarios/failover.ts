@@ -175,7 +175,7 @@ const restoreInPlace = (context: ScenarioContext): Scenario => ({
       target: 'in-place',
       confirm,
       safetyBackup: false,
-      to: 'latest',
+      endOfLog: true,
     }
     return {
       start: workflowStarter(lane, 'restore', input),
