@@ -121,6 +121,12 @@ export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
     return instancesPage({ instances: [{ ...shared, state: 'running', expiresAt: ago(-1435) }, kept], problems: [] }, atSampleTime(context))
   },
   download: ({ person }) =>
-    downloadPage({ manifest: { source: 'orders', id: POINT, createdAt: ago(14), sizeBytes: 48e9 }, repository: 'main' }, person),
+    downloadPage(
+      {
+        manifest: { source: 'orders', id: POINT, createdAt: ago(14), sizeBytes: 48e9, driver: 'postgres-logical', artifacts: [] },
+        repository: 'main',
+      },
+      person,
+    ),
   'instances-empty': (context) => instancesPage({ instances: [], problems: [] }, context),
 }

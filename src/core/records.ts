@@ -351,3 +351,7 @@ export interface PointSummary
 /** Returns the moment (ISO 8601) that the data of a recovery point is from. For a replica, that can be long before the backup. */
 export const getDataTime = ({ dataTime, createdAt }: Pick<PointSummary, 'dataTime' | 'createdAt'>): string =>
   dataTime !== undefined && Date.parse(dataTime) < Date.parse(createdAt) ? dataTime : createdAt
+
+/** The SQL scripts that a download can derive from a PostgreSQL dump: everything, only the definitions, or only the rows. */
+export const SQL_FORMATS = ['plain', 'schema', 'data'] as const
+export type SqlFormat = (typeof SQL_FORMATS)[number]

@@ -2,39 +2,48 @@
 import { mkdir, rename, rm, writeFile } from 'node:fs/promises'
 import { dirname, join, relative, resolve } from 'node:path'
 import { errors } from '../core/errors.ts'
-import type { Artifact, Manifest } from '../core/records.ts'
+import type { Artifact, Manifest, SqlFormat } from '../core/records.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { listRecordedExtensions } from '../postgres/extensions.ts'
 import { readSegments } from '../repository/delta/segments.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { Progress } from '../core/progress.ts'
 import { createArchiveFile, findSplitArchive } from '../drivers/postgres-logical/dump/split-archive.ts'
+import { prepareSqlScript, type SqlScript } from './sql-script.ts'
 
 export interface OfflineTarget {
   /** The target directory, which the restore creates. */
   into: string
+  /** Writes a PostgreSQL dump as this SQL script instead of an archive. */
+  format?: SqlFormat | undefined
   onProgress(progress: Progress): void
 }
 
 /** Decrypts the artifacts into a directory. Returns the paths and the commands to run next. */
-export async function restoreFiles(manifest: Manifest, source: ArtifactSource, { into, onProgress }: OfflineTarget) {
+export async function restoreFiles(manifest: Manifest, source: ArtifactSource, { into, format, onProgress }: OfflineTarget) {
   const files: string[] = []
   const pieces = findSplitArchive(manifest)
-  if (pieces) {
+  const script = format && (await prepareSqlScript(manifest, format))
+  if (script) {
+    const file = join(into, script.name)
+    onProgress({ phase: `download ${script.name}` })
+    await writeCompleteFile(file, script.read(source))
+    files.push(file)
+  } else if (pieces) {
     const file = join(into, 'database')
     onProgress({ phase: 'download database' })
     const download = await createArchiveFile(pieces, source, file)
     await download()
     files.push(file)
   }
-  for (const { part, key, segments } of listPlainFiles(pieces?.others ?? manifest.artifacts)) {
+  for (const { part, key, segments } of listPlainFiles(script?.others ?? pieces?.others ?? manifest.artifacts)) {
     const file = resolveArtifactPath({ part, key }, into)
     onProgress({ phase: `download ${part}`, totalBytes: segments.reduce((sum, { storedBytes }) => sum + storedBytes, 0) })
     await mkdir(dirname(file), { recursive: true, mode: 0o700 })
-    await (segments.length === 1 ? source.toFile(segments[0], file) : joinSegments(source, segments, file))
+    await (segments.length === 1 ? source.toFile(segments[0], file) : writeCompleteFile(file, readSegments(source, segments)))
     files.push(file)
   }
-  return { files, next: listManualSteps(manifest, into) }
+  return { files, next: listManualSteps(manifest, into, script) }
 }
 
 /** A downloaded file, and the artifacts whose contents it consists of. `key` is that of the first artifact. */
@@ -53,10 +62,10 @@ export function listPlainFiles(artifacts: readonly Artifact[]): PlainFile[] {
 }
 
 /** Writes to a temporary name first, so that `file` is never incomplete. */
-async function joinSegments(source: ArtifactSource, segments: readonly Artifact[], file: string): Promise<void> {
+async function writeCompleteFile(file: string, content: AsyncIterable<Buffer>): Promise<void> {
   const partial = `${file}.partial`
   try {
-    await writeFile(partial, readSegments(source, segments))
+    await writeFile(partial, content, { mode: 0o600 })
     await rename(partial, file)
   } finally {
     await rm(partial, { force: true })
@@ -87,6 +96,7 @@ const DUMP_INSTRUCTIONS =
 export function listDumpLoadCommands(
   manifest: Pick<Manifest, 'artifacts' | 'consistency'> & Partial<Pick<Manifest, 'versions'>>,
   into: string,
+  script?: Pick<SqlScript, 'format' | 'name'>,
 ): string[] {
   const { artifacts, consistency } = manifest
   const { database, selection } = consistency as DumpConsistency
@@ -95,28 +105,30 @@ export function listDumpLoadCommands(
     const found = artifacts.find((artifact) => artifact.role === role)
     return found && quoteShellArg(join(into, found.part))
   }
-  const [globals, whole, schema, data, plain, corrections] = ['globals', 'database', 'schema', 'data', 'plain', 'corrections'].map(file)
-  const archive = whole ?? (findSplitArchive(manifest) ? quoteShellArg(join(into, 'database')) : undefined)
+  const [globals, imported, corrections] = ['globals', 'plain', 'corrections'].map(file)
+  const archive = quoteShellArg(join(into, 'database'))
   const loadRoles = globals ? [`psql -X -d postgres -f ${globals}`] : []
   const { before: prepare, after } = listExtensionCommands({ versions: manifest.versions ?? {} }, name)
   // The definitions that pg_dump omits must be in place before the rows are loaded.
   const correct = corrections ? [`psql -X -q -d ${name} -f ${corrections}`] : []
   const before = [...prepare, ...correct]
-  const restore = (path: string, ...options: string[]) => ['pg_restore', ...options, `--dbname=${name}`, path].join(' ')
   const createdb = `createdb ${name}`
-  if (archive) {
-    const section = before.length > 0 ? ['--section=pre-data'] : []
-    const first = selection?.tables?.length
-      ? [createdb, restore(archive, ...section)]
-      : [['pg_restore --create', ...section, '--dbname=postgres', archive].join(' ')]
-    const rest = before.length > 0 ? [...before, restore(archive, '--section=data --section=post-data')] : []
-    return [...loadRoles, ...first, ...rest, ...after]
+  const sql = script ? quoteShellArg(join(into, script.name)) : imported
+  if (sql) {
+    const psql = `psql -X -q -o /dev/null -d ${name}`
+    if (script?.format === 'schema') return [...loadRoles, createdb, `${psql} -f ${sql}`, ...correct]
+    if (script?.format !== 'data') return [...loadRoles, createdb, ...prepare, `${psql} -f ${sql}`, ...correct, ...after]
+    // The tables are not sorted by their foreign keys, and triggers must not fire a second time.
+    const loadRows = `${psql} -c 'set session_replication_role = replica' -f ${sql}`
+    return ['# The tables must exist and be empty. Refresh materialized views afterwards', ...prepare, loadRows, ...after]
   }
-  if (schema) {
-    const rows = data ? [...before, restore(data, '--section=data')] : before
-    return [...loadRoles, createdb, restore(schema, '--section=pre-data'), ...rows, restore(schema, '--section=post-data'), ...after]
-  }
-  return plain ? [...loadRoles, createdb, ...prepare, `psql -X -q -o /dev/null -d ${name} -f ${plain}`, ...correct, ...after] : loadRoles
+  const restore = (...options: string[]) => ['pg_restore', ...options, `--dbname=${name}`, archive].join(' ')
+  const section = before.length > 0 ? ['--section=pre-data'] : []
+  const first = selection?.tables?.length
+    ? [createdb, restore(...section)]
+    : [['pg_restore --create', ...section, '--dbname=postgres', archive].join(' ')]
+  const rest = before.length > 0 ? [...before, restore('--section=data --section=post-data')] : []
+  return [...loadRoles, ...first, ...rest, ...after]
 }
 
 /** Returns the commands that a dump's extensions need before and after its rows are loaded. `database` is quoted for the shell. */
@@ -160,21 +172,21 @@ const listCommandDriverSteps = (_: Manifest, into: string): string[] => [
   `# Pass the data to the restore command of the source: HOLDFAST_TARGET=scratch HOLDFAST_DIR=<a folder> <program> < ${quoteShellArg(join(into, 'data'))}`,
 ]
 
-const STEPS_BY_DRIVER: Readonly<Record<string, (manifest: Manifest, into: string) => string[]>> = {
+const STEPS_BY_DRIVER: Readonly<Record<string, (manifest: Manifest, into: string, script?: SqlScript) => string[]>> = {
   files: listExtractCommands,
   command: listCommandDriverSteps,
-  'postgres-logical': (manifest, into) => [
+  'postgres-logical': (manifest, into, script) => [
     DUMP_INSTRUCTIONS,
     ...listExtensionRequirements(manifest),
-    ...listDumpLoadCommands(manifest, into),
+    ...listDumpLoadCommands(manifest, into, script),
   ],
   // A recovery point with a pgBackRest `reference` is restored by pgbackrest-cluster.ts instead.
   'postgres-physical': listBaseBackupSteps,
 }
 
 /** Returns the steps that load the files of a recovery point by hand. Falls back to a reference to the driver's README. */
-export const listManualSteps = (manifest: Manifest, into: string): string[] =>
-  STEPS_BY_DRIVER[manifest.driver]?.(manifest, into) ?? [
+export const listManualSteps = (manifest: Manifest, into: string, script?: SqlScript): string[] =>
+  STEPS_BY_DRIVER[manifest.driver]?.(manifest, into, script) ?? [
     `# The decrypted files are in ${quoteShellArg(into)}. How to load them: src/drivers/${manifest.driver}/README.md, "${MANUAL_RESTORE_HEADING}"`,
   ]
 

@@ -5,7 +5,7 @@ import { pipeline } from 'node:stream/promises'
 import type { Config } from '../config/schema.ts'
 import { amendError, errors, HoldfastError, messageOf } from '../core/errors.ts'
 import type { Authentication } from '../core/person-names.ts'
-import { listStoredObjects, type Manifest, type StoredObject } from '../core/records.ts'
+import { listStoredObjects, type Manifest, type SqlFormat, type StoredObject } from '../core/records.ts'
 import { logger } from '../observability/logger.ts'
 import { mapConcurrently } from '../process/concurrency.ts'
 import { appendToAuditLogs, type RepositoryOpener } from '../repository/audit-replication.ts'
@@ -14,11 +14,14 @@ import { parsePointKey } from '../repository/catalog/layout.ts'
 import { readWithReplicaFallback } from '../repository/select-readable-replica.ts'
 import { type ArtifactSourceOptions, checkDecryptable, createArtifactSource } from '../repository/stream/artifact-source.ts'
 import { requireStoredObject } from '../repository/stream/download.ts'
+import { prepareSqlScript } from './sql-script.ts'
 import { streamPointAsZip } from './zip.ts'
 
 export interface DownloadRequest {
   source: string
   id: string
+  /** Sends a PostgreSQL dump as this SQL script instead of an archive. */
+  format?: SqlFormat | undefined
   requestedBy: string
   authentication: Authentication
   /** The IP address of the client, for the audit log. */
@@ -31,7 +34,8 @@ export interface DownloadRequest {
  * Finds a readable replica of a recovery point, and checks everything that can be checked without reading all of its data.
  *
  * @throws NOT_FOUND if the source or the recovery point does not exist.
- * @throws DOWNLOAD_UNSUPPORTED if pgBackRest stores the data.
+ * @throws DOWNLOAD_UNSUPPORTED if pgBackRest stores the data, or the recovery point cannot be converted to the format.
+ * @throws VERSION_UNFIT if the format needs a pg_restore that is not installed.
  * @throws POINT_ARCHIVED, KEY_MISSING, KEY_WRONG, INTEGRITY or a store error if no replica is readable.
  */
 export async function prepareDownload(services: RepositoryOpener, config: Config, request: DownloadRequest) {
@@ -50,7 +54,8 @@ export async function prepareDownload(services: RepositoryOpener, config: Config
     return { manifest, readOptions }
   })
   const appendRecord = (record: NewAuditRecord) => appendToAuditLogs(services, config, record, { preferred: repository })
-  return { ...found, repository, request, appendRecord }
+  const script = request.format && (await prepareSqlScript(found.manifest, request.format))
+  return { ...found, script, repository, request, appendRecord }
 }
 export type PreparedDownload = Awaited<ReturnType<typeof prepareDownload>>
 
@@ -84,8 +89,8 @@ async function requireKeys({ source, id, artifacts }: Manifest, options: Artifac
  * @throws The error of the repository or the signing key if the first audit record cannot be written. No data is sent then.
  */
 export async function sendDownload(download: PreparedDownload, openOutput: (fileName: string) => Writable): Promise<void> {
-  const { appendRecord, manifest, readOptions, repository } = download
-  const { source, id, requestedBy, authentication, address, signal } = download.request
+  const { appendRecord, manifest, readOptions, repository, script } = download
+  const { source, id, format, requestedBy, authentication, address, signal } = download.request
   const identity = {
     workflow: 'download',
     subject: source,
@@ -93,7 +98,7 @@ export async function sendDownload(download: PreparedDownload, openOutput: (file
     runId: randomUUID(),
   }
   const audit = (outcome: string, failure?: object) => {
-    const report = { source, id, repository, requestedBy, authentication, address, ...failure }
+    const report = { source, id, ...(format && { format }), repository, requestedBy, authentication, address, ...failure }
     return appendRecord({ ...identity, at: new Date().toISOString(), outcome, report })
   }
   const auditEnd = (outcome: string, failure?: object) =>
@@ -108,7 +113,7 @@ export async function sendDownload(download: PreparedDownload, openOutput: (file
   const name = `${source}-${id}`
   const output = openOutput(`${name}.zip`)
   try {
-    await pipeline(streamPointAsZip(manifest, createArtifactSource(readOptions), name), output, { end: false, signal })
+    await pipeline(streamPointAsZip(manifest, createArtifactSource(readOptions), name, script), output, { end: false, signal })
     await auditEnd('success')
     output.end()
   } catch (error) {

@@ -68,6 +68,7 @@ describe('the README of the event store', () => {
 it.each([
   ['tables', { events: {}, tables: ['event_core.outbox'] }],
   ['parts', { parts: ['database', 'lenses'] }],
+  ['parts', { events: {}, parts: ['eventlog'] }],
   ['verify', { verify: { checks: [{ run: ['true'] }] } }],
 ])('rejects %s if it does not fit the presence of the section events', (key, settings) => {
   const { error } = sourceSchema.safeParse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', ...settings })

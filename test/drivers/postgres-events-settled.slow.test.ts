@@ -167,8 +167,6 @@ describe('backup of lenses', () => {
       'lens_sem lens false',
       'lens_graph lens false',
       'database database true',
-      'plain plain true',
-      'schema schema true',
     ])
     expect(inventory).toMatchObject({ 'part lens_emo': { outcome: 'failed' }, 'part lens_rel': { outcome: 'stored' } })
     expect(omissions).toMatchObject([

@@ -4,7 +4,6 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { postgresBin } from '../../scripts/toolbox/postgres.ts'
-import type { LogicalSourceConfig } from '../../src/config/schema.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { restoreFiles } from '../../src/download/plain-files.ts'
 import type { RestoredInstance } from '../../src/drivers/job.ts'
@@ -26,6 +25,7 @@ import {
   source,
 } from '../support/logical-cases.ts'
 import { pgEnvironment } from '../support/session.ts'
+import { storingScripts } from '../support/script-source.ts'
 
 /**
  * `scans` needs a row of pointcloud, and TimescaleDB's catalog needs `scans`. `paints` needs a row of the user's table `colours`, because
@@ -74,13 +74,9 @@ describe.skipIf(!lookUpProgram('postgres-18-extensions'))('a dump with extension
   })
   afterAll(closeLogicalCases)
 
-  it.each<[string, Partial<LogicalSourceConfig> | 'import']>([
-    ['an SQL script', { parts: ['plain'] }],
-    ['separate archives of definitions and rows', { parts: ['schema', 'data'] }],
-    ['an imported archive', 'import'],
-  ])('is restored from %s, with the definitions that need rows', async (_, config) => {
-    const driver = driverFor('mixed', config === 'import' ? {} : config)
-    const manifest = await (config === 'import' ? importDump('mixed', 'custom') : backUp(driver))
+  it.each(['an SQL script', 'an imported archive'])('is restored from %s, with the definitions that need rows', async (kind) => {
+    const driver = driverFor('mixed')
+    const manifest = await (kind === 'an SQL script' ? backUp(storingScripts(driver, cluster.binDir)) : importDump('mixed', 'custom'))
     await withRestored(driver, manifest, async (target, warnings) => {
       expect([warnings, failures(await verify(driver, manifest, target))]).toEqual([[], []])
       expect(await useAll(target.connection)).toEqual(expected)

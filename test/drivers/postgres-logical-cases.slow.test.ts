@@ -75,30 +75,6 @@ describe('backup of a busy server', () => {
     }
   })
 
-  it('completes if a TRUNCATE queues between the locks of two pg_dump processes', async () => {
-    // The table is larger than the pipe buffer, so the first pg_dump keeps its locks until its output is read.
-    await cluster.query(`create table stage as select n, repeat('x', 1000) as text from generate_series(1, 2000) n`, 'shop')
-    const [first, second] = [join(root, 'first'), join(root, 'second')]
-    const psql = `${POSTGRES_BIN}/psql -qAt "${cluster.connection('shop')}" -c`
-    const some = (which: string) =>
-      `until ${psql} "select 'yes' from pg_locks where relation = 'stage'::regclass and ${which}" | grep -q yes; do sleep 0.1; done`
-    const binDir = await programsWith(
-      `case "$*" in *--snapshot*) if ! mkdir ${first} 2>/dev/null && mkdir ${second} 2>/dev/null; then
-       ${some('granted')}
-       setsid ${psql} 'begin; create table copied as table stage; truncate stage; insert into stage table copied; drop table copied; commit' >/dev/null 2>&1 &
-       ${some('not granted')}
-       fi;; esac`,
-    )
-    try {
-      const { content } = await takePoint(driverOf({ binDir, parts: ['database', 'plain'] }), repository, nextRequest())
-      expect(content?.tables['public.stage']?.rows).toBe(2000)
-      expect(await readdir(root)).toContain('second')
-    } finally {
-      for (const path of [binDir, first, second]) await rm(path, { recursive: true, force: true })
-      await cluster.query('drop table stage', 'shop')
-    }
-  })
-
   it('holds table locks in only one session and locks no index', async () => {
     await cluster.query(`create table wide as select repeat('x', 1000) as a from generate_series(1, 4000)`, 'shop')
     onTestFinished(async () => void (await cluster.query('drop table wide', 'shop')))

@@ -24,34 +24,31 @@ afterAll(closeLogicalCases)
 
 const hasVersion18 = lookUpProgram('postgres-18')
 
-it.skipIf(!hasVersion18).each(['database', 'plain'] as const)(
-  "restores a child table's own generation expression from the part %s",
-  async (part) => {
-    const newer = await createCluster({ version: 18, dbname: 'shop' })
-    onTestFinished(() => newer.destroy())
-    await newer.query(
-      `create table item (net int, gross int generated always as (net * 119 / 100) stored, code text generated always as ('a') virtual);
+it.skipIf(!hasVersion18)("restores a child table's own generation expression", async () => {
+  const newer = await createCluster({ version: 18, dbname: 'shop' })
+  onTestFinished(() => newer.destroy())
+  await newer.query(
+    `create table item (net int, gross int generated always as (net * 119 / 100) stored, code text generated always as ('a') virtual);
      create table book () inherits (item); create table "novel; x" () inherits (book);
      alter table book alter gross set expression as (net * 107 / 100);
      alter table only book alter code set expression as (case when net > 0 then 'b;' end);
      insert into item values (100); insert into book values (100); insert into "novel; x" values (200)`,
-      'shop',
-    )
-    const ask = 'select gross, code from (table only item union all table only book union all table "novel; x") items order by 1'
-    const expected = [
-      { gross: 107, code: 'b;' },
-      { gross: 119, code: 'a' },
-      { gross: 214, code: 'a' },
-    ]
-    const driver = driverOf({ binDir: newer.binDir, parts: [part] }, newer.connection('shop'))
-    const { manifest, rows, checks, warnings } = await roundTrip(driver, ask)
-    expect([rows, failures(checks), warnings]).toEqual([expected, [], []])
-    const live = inPlaceOf(driver)
-    await live.stage(manifest)
-    await live.commit(manifest, await live.fingerprint())
-    expect(await newer.query(ask, 'shop')).toEqual(expected)
-  },
-)
+    'shop',
+  )
+  const ask = 'select gross, code from (table only item union all table only book union all table "novel; x") items order by 1'
+  const expected = [
+    { gross: 107, code: 'b;' },
+    { gross: 119, code: 'a' },
+    { gross: 214, code: 'a' },
+  ]
+  const driver = driverOf({ binDir: newer.binDir, parts: ['database'] }, newer.connection('shop'))
+  const { manifest, rows, checks, warnings } = await roundTrip(driver, ask)
+  expect([rows, failures(checks), warnings]).toEqual([expected, [], []])
+  const live = inPlaceOf(driver)
+  await live.stage(manifest)
+  await live.commit(manifest, await live.fingerprint())
+  expect(await newer.query(ask, 'shop')).toEqual(expected)
+})
 
 it('restores a child table that has dropped an inherited NOT NULL, and fails the verification without that correction', async () => {
   await createDatabase(

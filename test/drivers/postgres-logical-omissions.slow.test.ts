@@ -144,8 +144,8 @@ describe('a selection', () => {
   }
   const sorted = (rows: string) => rows.split(' ').sort()
 
-  it.each<Settings>([{}, { parts: ['plain'] }])('of a schema has the partitions, children and types of its tables (%j)', async (more) => {
-    const { manifest, rows } = await restore({ schemas: ['app'], ...more })
+  it('of a schema has the partitions, children and types of its tables', async () => {
+    const { manifest, rows } = await restore({ schemas: ['app'] })
     expect(rows).toEqual(sorted(`app.animals=2 app.events=2 app.names=1 app.notes=1 app.users=1 parts.cats=1 ${EVENTS}`))
     expect(listAccepted(manifest)).toEqual(
       expect.arrayContaining(['parts.unrelated', 'shared.moods', 'large objects', 'view app.newest', 'trigger app.notes touch']),

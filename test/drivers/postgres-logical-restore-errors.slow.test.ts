@@ -23,6 +23,7 @@ import {
   roundTrip,
   source,
 } from '../support/logical-cases.ts'
+import { storingScripts } from '../support/script-source.ts'
 
 beforeAll(() => openLogicalCases())
 afterAll(closeLogicalCases)
@@ -133,7 +134,7 @@ describe('restoring a dump that the server partly rejects', () => {
       'scripted',
     )
     const { checks, rows, warnings } = await roundTrip(
-      driverOf({ parts: ['plain', 'globals'] }, cluster.connection('scripted')),
+      storingScripts(driverOf({}, cluster.connection('scripted'))),
       `select (table total) as total, (table seen) as seen, to_regclass('public.was_run') as run`,
     )
     expect(rows).toEqual([{ total: 200000, seen: 1, run: null }])

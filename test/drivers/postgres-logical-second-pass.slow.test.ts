@@ -10,6 +10,7 @@ import { retryDefinitions } from '../../src/drivers/postgres-logical/load/retry-
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures } from '../conformance/driver.ts'
 import { closeLogicalCases, cluster, createDatabase, driverOf, openLogicalCases, root, roundTrip } from '../support/logical-cases.ts'
+import { storingScripts } from '../support/script-source.ts'
 
 const BY_PATH = `create function one() returns int language sql immutable as 'select 1';
   create function by_path() returns int language sql immutable as 'select one()';`
@@ -55,7 +56,8 @@ it.each(['database', 'plain'] as const)(
   'the second pass preserves owners and adds no rows, privileges or tables (part %s)',
   async (part) => {
     const ask = `select n, (select count(*)::int from pg_shdepend where deptype = 'o' and refobjid = 'keeper'::regrole) as owned from v`
-    const { checks, warnings, rows } = await roundTrip(driverOf({ parts: [part, 'globals'] }, cluster.connection('traps')), ask)
+    const driver = driverOf({}, cluster.connection('traps'))
+    const { checks, warnings, rows } = await roundTrip(part === 'plain' ? storingScripts(driver) : driver, ask)
     expect([warnings, failures(checks), rows]).toEqual([[], [], [{ n: 1, owned: 4 }]])
   },
 )
@@ -69,7 +71,7 @@ it.skipIf(!lookUpProgram('postgres-18'))('a script continues after a rejected CO
      update pg_proc set probin = '$libdir/no_such_library' where proname = 'gone'`,
     'traps',
   )
-  const { checks } = await roundTrip(driverOf({ binDir: postgresBin(18), parts: ['plain', 'globals'] }, newer.connection('traps')))
+  const { checks } = await roundTrip(storingScripts(driverOf({ binDir: postgresBin(18) }, newer.connection('traps')), postgresBin(18)))
   expect(failures(checks).map(({ name }) => name)).toEqual(['table public.a_lost', 'definitions'])
 })
 
@@ -209,7 +211,7 @@ it('the temp_file_limit and idle_session_timeout of a database do not apply to i
 })
 
 it.each([
-  ['script', { parts: ['plain', 'globals'] }],
+  ['script', {}],
   ['selection', { tables: ['k'] }],
 ] satisfies [string, Partial<LogicalSourceConfig>][])(
   'restoring a %s applies the search path of the source database, although the dump has no settings',
@@ -221,7 +223,8 @@ it.each([
       name,
     )
     const ask = `select n, setconfig from app.k, pg_db_role_setting join pg_database d on d.oid = setdatabase where datname = '${name}'`
-    const { checks, warnings, rows } = await roundTrip(driverOf(config, cluster.connection(name)), ask)
+    const driver = driverOf(config, cluster.connection(name))
+    const { checks, warnings, rows } = await roundTrip(name === 'script' ? storingScripts(driver) : driver, ask)
     expect([warnings, failures(checks), rows]).toEqual([[], [], [{ n: 1, setconfig: ['search_path=app, public'] }]])
   },
 )

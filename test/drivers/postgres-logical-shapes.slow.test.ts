@@ -37,16 +37,6 @@ describe('logical backup, restore and verification', () => {
     expect(Object.keys(manifest.content?.tables ?? {})).toContain('sales.events_rest')
   })
 
-  it('supports separate schema and data parts, and plain SQL', async () => {
-    expect(failures((await roundTrip(driverOf({ parts: ['schema', 'data', 'globals'] }))).checks)).toEqual([])
-    expect(failures((await roundTrip(driverOf({ parts: ['plain', 'globals'] }))).checks)).toEqual([])
-  })
-
-  it('supports a schema-only backup, which restores empty tables', async () => {
-    const { checks, rows } = await roundTrip(driverOf({ parts: ['schema', 'globals'] }), 'select count(*)::int as n from sales.orders')
-    expect([failures(checks), rows]).toEqual([[], [{ n: 0 }]])
-  })
-
   const NAMES = `select string_agg(format('%I', relname), ' ' order by relname) from pg_class c join pg_namespace n on n.oid = relnamespace
     where relkind in ('r', 'S') and nspname !~ '^(pg_|information)'`
 
@@ -65,7 +55,7 @@ describe('logical backup, restore and verification', () => {
       return rows[0]?.['names']
     }
     expect(await names({ schemas: ['"Odd Name"', 'public'] })).toBe('"T.x" "count down" empty')
-    expect(await names({ schemas: ['public'], parts: ['plain', 'globals'] })).toBe('empty')
+    expect(await names({ schemas: ['public'] })).toBe('empty')
     expect(await names({ tables: ['"Odd Name"."T.x"', 'empty'] })).toBe('"T.x" empty')
   })
 

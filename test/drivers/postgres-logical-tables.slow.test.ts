@@ -2,7 +2,6 @@
 import { copyFile, mkdir, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import type { LogicalSourceConfig } from '../../src/config/schema.ts'
 import { listStoredObjects, type Manifest, type StoredObject } from '../../src/core/records.ts'
 import { findSplitArchive } from '../../src/drivers/postgres-logical/dump/split-archive.ts'
 import { formatConnection, queryValue } from '../../src/postgres/client.ts'
@@ -140,19 +139,6 @@ describe('a dump stored in segments', () => {
     const { read } = await restoreTables(delta, ['notes'], 'select 1')
     expect(countDataBytes([...read].filter(({ key }) => key.includes(base.id)))).toBe(NOTES_BYTES)
   })
-
-  it.each<Partial<LogicalSourceConfig>>([{ parts: ['schema', 'data', 'globals'] }, { parts: ['plain', 'globals'] }])(
-    'stores a small delta with %j, and restores it',
-    async (config) => {
-      const full = await takePoint(driverOf(config), repository, nextRequest())
-      const note = JSON.stringify(config)
-      await cluster.query(`update notes set note = '${note}' where id = 5000`, 'shop')
-      const delta = await takePoint(driverOf(config), repository, { ...nextRequest(), base: full })
-      expect(delta.storedBytes).toBeLessThan(full.storedBytes / 5)
-      const { rows } = await restoreAndAsk(driverOf(config), delta, 'select note from notes where id = 5000', { verify: false })
-      expect(rows).toEqual([{ note }])
-    },
-  )
 
   it('can be restored with standard tools only, also from a delta', async () => {
     await cluster.query(`insert into notes values (8001, 'by hand')`, 'shop')

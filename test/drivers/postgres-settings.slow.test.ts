@@ -30,6 +30,7 @@ import {
   root,
   source,
 } from '../support/logical-cases.ts'
+import { storingScripts } from '../support/script-source.ts'
 
 const SECRET = "s3cret \\ 'value'"
 const SCHEMA = `create extension age; create extension pg_stat_statements;
@@ -98,7 +99,10 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own
 
   it('records the custom parameters that definitions use if the role is not a superuser, and reports the rest', async () => {
     await cluster.query('create role reader login in role pg_read_all_data')
-    const driver = driverOf({ binDir: cluster.binDir, parts: ['plain'] }, `${cluster.connection('app')} user=reader`)
+    const driver = storingScripts(
+      driverOf({ binDir: cluster.binDir, parts: ['database'] }, `${cluster.connection('app')} user=reader`),
+      cluster.binDir,
+    )
     const advice = (await driver.preflight(contextFor())).checks.find(({ name }) => name === 'server settings')
     expect(advice).toMatchObject({ ok: false, detail: expect.stringContaining('may not read the preloaded libraries') })
     const { warnings, rows } = await restoreAndAsk(driver, await takePoint(driver, repository, nextRequest()), ASK, { verify: false })

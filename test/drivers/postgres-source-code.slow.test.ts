@@ -29,6 +29,7 @@ import {
   root,
 } from '../support/logical-cases.ts'
 import { pgEnvironment } from '../support/session.ts'
+import { storingScripts } from '../support/script-source.ts'
 
 beforeAll(async () => {
   await openLogicalCases()
@@ -96,11 +97,11 @@ describe('a restore in place', () => {
     create event trigger on_ddl on ddl_command_end execute function on_ddl(); alter event trigger on_ddl enable always`
 
   it.each([
-    ['archive', {}],
-    ['script', { parts: ['plain'] }],
-  ])('runs code only as a login without privileges, and restores all owners and privileges (%s)', async (database, config) => {
+    ['archive', open],
+    ['script', (database: string) => storingScripts(open(database))],
+  ])('runs code only as a login without privileges, and restores all owners and privileges (%s)', async (database, openDriver) => {
     await createDatabase(database, `${OWNERS}; ${PRIVILEGED}`)
-    const [before, manifest] = [await pgDump(database), await backUp(database, config)]
+    const [before, manifest] = [await pgDump(database), await takePoint(openDriver(database), repository, nextRequest())]
     await cluster.query('drop event trigger on_ddl', database)
     const restore = () => restoreInPlace(database, manifest, 'public.superusers_view')
     expect(await recordMarkers(restore)).toEqual([`holdfast_load_${database}, own session`])

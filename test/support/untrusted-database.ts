@@ -14,6 +14,7 @@ import type { ArtifactSource } from '../../src/repository/stream/artifact-source
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import * as logical from './logical-cases.ts'
 import { createPhysicalSource } from './physical.ts'
+import { storingScripts } from './script-source.ts'
 
 const VARIABLE = 'HOLDFAST_TEST_MARKER'
 
@@ -42,7 +43,7 @@ const FIXTURES = {
   async logical(probe: () => string): Promise<Fixture> {
     await logical.openLogicalCases()
     await logical.createDatabase('shop')
-    const driver = logical.driverOf({ binDir: POSTGRES_BIN, parts: ['globals', 'plain'] })
+    const driver = storingScripts(logical.driverOf({ binDir: POSTGRES_BIN }))
     const stored = logical.source()
     // An imported script can have commands for psql.
     const toFile: ArtifactSource['toFile'] = async (artifact, path) => {

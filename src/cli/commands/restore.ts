@@ -2,6 +2,7 @@
 import { Option } from 'commander'
 import { errors, EXIT } from '../../core/errors.ts'
 import type { Progress } from '../../core/progress.ts'
+import { SQL_FORMATS, type SqlFormat } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { validateWorkflowInput } from '../../temporal/runs/control.ts'
 import { formatProgress } from '../../temporal/runs/describe.ts'
@@ -48,6 +49,7 @@ interface RestoreCommandOptions {
   credentials?: string
   safetyBackup: boolean
   offline?: true
+  format?: SqlFormat
   identity?: string
   publicKey?: string[]
   engineSetting?: string[]
@@ -86,6 +88,9 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--no-safety-backup', 'do not back up the live database first')
     .optionsGroup('Offline restore:')
     .option('--offline', 'restore with only a repository and keys, without Temporal')
+    .addOption(
+      new Option('--format <format>', 'write a PostgreSQL dump as SQL: all of it (plain), its schema or its data').choices(SQL_FORMATS),
+    )
     .option('--identity <file>', 'age identity to decrypt with')
     .option('--public-key <id=base64>', 'trust records that this key signed; repeatable', collectRepeated)
     .option('--engine-setting <name=value>', 'pgBackRest option, such as repo1-path=/mnt; repeatable', collectRepeated)
@@ -111,6 +116,7 @@ const REQUIRED_FLAGS = {
   '--no-related-tables': '--table',
   '--confirm': '--in-place',
   '--no-safety-backup': '--in-place',
+  '--format': '--offline',
   '--identity': '--offline',
   '--public-key': '--offline',
   '--engine-setting': '--offline',
@@ -232,6 +238,7 @@ async function runOfflineRestore(context: CommandContext, options: RestoreComman
     repository,
     location: configured?.location,
     into,
+    format: options.format,
     asOf: options.asOf,
   }
   const onProgress = (progress: Progress) => output.progress(output.live ? formatProgress(progress) : progress.phase)

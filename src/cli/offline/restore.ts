@@ -95,9 +95,10 @@ export async function restoreOffline(request: OfflineRequest) {
       throw errors.inputInvalid(`Cannot create ${into}: ${reason}`, { object: into, next: 'name a new folder with --into', cause })
     })
     try {
-      const { manifest: used, ...restored } = manifest.reference
-        ? await restoreCluster(manifest, artifacts, { ...request, into, settings, recovery: target && { target, manifests } })
-        : { manifest, ...(await restoreFiles(manifest, artifacts, { ...request, into })) }
+      const { manifest: used, ...restored } =
+        manifest.reference && !request.format
+          ? await restoreCluster(manifest, artifacts, { ...request, into, settings, recovery: target && { target, manifests } })
+          : { manifest, ...(await restoreFiles(manifest, artifacts, { ...request, into })) }
       const base = points.find(({ id }) => id === used.id)
       const recorded = [...used.warnings, ...omissionWarnings(used.omissions)]
       return {

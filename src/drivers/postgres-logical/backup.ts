@@ -21,10 +21,10 @@ import { buildCorrections, CORRECTIONS_PART, digestColumns } from './columns.ts'
 import { listParts, type LogicalSourceConfig } from './config.ts'
 import { type DatabaseInfo, readDatabaseInfo, type RecordedSource, toRecordedDatabase } from './database-info.ts'
 import { readDatabaseProperties } from './database-properties.ts'
-import { mergeDumpStats } from './dump-stats.ts'
+import { toDatabaseContent } from './dump-stats.ts'
 import { listOmissionCandidates, recordDumpOmissions } from './dump/find-omissions.ts'
-import { type DumpJob, type DumpPart, isArchivePart, type RunningDump, startDump, storeGlobals } from './dump/pg-dump.ts'
-import { ParallelStartError, planTableGroups, startParallelDump, type TableGroup } from './dump/parallel-dump.ts'
+import { type DumpJob, type DumpPart, type RunningDump, startDump, startScriptDump, storeGlobals } from './dump/pg-dump.ts'
+import { ParallelStartError, planTableGroups, startParallelDump } from './dump/parallel-dump.ts'
 import { translateDumpError } from './dump/pg-dump-errors.ts'
 import { addDescendants, isSelected, resolveSelection } from './dump/resolve-selection.ts'
 import {
@@ -133,7 +133,7 @@ async function backUpSnapshot(
     const selection = await resolveSelection(reader, config)
     const job: DumpJob = { ...backup, signal, binDir, info, snapshot, selection: selection.dump, onWarning }
     const groups = await planTableGroups(monitor, job, selection.relations)
-    const dumps = startDumps(job, groups)
+    const dump = groups.length > 0 ? startParallelDump(job, groups) : startDump(job)
     // Read while pg_dump starts, so that its locks are not delayed.
     const schema = readSchemaSnapshot(reader)
     const schemaRead = Promise.allSettled([schema])
@@ -145,11 +145,11 @@ async function backUpSnapshot(
     }
     const lockAndStoreExtras = async () => {
       const settings = await readServerSettings(monitor, config.verify.checks, { withDatabase: true })
-      const tables = await waitForTableLocks(monitor, applicationName, dumps)
+      const tables = await waitForTableLocks(monitor, applicationName, dump)
       const columns = await schema.then(() => readLockedColumns(reader, tables))
       await requireUnchangedSchema(monitor, await schema, tables)
       isReleased = true
-      await Promise.all([closeSession(monitor), ...dumps.map((dump) => dump.release(true))])
+      await Promise.all([closeSession(monitor), dump.release(true)])
       settings.database = await readDatabaseProperties(reader)
       const stored = await storeExtraParts(job, { reader, schema: await schema, omissions, settings }, extend).catch(failAttempt)
       const bytes = Buffer.from(buildCorrections(columns))
@@ -158,9 +158,9 @@ async function backUpSnapshot(
       return { ...stored, tables, columns, preloads: settings.preloads, candidates: await listOmissionCandidates(reader) }
     }
     // Await every task even after a failure. Otherwise its process could use the files of the next snapshot.
-    const tasks = [lockAndStoreExtras, ...dumps.map((dump) => () => dump.finished)] as const
-    const stop = () => schemaRead.then(() => stopDumps(job, failed, dumps))
-    const [extras, ...dumped] = await runAllOrStop(tasks, stop).catch(async (cause: unknown) => {
+    const tasks = [lockAndStoreExtras, () => dump.finished] as const
+    const stop = () => schemaRead.then(() => stopDump(job, failed, dump))
+    const [extras, dumped] = await runAllOrStop(tasks, stop).catch(async (cause: unknown) => {
       if (isReleased || backup.signal.aborted) throw cause
       if (groups.length > 0) throw new ParallelStartError('the parallel dump did not start', { cause })
       if (translateError(cause, connection) !== cause) throw cause
@@ -171,15 +171,15 @@ async function backUpSnapshot(
     })
     await requireUnchangedSchema(connection, await schema, extras.tables, { hasDumpEnded: true }).catch(failAttempt)
 
-    const artifacts = [extras, ...dumped].flatMap((result) => result.artifacts)
-    const stats = dumped.map((result) => result.stats)
+    const artifacts = [...extras.artifacts, ...dumped.artifacts]
+    const { stats } = dumped
     const { candidates, preloads, inventory } = extras
     const skipped = await recordDumpOmissions(omissions, {
       reader,
       config,
       selection,
       candidates,
-      archives: stats,
+      archive: stats,
       isReplica: info.replica,
     })
     recordMissingParts(omissions, config, info)
@@ -192,12 +192,12 @@ async function backUpSnapshot(
     }
     return {
       artifacts,
-      sizeBytes: Math.max(0, ...stats.map(({ bytes }) => bytes)),
+      sizeBytes: stats.bytes,
       fileCount: artifacts.length,
       warnings: [...warnings],
       note: standby && `the server is a standby, and had all writes up to ${standby.dataTime}`,
       omissions: omissions.list(),
-      content: mergeDumpStats(stats, unrestorable),
+      content: toDatabaseContent(stats, unrestorable),
       inventory,
       consistency: {
         time,
@@ -216,34 +216,19 @@ async function backUpSnapshot(
 const translateError = (error: unknown, connection: string) =>
   translateLockTimeout(translateDumpError(error, connection), describeConnection(connection))
 
-async function stopDumps({ connection, applicationName }: DumpJob, failed: AbortController, dumps: readonly RunningDump[]): Promise<void> {
+async function stopDump({ connection, applicationName }: DumpJob, failed: AbortController, dump: RunningDump): Promise<void> {
   failed.abort()
-  for (const dump of dumps) await dump.release(false)
+  await dump.release(false)
   await terminateNamedSessions(connection, [applicationName]).catch(() => {})
 }
 
 function recordMissingParts(omissions: OmissionCollector, config: LogicalSourceConfig, { superuser }: DatabaseInfo): void {
-  const parts = listParts(config)
-  if (parts.every((part) => part === 'schema' || part === 'globals')) omissions.add(excludedBy('parts'), ['the rows of all tables'])
-  if (!parts.includes('globals')) omissions.add(excludedBy('parts'), ['roles and tablespaces'])
+  if (!listParts(config).includes('globals')) omissions.add(excludedBy('parts'), ['roles and tablespaces'])
   else if (!config.rolePasswords) omissions.add(excludedBy('rolePasswords'), ['role passwords'])
   else if (!superuser) {
     const next = 'To accept this, set rolePasswords: false'
     omissions.add({ cause: 'unavailable', reason: 'only a superuser may read them', next }, ['role passwords'])
   }
-}
-
-/**
- * Starts one pg_dump process for each configured part of the backup, such as `database` or `schema`, and one for each group of tables.
- *
- * All processes start at once, so that they lock their tables early. If a table were truncated before a process locked it, that process
- * would see an empty table despite the shared snapshot.
- */
-function startDumps(job: DumpJob, groups: readonly TableGroup[]): RunningDump[] {
-  return [...new Set(listParts(job.config))].filter(isArchivePart).map((contents) => {
-    if (contents === 'database' && groups.length > 0) return startParallelDump(job, groups)
-    return startDump(job, { part: contents, role: contents, required: true, contents, script: contents === 'plain' })
-  })
 }
 
 /** Stores the roles, tablespaces and settings, which are not in the snapshot. Also runs the `extend` callback to store additional parts. */
@@ -267,13 +252,12 @@ async function storeExtraParts(
     const failed = new AbortController()
     // A separate session name allows terminating this dump without affecting the others.
     const partJob = { ...job, signal: AbortSignal.any([signal, failed.signal]), applicationName: `${applicationName} ${++count}` }
-    const tables = part.selection?.tables
-    const dump = startDump(partJob, tables ? { ...part, selection: { tables: await addDescendants(reader, tables) } } : part)
+    const dump = startScriptDump(partJob, { ...part, tables: await addDescendants(reader, part.tables) })
     const release = async () => {
-      await requireUnchangedSchema(connection, schema, await waitForTableLocks(connection, partJob.applicationName, [dump]))
+      await requireUnchangedSchema(connection, schema, await waitForTableLocks(connection, partJob.applicationName, dump))
       await dump.release(true)
     }
-    const [{ artifacts }] = await runAllOrStop([() => dump.finished, release], () => stopDumps(partJob, failed, [dump]))
+    const [{ artifacts }] = await runAllOrStop([() => dump.finished, release], () => stopDump(partJob, failed, dump))
     return artifacts
   }
   const added = await extend?.({ read, store, omissions, signal, onWarning })

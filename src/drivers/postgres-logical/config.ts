@@ -73,7 +73,7 @@ const eventsSchema = z.strictObject({
 })
 export type EventsConfig = z.infer<typeof eventsSchema>
 
-const DUMP_PARTS = ['database', 'globals', 'schema', 'data', 'plain'] as const
+const DUMP_PARTS = ['database', 'globals'] as const
 const EVENT_PARTS = ['eventlog', 'watermarks', 'lenses'] as const
 
 /**
@@ -114,7 +114,7 @@ export const logicalSource = z
     parts: z
       .array(z.enum([...DUMP_PARTS, ...EVENT_PARTS]))
       .optional()
-      .describe('parts to back up from one snapshot; by default database and globals, or with events all parts except data'),
+      .describe('parts to back up, including database; by default database and globals, or with events all parts'),
     rolePasswords: z
       .boolean()
       .default(true)
@@ -133,6 +133,7 @@ export const logicalSource = z
   })
   .superRefine((source, context) => {
     const refuse = (key: string, message: string) => context.addIssue({ code: 'custom', path: [key], message })
+    if (source.parts?.includes('database') === false) refuse('parts', 'add "database": no other part can be restored without it')
     if (source.events) {
       for (const key of ['schemas', 'tables', 'excludeTables'] as const)
         if (source[key]) refuse(key, 'remove it: an event store is always backed up as a whole')
@@ -174,5 +175,5 @@ type PartName = (typeof DUMP_PARTS | typeof EVENT_PARTS)[number]
 
 /** Returns the parts that a backup of the source contains, such as `database` and `globals`. Uses the defaults if none are configured. */
 export function listParts({ parts, events }: LogicalSourceConfig): PartName[] {
-  return parts ?? (events ? ['database', 'globals', 'plain', 'schema', ...EVENT_PARTS] : ['database', 'globals'])
+  return parts ?? [...DUMP_PARTS, ...(events ? EVENT_PARTS : [])]
 }

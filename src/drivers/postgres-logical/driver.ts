@@ -15,7 +15,6 @@ import { databaseInPlace } from './in-place.ts'
 import { preflightDatabase } from './preflight.ts'
 import { restoreDatabase } from './restore.ts'
 import { verifyDatabase } from './verify.ts'
-import { withOtherDumps } from './verify-other-dumps.ts'
 
 const PROGRAMS = ['postgres', 'pg_ctl', 'pg_amcheck', 'pg_dump', 'pg_dumpall', 'pg_restore', 'psql', 'initdb', 'vacuumdb']
 
@@ -33,7 +32,7 @@ const databaseDriver: Driver<LogicalSourceConfig> = {
   preflight: preflightDatabase,
   backup: backUpDatabase,
   restore: restoreDatabase,
-  verify: withOtherDumps(verifyDatabase),
+  verify: verifyDatabase,
   inPlace: databaseInPlace,
   importer: createDumpImporter(),
 }
@@ -45,7 +44,7 @@ const createEventStoreDriver = ({ table, outbox, watermarks }: EventsConfig): Dr
   preflight: preflightEventStore,
   backup: backUpEventStore,
   restore: restoreEventStore,
-  verify: withOtherDumps(verifyEventStore),
+  verify: verifyEventStore,
   inPlace: eventStoreInPlace,
   pointInTime: { plan: async (_, target, manifests) => planEventRecovery(target, manifests) },
   importer: createDumpImporter({

@@ -17,7 +17,7 @@ const measureCommand = (mode: 'archive' | 'rows'): Command => nodeCommand(PROGRA
 
 /** Runs a dump, discards its output and returns its content statistics. */
 export const measureDump = async (dump: Command, signal: AbortSignal, unrestorable?: readonly string[]): Promise<DatabaseContent> =>
-  mergeDumpStats([await runForJson<DumpStats>([dump, measureCommand('archive')], signal)], unrestorable)
+  toDatabaseContent(await runForJson<DumpStats>([dump, measureCommand('archive')], signal), unrestorable)
 
 /** Returns the row count and digest of a command's COPY output. */
 export const measureRows = (copy: Command, signal: AbortSignal) =>
@@ -29,17 +29,14 @@ async function runForJson<T>(programs: Command[], signal: AbortSignal): Promise<
 }
 
 /**
- * Merges the statistics of all archives from one snapshot, since definitions and rows may be in different archives.
+ * Converts the statistics of a dump to those of a manifest.
  *
  * @param unrestorable - The entries to leave out of the schema hash, as `describeEntry` names them.
  */
-export function mergeDumpStats(archives: readonly DumpStats[], unrestorable: readonly string[] = []): DatabaseContent {
+export function toDatabaseContent(stats: DumpStats, unrestorable: readonly string[] = []): DatabaseContent {
+  const { entries, tables, sequences, increments, partitionParents, largeObjects } = stats
   const skipped = new Set(unrestorable)
-  const definitions = archives.find(({ schema }) => schema !== '')?.entries ?? []
-  const merge = <K extends keyof DumpStats>(key: K) => Object.assign({}, ...archives.map((archive) => archive[key])) as DumpStats[K]
-  const [tables, sequences, increments] = [merge('tables'), merge('sequences'), merge('increments')]
-  const inheritingTables = new Set(archives.flatMap((archive) => archive.inheritingTables))
-  const partitionParents = merge('partitionParents')
+  const inheritingTables = new Set(stats.inheritingTables)
   return {
     digestMethod: DIGEST_METHOD,
     ...(Object.keys(partitionParents).length > 0 && { partitionParents }),
@@ -52,7 +49,7 @@ export function mergeDumpStats(archives: readonly DumpStats[], unrestorable: rea
         return [name, { value: String(BigInt(last) + (called ? BigInt(increment) : 0n)), increment }]
       }),
     ),
-    largeObjects: archives.find(({ largeObjects }) => largeObjects.count > 0)?.largeObjects ?? { count: 0, digest: '' },
-    schema: hashEntries(definitions.filter((entry) => !skipped.has(describeEntry(entry)))),
+    largeObjects,
+    schema: hashEntries(entries.filter((entry) => !skipped.has(describeEntry(entry)))),
   }
 }

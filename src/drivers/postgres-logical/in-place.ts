@@ -29,7 +29,6 @@ import {
   dropSlots,
   swapDatabaseNames,
 } from './database-swap.ts'
-import { findSplitArchive } from './dump/split-archive.ts'
 import { requirePreloadedLibraries, selectSessionSettings } from './live-settings.ts'
 import { listOmittedExtensions, runExtensionSteps } from './load/extension-steps.ts'
 import type { LoadJob } from './load/load-job.ts'
@@ -123,16 +122,14 @@ const newInstanceHint = ({ source, id }: Manifest): string =>
   `restore to a new instance, and copy back what you need: holdfast restore ${source} ${id}`
 
 /**
- * Throws SOURCE_UNFIT if the backup contains only selected tables, or only definitions. Replacing the database with such a backup would
+ * Throws SOURCE_UNFIT if the backup contains only selected tables. Replacing the database with such a backup would
  * lose all other data.
  */
 function requireFullBackup(manifest: Manifest): void {
-  const hasRows =
-    findSplitArchive(manifest) !== undefined || manifest.artifacts.some(({ role }) => ['database', 'data', 'plain'].includes(role))
-  if (hasRows && listUsedSettings(readRecordedSource(manifest).selection).length === 0) return
+  if (listUsedSettings(readRecordedSource(manifest).selection).length === 0) return
   const object = `${manifest.source}/${manifest.id}`
   throw errors.sourceUnfit(
-    `Cannot restore ${object} in place: it has only ${hasRows ? 'a selection of tables' : 'definitions'}, so the rest of the database would be lost`,
+    `Cannot restore ${object} in place: it has only a selection of tables, so the rest of the database would be lost`,
     { object, next: newInstanceHint(manifest) },
   )
 }

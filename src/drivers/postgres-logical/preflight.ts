@@ -35,7 +35,6 @@ export async function preflightDatabase({ config, connection, signal, onProgress
     const selection = await checkSelection(client, config)
     const relations = (await listSelectedRelations(client, config, selection?.ok)).filter(({ isExtensionMember }) => !isExtensionMember)
     const checks = [
-      checkParts(config),
       await checkMinorRelease(client, dump, info),
       selection,
       await checkGrants(client, relations),
@@ -77,14 +76,6 @@ const collectVersions = (info: DatabaseInfo, dump: string): Record<string, strin
   ...(info.collationVersion && { collation: info.collationVersion }),
   ...Object.fromEntries(Object.entries(info.extensions).map(([name, version]) => [`extension ${name}`, version])),
 })
-
-function checkParts(config: LogicalSourceConfig): SourcePreflightCheck {
-  const parts = listParts(config)
-  // The definitions alone are a valid backup of a database, but not of an event store.
-  const ok = parts.includes('database') || parts.includes('plain') || (parts.includes('schema') && !config.events)
-  const next = `add database, or ${config.events ? 'plain' : 'schema'}, to the parts of the source`
-  return requiredCheck('parts', ok, ok ? parts.join(', ') : `${parts.join(', ')} cannot be restored alone`, next)
-}
 
 /**
  * Checks that every configured schema and table pattern matches something. A pattern that matches nothing is probably misspelled, and would

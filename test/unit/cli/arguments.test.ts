@@ -123,6 +123,7 @@ describe('invalid arguments', () => {
     [['latest', '--end-of-log', '--table', 'a'], '--end-of-log cannot be combined with both a recovery point and --table'],
     [['latest', '--end-of-log', '--offline'], '--end-of-log cannot be combined with both a recovery point and --offline'],
     [['--offline', '--sequence', '0'], '--sequence cannot be combined with --offline, which restores the whole recovery point'],
+    [['--format', 'plain'], '--format needs --offline'],
     [['--identity', 'i'], '--identity needs --offline'],
     [['--public-key', 'a=YQ=='], '--public-key needs --offline'],
     [['--engine-setting', 'a=b'], '--engine-setting needs --offline'],

@@ -88,6 +88,13 @@ describe('restore --offline', () => {
     expect(await readFile(join(into, 'database'), 'utf8')).toBe('the old rows')
   })
 
+  it('passes the dump to pg_restore for --format, and leaves no folder behind if that fails', async () => {
+    const into = fresh()
+    const failed = await offline(into, '--public-key', signed, '--format', 'schema', 'orders')
+    expect(errorOf(failed)).toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringContaining('valid archive') })
+    expect(await readdir(dir)).not.toContain(into.split('/').at(-1))
+  })
+
   it('rejects manifests that are not signed with the given keys', async () => {
     const failed = await offline(fresh(), '--public-key', `other=${generateSigningKey().publicKey}`, 'orders')
     expect([failed.code, errorOf(failed).code, errorOf(failed).next]).toEqual([
@@ -205,18 +212,6 @@ describe('the commands that load the files', () => {
     expect(
       listDumpLoadCommands({ artifacts: named('database'), consistency: { ...consistency, selection: { tables: ['a'] } } }, '/new place'),
     ).toEqual([`createdb 'it'\\''s'`, `pg_restore --dbname='it'\\''s' '/new place/database'`])
-  })
-
-  it('load definitions, rows and constraints in that order', () => {
-    const commands = listDumpLoadCommands(
-      { artifacts: named('schema', 'data'), consistency: { ...consistency, database: { name: 'x' } } },
-      '/r',
-    )
-    expect(commands.slice(1).map((line) => /--section=(\S+) .*\/(\w+)$/.exec(line)?.slice(1))).toEqual([
-      ['pre-data', 'schema'],
-      ['data', 'data'],
-      ['post-data', 'schema'],
-    ])
   })
 
   it('apply the definitions that pg_dump omits before the rows are loaded', () => {

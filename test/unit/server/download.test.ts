@@ -114,6 +114,22 @@ it('refuses approvers, agents and cross-site forms and links, and sends no data 
   expect(await (await extract(await request(page, { method: 'POST' })))('data/database')).toBe('rows')
 })
 
+it('takes the format from the query or the form, and refuses a format that the recovery point cannot have', async () => {
+  await publish(ID, { plain: 'select 1' })
+  const page = `/sources/orders/points/${ID}/download`
+  const submit = (format: string) => request(page, { method: 'POST', body: new URLSearchParams({ format }) })
+  for (const refused of [await request(`${PATH}?format=schema`), await submit('data')])
+    expect([refused.ok, await refused.text()]).toEqual([false, expect.stringContaining('it is an imported SQL script')])
+  expect((await request(`${PATH}?format=tar`)).status).toBe(400)
+  expect(await readAuditLog()).toEqual([])
+  expect(await (await extract(await request(`${PATH}?format=plain`)))('data/plain.sql')).toBe('select 1')
+  expect((await readAuditLog())[0]).toMatchObject({ report: { format: 'plain' } })
+  expect(await (await extract(await submit('')))('data/plain')).toBe('select 1')
+  expect(await (await request(page)).text()).not.toContain('name="format"')
+  await publish(BASE, { database: 'rows' })
+  expect(await (await request(page.replace(ID, BASE))).text()).toContain('name="format"')
+})
+
 it('closes the connection if an artifact is damaged, and records the cause', async () => {
   const { artifacts } = await publish(ID, { database: randomBytes(500_000), globals: 'roles' })
   const file = join(dir, 'hot', artifacts[0]?.key ?? '')

@@ -79,8 +79,8 @@ interface DumpContents {
   relations: readonly SourceRelation[]
   /** The objects that have an entry in the dump. */
   dumped: ReadonlySet<ObjectKey>
-  /** The number of dumped rows, by table name. Undefined for a dump of definitions only. */
-  rowCounts: ReadonlyMap<string, number> | undefined
+  /** The number of dumped rows, by table name. */
+  rowCounts: ReadonlyMap<string, number>
 }
 
 /**
@@ -101,7 +101,7 @@ export async function findExtensionOmissions(
     const isRestored = extensionOid < FIRST_USER_OID || dumped.has(toObjectKey(CATALOGS.extension, extensionOid))
     if (!isRestored || name === null || table?.isExcluded || dumped.has(key)) continue
     if (change) omissions.push({ reason: describeChange(change, extension), name })
-    else if (rowCounts && table?.kind === 'r' && !table.isUnlogged && filter !== '' && !EXTENSIONS[extension]?.hasDisposableRows) {
+    else if (table?.kind === 'r' && !table.isUnlogged && filter !== '' && !EXTENSIONS[extension]?.hasDisposableRows) {
       const reason = await checkRows(reader, object, rowCounts.get(name) ?? 0)
       if (reason) omissions.push({ reason, name })
     }

@@ -5,7 +5,7 @@ import { type Client, queryColumn, queryRows, queryValue } from '../../../postgr
 import { CATALOGS, collectReachable, FIRST_USER_OID, isInCatalog, type ObjectKey, toObjectKey } from '../../../postgres/dependencies.ts'
 import { describeEntry } from '../../../postgres/dump-toc.ts'
 import { listUsedSettings } from '../../../postgres/table-selection.ts'
-import { listParts, type LogicalSourceConfig } from '../config.ts'
+import type { LogicalSourceConfig } from '../config.ts'
 import { findExtensionOmissions, listExtensionObjects } from './extension-omissions.ts'
 import type { DumpStats, ListedEntry } from './measure-archive.ts'
 import { isSelected, type ResolvedSelection, type SourceRelation } from './resolve-selection.ts'
@@ -27,7 +27,7 @@ export interface DumpedSnapshot {
   config: LogicalSourceConfig
   selection: ResolvedSelection
   candidates: Awaited<ReturnType<typeof listOmissionCandidates>>
-  archives: readonly DumpStats[]
+  archive: DumpStats
   isReplica: boolean
 }
 
@@ -37,20 +37,19 @@ export interface DumpedSnapshot {
  * @returns The entries of the dump that cannot be restored because of the selection, as `describeEntry` names them.
  */
 export async function recordDumpOmissions(omissions: OmissionCollector, snapshot: DumpedSnapshot): Promise<string[]> {
-  const { reader, config, selection, candidates, archives } = snapshot
-  const entries = archives.flatMap((archive) => archive.entries)
+  const { reader, config, selection, candidates } = snapshot
+  const { entries, tables, largeObjects } = snapshot.archive
   const dumped = new Set(entries.map(({ catalog = 0, oid }) => toObjectKey(catalog, oid)))
   const withRows = new Set(entries.filter(({ kind }) => kind === 'TABLE DATA').map(({ oid }) => oid))
   const settings = listUsedSettings(config).join(' or ')
   const configured = excludedBy(settings)
   const isPartial = Boolean(selection.dump.schemas)
-  const hasRows = listParts(config).some((part) => ['database', 'data', 'plain'].includes(part))
   const add = withAcceptance(omissions, config.acceptOmissions)
 
   const explain = (relation: SourceRelation): OmissionReason | undefined => {
     const { oid, key, kind, extension, isExcluded, isUnlogged } = relation
     if (extension !== null) return isExcluded ? configured : undefined
-    const lacksRows = hasRows && kind === 'r' && !withRows.has(oid)
+    const lacksRows = kind === 'r' && !withRows.has(oid)
     if (!isSelected(relation)) return lacksRows || !dumped.has(key) ? configured : undefined
     if (!dumped.has(key)) return NOT_DUMPED
     if (lacksRows) return snapshot.isReplica && isUnlogged ? UNLOGGED_ON_STANDBY : NOT_DUMPED
@@ -64,15 +63,14 @@ export async function recordDumpOmissions(omissions: OmissionCollector, snapshot
   const missing = candidates.databaseObjects.filter(({ key }) => !dumped.has(key))
   for (const { key, name } of missing)
     add(isPartial ? configured : isInCatalog(key, CATALOGS.extension) ? NOT_DUMPED : SUPERUSER_ONLY, name)
-  if (hasRows && candidates.hasLargeObjects && archives.every(({ largeObjects }) => largeObjects.count === 0))
-    add(isPartial ? configured : NOT_DUMPED, 'large objects')
+  if (candidates.hasLargeObjects && largeObjects.count === 0) add(isPartial ? configured : NOT_DUMPED, 'large objects')
   if (!isPartial) for (const name of candidates.hiddenUserMappings) add(HIDDEN_OPTIONS, name)
 
-  const rowCounts = new Map(archives.flatMap(({ tables }) => Object.entries(tables).map(([name, { rows }]) => [name, rows] as const)))
-  const contents = { relations: selection.relations, dumped, rowCounts: hasRows ? rowCounts : undefined }
+  const rowCounts = new Map(Object.entries(tables).map(([name, { rows }]) => [name, rows]))
+  const contents = { relations: selection.relations, dumped, rowCounts }
   for (const { reason, name } of await findExtensionOmissions(reader, candidates.extensionObjects, contents)) add(reason, name)
 
-  const unrestorable = archives.flatMap((archive) => findUnrestorableEntries(archive.entries, selection, dumped))
+  const unrestorable = findUnrestorableEntries(entries, selection, dumped)
   const objects = unrestorable.filter(({ catalog }) => catalog).filter(({ kind }) => kind !== 'MATERIALIZED VIEW DATA')
   const reason = `${NOT_RESTORED}: depends on an object that the setting ${settings} leaves out`
   for (const name of new Set(objects.map(describeEntry))) add({ cause: 'configured', reason }, name)

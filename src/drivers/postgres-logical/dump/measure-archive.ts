@@ -20,8 +20,6 @@ export type ListedEntry = Pick<TocEntry, 'id' | 'catalog' | 'oid' | 'kind' | 'sc
 
 export interface DumpStats {
   entries: ListedEntry[]
-  /** SHA-256 of the definitions, stable across a dump and restore. Empty for a data-only archive. */
-  schema: string
   /** The last value and `is_called` flag of each sequence, keyed by SQL name. */
   sequences: Record<string, { last: string; called: boolean }>
   /** The increment of each sequence, keyed by SQL name. Increments are read from the definitions in the dump, not from its data. */
@@ -271,7 +269,6 @@ function measureSchema(entries: readonly TocEntry[]) {
   })
   return {
     entries: listed,
-    schema: listed.some(({ digests }) => digests.length > 0) ? hashEntries(listed) : '',
     sequences: parseSequenceValues(entries),
     increments: parseSequenceIncrements(entries),
     inheritingTables: entries.flatMap(({ kind, sql }) => (kind === 'TABLE' && INHERITING_TABLE.exec(sql)?.[1]) || []),

@@ -24,7 +24,7 @@ export async function measureRestored(
   const { object: minBytes } = getSplitSizes(config)
   const large = (await queryColumn(connection, LARGE_TABLES_SQL, minBytes)).filter((name) => expected.tables[name] !== undefined)
   const excludeRows = [...(selection.excludeRows ?? []), ...large]
-  const dumped = measureDump(archiveCommand('database', options, { ...selection, excludeRows }), signal, unrestorable)
+  const dumped = measureDump(archiveCommand(options, { ...selection, excludeRows }), signal, unrestorable)
   const tables: DatabaseContent['tables'] = {}
   const measureTable = async (name: string) => {
     tables[name] = await measureRows(copyRowsCommand(name, expected.tables[name]?.columns, options), signal)

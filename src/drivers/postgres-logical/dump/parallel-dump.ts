@@ -11,7 +11,7 @@ import { addDataEntries, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { addRowDigests } from '../../../postgres/row-digest.ts'
 import { listRelations } from '../../../postgres/table-selection.ts'
 import { runAllOrStop } from '../../../process/concurrency.ts'
-import { getSplitSizes, listParts } from '../config.ts'
+import { getSplitSizes } from '../config.ts'
 import type { DumpStats } from './measure-archive.ts'
 import { archiveCommand, type DumpJob, listTableOids, rowsCommand, type RunningDump, startArchiveDump } from './pg-dump.ts'
 import { hasExactPattern, isSelected, type SourceRelation } from './resolve-selection.ts'
@@ -46,7 +46,7 @@ const FREE_SLOTS_SQL = `select least(
  */
 export async function planTableGroups(monitor: Client, { config, info }: DumpJob, relations: SourceRelation[]): Promise<TableGroup[]> {
   const { jobs, minParallelBytes = MIN_TABLE_BYTES } = config
-  if (jobs === 1 || !listParts(config).includes('database') || info.bytes < 2 * minParallelBytes) return []
+  if (jobs === 1 || info.bytes < 2 * minParallelBytes) return []
   const selected = relations.filter((table) => table.kind === 'r' && isSelected(table) && !(info.replica && table.isUnlogged))
   const byOid = new Map(selected.map((table) => [table.oid, table]))
   const large: { table: SourceRelation; bytes: number }[] = []
@@ -75,10 +75,7 @@ export function startParallelDump(job: DumpJob, groups: readonly TableGroup[]): 
   const signal = AbortSignal.any([job.signal, failed.signal])
   const toPatterns = (tables: TableGroup) => tables.map(({ pattern }) => pattern)
   const excludeRows = [...(job.selection?.excludeRows ?? []), ...toPatterns(groups.flat())]
-  const commands = [
-    archiveCommand('database', job, { ...job.selection, excludeRows }),
-    ...groups.map((tables) => rowsCommand(job, toPatterns(tables))),
-  ]
+  const commands = [archiveCommand(job, { ...job.selection, excludeRows }), ...groups.map((tables) => rowsCommand(job, toPatterns(tables)))]
   const dumps = commands.map((command, number) =>
     startArchiveDump({ ...job, signal }, command, async (archive): Promise<Artifact[]> => {
       const { contents, ids } = await merged

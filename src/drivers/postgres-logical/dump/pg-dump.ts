@@ -46,28 +46,24 @@ export interface RunningDump {
   finished: Promise<{ artifacts: Artifact[]; stats: DumpStats }>
 }
 
-const ARGS_BY_PART = { database: [], schema: ['--schema-only'], data: ['--data-only'], plain: [] }
-type ArchivePart = keyof typeof ARGS_BY_PART
-
-export const isArchivePart = (part: string): part is ArchivePart => part in ARGS_BY_PART
-
-/** Describes one pg_dump run and the artifact that stores its output. */
+/** Describes an SQL script with the rows of some tables, and the artifact that stores it. */
 export interface DumpPart {
   part: string
   role: string
   required: boolean
-  contents: ArchivePart
-  selection?: DumpSelection
-  /** If true, the dump is stored as a plain SQL script instead of a custom-format pg_dump archive. */
-  script?: boolean
+  /** The tables, as pg_dump patterns. */
+  tables: string[]
 }
 
-export function startDump(job: DumpJob, { contents, selection, script, ...part }: DumpPart): RunningDump {
-  const { sink, config, signal } = job
-  return startArchiveDump(job, archiveCommand(contents, job, selection), async (archive) => {
-    if (contents === 'database') return storeArchive(archive, { sink, sizes: getSplitSizes(config) })
+/** Starts one pg_dump for the whole selection of the backup. */
+export const startDump = (job: DumpJob): RunningDump =>
+  startArchiveDump(job, archiveCommand(job), (archive) => storeArchive(archive, { sink: job.sink, sizes: getSplitSizes(job.config) }))
+
+/** Starts a dump of the rows of some tables, which is stored as an SQL script. */
+export function startScriptDump(job: DumpJob, { tables, ...part }: DumpPart): RunningDump {
+  const { sink, signal } = job
+  return startArchiveDump(job, pgDumpCommand(job, ['--data-only'], { tables }), async (archive) => {
     const stdin = Readable.from(copyArchive(archive), { objectMode: false })
-    if (!script) return [await sink.storeChunked({ ...part, stream: stdin })]
     // pg_restore exits without waiting for the end of its input, which a pipeline accepts only from a later stage.
     const restore = { program: join(job.binDir, 'pg_restore'), args: ['--file=-'], hasBulkOutput: true }
     const toScript = startChain([{ program: 'cat', args: [] }, restore], { signal, stdin })
@@ -127,34 +123,27 @@ export function storeGlobals(job: DumpJob): Promise<Artifact> {
   return job.sink.store({ part: 'globals', role: 'globals', required: true, stages, onStderr: (stderr) => reportWarnings(job, stderr) })
 }
 
-/**
- * Builds the pg_dump command for one part of a backup. The output always has the custom format, because only that format lets Holdfast
- * compute row counts and digests while streaming.
- */
-export const archiveCommand = (part: ArchivePart, options: PgDumpOptions, selection?: DumpSelection): Command => ({
-  ...pgDumpCommand(options, ['--format=custom', ...ARGS_BY_PART[part]], selection),
-  hasBulkOutput: true,
-})
+/** Builds the pg_dump command for the definitions and rows of a selection, by default that of `options`. */
+export const archiveCommand = (options: PgDumpOptions, selection = options.selection ?? {}): Command =>
+  pgDumpCommand(options, [], selection)
 
 /**
  * Builds the pg_dump command that reads only the rows of the tables that match the patterns. `--data-only` would also warn about each
  * self-referencing foreign key.
  */
-export const rowsCommand = (options: PgDumpOptions, tables: readonly string[]): Command => ({
-  ...pgDumpCommand(options, ['--format=custom', '--section=data'], { tables }),
-  hasBulkOutput: true,
-})
+export const rowsCommand = (options: PgDumpOptions, tables: readonly string[]): Command =>
+  pgDumpCommand(options, ['--section=data'], { tables })
 
 /**
- * Builds a pg_dump command for the given format and table selection. Compression is off, because zstd compresses the dump later with a
- * better ratio.
+ * Builds a pg_dump command. The output has the custom format, because only that format lets Holdfast compute row counts and digests while
+ * streaming. Compression is off, because zstd compresses the dump later with a better ratio.
  */
-function pgDumpCommand(options: PgDumpOptions, formatArgs: string[], selection: DumpSelection = options.selection ?? {}): Command {
-  const args = [...formatArgs, '--compress=0', ...selectionArguments(selection)]
+function pgDumpCommand(options: PgDumpOptions, contentArgs: string[], selection: DumpSelection): Command {
+  const args = ['--format=custom', ...contentArgs, '--compress=0', ...selectionArguments(selection)]
   if (options.snapshot) args.push(`--snapshot=${options.snapshot}`)
   // A standby has no rows of unlogged tables.
   if (options.info.replica) args.push('--no-unlogged-table-data')
-  return dumpProgramCommand(options, 'pg_dump', args)
+  return { ...dumpProgramCommand(options, 'pg_dump', args), hasBulkOutput: true }
 }
 
 /**

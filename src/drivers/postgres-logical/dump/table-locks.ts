@@ -29,9 +29,9 @@ class SchemaChangedError extends Error {
   }
 }
 
-/** Waits until the dumps have their locks, and returns the OIDs of their tables. `monitor` must be outside the snapshot. */
-export async function waitForTableLocks(monitor: Client | string, applicationName: string, dumps: readonly RunningDump[]) {
-  const locked = dumps.flatMap((dump) => dump.locked())
+/** Waits until the dump has its locks, and returns the OIDs of its tables. `monitor` must be outside the snapshot. */
+export async function waitForTableLocks(monitor: Client | string, applicationName: string, dump: RunningDump) {
+  const locked = dump.locked()
   await requireNoLockQueue(monitor, applicationName, locked)
   return [...new Set((await Promise.all(locked)).flat())]
 }

@@ -59,15 +59,14 @@ export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promis
 function listScriptParts(config: EventStoreConfig, tables: readonly CatalogTable[]) {
   const { table, outbox, watermarks } = config.events
   // pg_dump does not include the partitions of a named table.
-  const select = (...names: string[]) => ({
-    tables: [...new Set([...names, ...tables.filter((candidate) => coversTable(names, candidate)).map(({ name }) => name)])],
-  })
-  const rows = { contents: 'data', script: true } as const
+  const select = (...names: string[]) => [
+    ...new Set([...names, ...tables.filter((candidate) => coversTable(names, candidate)).map(({ name }) => name)]),
+  ]
   const all: (DumpPart & { lens?: Lens })[] = [
-    { part: 'eventlog', role: 'eventlog', required: true, selection: select(table, outbox.table), ...rows },
-    { part: 'watermarks', role: 'watermarks', required: true, selection: select(watermarks.table), ...rows },
+    { part: 'eventlog', role: 'eventlog', required: true, tables: select(table, outbox.table) },
+    { part: 'watermarks', role: 'watermarks', required: true, tables: select(watermarks.table) },
     ...listLenses(config.events).map((lens) => {
-      return { part: lens.name, role: 'lens', required: false, selection: { tables: lens.patterns.map(toDumpPattern) }, lens, ...rows }
+      return { part: lens.name, role: 'lens', required: false, tables: lens.patterns.map(toDumpPattern), lens }
     }),
   ]
   const parts: string[] = listParts(config)

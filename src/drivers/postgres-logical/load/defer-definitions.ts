@@ -8,21 +8,15 @@ import { listExtensionData, restoreContents, runRestorePass } from './load-archi
 import { type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
 import { formatMissingWarnings, hasNoLoadedRows, MISSING_WARNING, queryByName, type RejectedDefinition } from './retry-failed.ts'
 
-interface DefinitionsOptions {
-  /** The archive with the rows, which differs from the archive with the definitions if they were dumped separately. */
-  data: LocalArchive
-  /** If true, pg_restore also creates the database. */
-  creates: boolean
-}
-
 /**
  * Restores the pre-data section, and runs the extensions' steps that precede the rows. While definitions are rejected, loads rows early and
  * tries again: first the rows of extensions, then those of all tables that exist. The dependents of a rejected definition are rejected too,
  * so they are retried with it.
  *
+ * @param creates - If true, pg_restore also creates the database.
  * @returns The warnings, and the job for the rest of the load, which skips the rows that were loaded early.
  */
-export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, { data, creates }: DefinitionsOptions) {
+export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, creates: boolean) {
   let waiting: readonly RejectedDefinition[] = []
   const defer = (rejected: readonly RejectedDefinition[]) => {
     waiting = rejected
@@ -35,8 +29,8 @@ export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, {
   warnings.push(...(await runExtensionSteps(load, 'beforeLoad')))
 
   const loaded = new Set<TocEntry>()
-  const extensionData = listExtensionData(archive.entries, data.entries)
-  const allData = data.entries.filter(({ kind }) => kind === 'TABLE DATA')
+  const extensionData = listExtensionData(archive.entries)
+  const allData = archive.entries.filter(({ kind }) => kind === 'TABLE DATA')
   for (const stage of load.tables ? [extensionData] : [extensionData, allData]) {
     for (let before = Infinity; waiting.length > 0 && waiting.length < before; ) {
       before = waiting.length
@@ -44,14 +38,14 @@ export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, {
       const blocked = new Set(entries.map(qualifiedEntryName))
       const batch = stage.filter((entry) => !loaded.has(entry) && !blocked.has(qualifiedEntryName(entry)) && !load.shouldSkip?.(entry))
       if (batch.length === 0) break
-      const early = await loadRowsEarly(load, data, batch)
+      const early = await loadRowsEarly(load, archive, batch)
       for (const entry of early.loaded) loaded.add(entry)
       warnings.push(...early.warnings, ...(await runRestorePass(load, archive, { entries, reportMissing: defer })))
     }
   }
   // The selected tables may need the configuration of their extensions, such as the catalog of a hypertable.
   const remaining = load.tables ? extensionData.filter((entry) => !loaded.has(entry)) : []
-  if (remaining.length > 0) warnings.push(...(await restoreRowsOf(load, data, remaining)))
+  if (remaining.length > 0) warnings.push(...(await restoreRowsOf(load, archive, remaining)))
   for (const entry of remaining) loaded.add(entry)
   return {
     warnings: [...formatMissingWarnings([...final, ...waiting]), ...warnings],
@@ -61,18 +55,18 @@ export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, {
 
 const isAboutDatabase = ({ kind, name }: TocEntry): boolean => kind.startsWith('DATABASE') || name.startsWith('DATABASE ')
 
-function restoreRowsOf(load: LoadJob, data: LocalArchive, entries: readonly TocEntry[]): Promise<string[]> {
+function restoreRowsOf(load: LoadJob, archive: LocalArchive, entries: readonly TocEntry[]): Promise<string[]> {
   const chosen = new Set(entries)
   const shouldSkip = (entry: TocEntry) => (entry.section !== 'pre-data' && !chosen.has(entry)) || (load.shouldSkip?.(entry) ?? false)
-  return restoreContents({ ...load, tables: undefined, shouldSkip }, data)
+  return restoreContents({ ...load, tables: undefined, shouldSkip }, archive)
 }
 
 /**
  * Loads the rows of the given tables. Rows can in turn need a deferred definition, for example if they name it as a `regclass`. A table
  * that stays empty is therefore left for a later attempt, which reports its errors.
  */
-async function loadRowsEarly(load: LoadJob, data: LocalArchive, entries: readonly TocEntry[]) {
-  const warnings = await restoreRowsOf(load, data, entries)
+async function loadRowsEarly(load: LoadJob, archive: LocalArchive, entries: readonly TocEntry[]) {
+  const warnings = await restoreRowsOf(load, archive, entries)
   // Only a COPY into the table itself loads all rows or none, and so can be repeated.
   const { once: loaded = [], repeatable = [] } = Object.groupBy(entries, (entry) =>
     hasInserts(entry) || !isLoadedDirectly(entry) ? 'once' : 'repeatable',

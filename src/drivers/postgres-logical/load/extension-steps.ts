@@ -1,7 +1,3 @@
-/** Applies the table of extensions to the load of a dump: versions, the steps before and after the load, and omitted extensions. */
-import { createReadStream } from 'node:fs'
-import { writeFile } from 'node:fs/promises'
-import { buffer } from 'node:stream/consumers'
 import pg from 'pg'
 import type { Manifest, VerificationCheck } from '../../../core/records.ts'
 import { type Client, queryColumn } from '../../../postgres/client.ts'
@@ -71,17 +67,6 @@ export async function pinArchiveVersions(archive: LocalArchive, manifest: Manife
   if (listPinnedExtensions(manifest).length === 0) return archive
   const entries = await patchArchiveFile(archive.path, (sql, kind) => kind === 'EXTENSION' && pinVersions(sql, manifest))
   return { ...archive, entries: entries ?? [] }
-}
-
-/** The part of a script that is searched for CREATE EXTENSION. Only schemas precede these statements. */
-const SCRIPT_HEAD_BYTES = 16 * 1024 * 1024
-
-/** Like `pinArchiveVersions`, for a downloaded SQL script. */
-export async function pinScriptVersions(path: string, manifest: Manifest): Promise<void> {
-  if (listPinnedExtensions(manifest).length === 0) return
-  const head = await buffer(createReadStream(path, { end: SCRIPT_HEAD_BYTES - 1 }))
-  pinVersions(head, manifest)
-  await writeFile(path, head, { flag: 'r+' })
 }
 
 /** Returns the checks with the digests of repaired tables left out of the comparison. Their row counts must still match. */

@@ -266,10 +266,10 @@ function resolveTableNames(entries: readonly TocEntry[], names: readonly string[
 const isDataOfTables = (tables: ReadonlySet<string>, entry: TocEntry): boolean =>
   entry.kind === 'TABLE DATA' && tables.has(qualifiedEntryName(entry))
 
-/** Returns the entries of `data` with the rows of extensions' tables. CREATE EXTENSION creates these tables, so `definitions` lacks them. */
-export function listExtensionData(definitions: readonly TocEntry[], data = definitions): TocEntry[] {
-  const created = new Set(definitions.filter(({ kind }) => kind.endsWith('TABLE')).map(qualifiedEntryName))
-  return data.filter((entry) => entry.kind === 'TABLE DATA' && !created.has(qualifiedEntryName(entry)))
+/** Returns the entries with the rows of extensions' tables. CREATE EXTENSION creates these tables, so no entry defines them. */
+export function listExtensionData(entries: readonly TocEntry[]): TocEntry[] {
+  const created = new Set(entries.filter(({ kind }) => kind.endsWith('TABLE')).map(qualifiedEntryName))
+  return entries.filter((entry) => entry.kind === 'TABLE DATA' && !created.has(qualifiedEntryName(entry)))
 }
 
 /** Returns the ids of the data entries that a restore of the named tables loads: their own, and those of the extensions. */

@@ -33,15 +33,14 @@ export async function prepareArchive(path: string): Promise<LocalArchive> {
  * Refreshes materialized views after a restore, and returns a warning for each view that could not be refreshed. If `load.isIsolated` is
  * set, blocks access to foreign tables on servers that support this restriction.
  *
- * @param views - The REFRESH statements to run, or `all` to refresh every unpopulated view. Use `all` if schema and data were dumped
- *   separately, because such dumps do not record which views were populated.
+ * @param views - The REFRESH statements to run.
  */
-export async function refreshViews(load: LoadJob, views: readonly string[] | 'all'): Promise<string[]> {
+export async function refreshViews(load: LoadJob, views: readonly string[]): Promise<string[]> {
   if (views.length === 0) return []
   return withLoadSession(load, async (client) => {
     if (load.isIsolated)
       await client.query(`select set_config(name, 'foreign-table', false) from pg_settings where name = 'restrict_nonsystem_relation_kind'`)
-    let waiting = views === 'all' ? (await listUnpopulatedViews(client)).map((name) => `REFRESH MATERIALIZED VIEW ${name};`) : views
+    let waiting = views
     load.login?.views.push(...waiting)
     // The login owns all tables, so only FORCE subjects it to policies. The owners of imported views cannot refresh them afterwards, and
     // would keep rows that a policy hides from them.

@@ -11,8 +11,8 @@ import { CORRECTIONS_PART } from '../columns.ts'
 import { createDatabaseSql, readRecordedSource } from '../database-info.ts'
 import { createArchiveFile, findSplitArchive } from '../dump/split-archive.ts'
 import { restoreDefinitions } from './defer-definitions.ts'
-import { limitJobs, pinArchiveVersions, pinScriptVersions, runExtensionSteps } from './extension-steps.ts'
-import { restoreContents, runRestorePass } from './load-archive.ts'
+import { limitJobs, pinArchiveVersions, runExtensionSteps } from './extension-steps.ts'
+import { restoreContents } from './load-archive.ts'
 import { type LoadJob, type LocalArchive, runStatements, skipUnrestorable } from './load-job.ts'
 import { loadScript } from './load-script.ts'
 import { prepareArchive, refreshViews } from './materialized-views.ts'
@@ -34,7 +34,7 @@ export async function loadRoles(load: LoadJob): Promise<string[]> {
 }
 
 /**
- * Creates the database and loads it from the recovery point's pg_dump archive or, if there is none, its SQL script. Returns warnings about
+ * Creates the database and loads it from the recovery point's pg_dump archive or imported SQL script. Returns warnings about
  * missing or incomplete objects.
  *
  * @param onCreated - Called while the database is still empty. Not called if pg_restore creates the database.
@@ -46,36 +46,31 @@ export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>)
     await createDatabase(load)
     await onCreated()
   }
-  const script = isScriptOnly(load.manifest) && findArtifact(load.manifest, 'plain')
+  const script = findArtifact(load.manifest, 'plain')
   if (script) {
     const file = await fetchFile(load, script)
-    await pinScriptVersions(file, load.manifest)
     const prepared = await prepareUnprivilegedLoad(load, file)
     load.onProgress({ phase: 'restore' })
     return withLoadProgress(load, async () => [
       ...prepared,
       ...(await loadScript(load, file)),
-      ...(await applyCorrections(load)),
       ...(await runExtensionSteps(load, 'afterLoad')),
       ...(await refreshViews(load, load.login?.views.splice(0) ?? [])),
     ])
   }
-  const { rows, ...fetched } = await fetchArchives(load)
-  const archive = await pinArchiveVersions(fetched.archive, load.manifest)
+  const archive = await pinArchiveVersions(await fetchArchive(load), load.manifest)
   const prepared = await prepareUnprivilegedLoad(load, archive)
   load.onProgress({ phase: 'restore' })
   return withLoadProgress(load, async () => {
-    const { warnings, rest } = await restoreDefinitions(load, archive, { data: rows ?? archive, creates })
+    const { warnings, rest } = await restoreDefinitions(load, archive, creates)
     return [
       ...prepared,
       ...warnings,
       ...(await applyCorrections(load)),
-      // Restore all sections, because large objects are created in one section and filled in another.
-      ...(rows ? await runRestorePass(rest, rows, {}) : []),
       ...(await restoreContents(rest, archive)),
       // The query of a materialized view may use an extension.
       ...(await runExtensionSteps(load, 'afterLoad')),
-      ...(load.tables ? [] : await refreshViews(load, rows ? 'all' : archive.views)),
+      ...(load.tables ? [] : await refreshViews(load, archive.views)),
     ]
   })
 }
@@ -129,16 +124,7 @@ const findArtifact = ({ artifacts }: Manifest, role: string) => artifacts.find((
 /** True if pg_restore can create the database from the archive, which also restores its settings and privileges. */
 function isCreatedByArchive({ manifest, database }: LoadJob): boolean {
   const source = readRecordedSource(manifest)
-  return source.database.name === database && !source.selection.tables?.length && !isScriptOnly(manifest)
-}
-
-/**
- * Returns true if the recovery point can be restored only from its SQL script. Archives are preferred, because they have a table of
- * contents and can be restored in parallel.
- */
-function isScriptOnly(manifest: Manifest): boolean {
-  const has = (role: string) => findArtifact(manifest, role) !== undefined
-  return has('plain') && !findSplitArchive(manifest) && !has('database') && !(has('schema') && has('data'))
+  return source.database.name === database && !source.selection.tables?.length && !findArtifact(manifest, 'plain')
 }
 
 async function createDatabase({ manifest, connection, database }: LoadJob): Promise<void> {
@@ -151,25 +137,19 @@ async function createDatabase({ manifest, connection, database }: LoadJob): Prom
     await queryRows(withDatabase(connection, database), `create schema if not exists ${schema}`)
 }
 
-/**
- * Downloads the pg_dump archive of a recovery point. If definitions and data were dumped separately, returns the definitions as `archive`
- * and the data as `rows`.
- */
-async function fetchArchives(load: LoadJob): Promise<{ archive: LocalArchive; rows?: LocalArchive }> {
+/** Downloads the pg_dump archive of a recovery point. The rows of a split archive are downloaded later, when they are needed. */
+async function fetchArchive(load: LoadJob): Promise<LocalArchive> {
   const { manifest } = load
   const pieces = findSplitArchive(manifest)
   if (pieces) {
     const file = join(load.dir, 'database')
     const download = await createArchiveFile(pieces, load.artifacts, file)
-    return { archive: { ...(await prepareArchive(file)), download } }
+    return { ...(await prepareArchive(file)), download }
   }
-  const [whole, schema, data] = ['database', 'schema', 'data'].map((role) => findArtifact(manifest, role))
-  const definitions = whole ?? schema
+  const whole = findArtifact(manifest, 'database')
   const object = `${manifest.source}/${manifest.id}`
-  if (!definitions)
-    throw errors.sourceUnfit(`Cannot restore ${object}: it has no table definitions`, { object, next: 'restore another recovery point' })
-  const archive = await prepareArchive(await fetchFile(load, definitions))
-  return whole || !data ? { archive } : { archive, rows: await prepareArchive(await fetchFile(load, data)) }
+  if (!whole) throw errors.sourceUnfit(`Cannot restore ${object}: it has no dump`, { object, next: 'restore another recovery point' })
+  return prepareArchive(await fetchFile(load, whole))
 }
 
 async function fetchFile(load: LoadJob, artifact: Artifact): Promise<string> {
