@@ -109,6 +109,10 @@ export function openServices(config: Config, client?: Client): Omit<WiredService
 
 /** Opens the driver of a source. In a failover group, the driver connects to the site on `host`, or else to the current primary. */
 async function createDriver(config: Config, name: string, host?: string, restore?: RestoreAccess, repository?: string): Promise<Source> {
+  if (restore?.server !== undefined) {
+    const connection = await resolveSecret(getConfigEntry('server', config.servers, restore.server).connection)
+    return openConfiguredSource(config, name, { config: getSourceConfig(config, name), secret: resolveSecret }, connection)
+  }
   const site = findSiteOnHost(config, name, host)
   const source = getSourceConfigOnHost(config, name, site?.host ?? (await resolveLiveHost(config, name)), repository)
   const login = await selectLogin(config, name, source, restore)

@@ -1,11 +1,11 @@
-/** The workflow that restores a recovery point to a new instance or in place. */
+/** The workflow that restores a recovery point to a new instance, to a named server or in place. */
 import { ActivityFailure, RetryState } from '@temporalio/common'
 import { isCancellation, workflowInfo } from '@temporalio/workflow'
 import type { ResolvedSource } from '../activities/backup/backup.ts'
 import type { SourceDependents } from '../activities/restore/applications.ts'
 import type { ResolvedPoint } from '../activities/restore/resolve-point.ts'
 import { findGreaterLoss, type ItemsAtRisk, type Preview } from '../src/contract/decisions.ts'
-import type { ParsedInput, RestoreInputOptions } from '../src/contract/inputs.ts'
+import type { ParsedInput, RestoreInputOptions, ServerDestination } from '../src/contract/inputs.ts'
 import { isDataWorker } from '../src/contract/queues-and-roles.ts'
 import type { RestoreReport } from '../src/contract/results.ts'
 import { formatBytes } from '../src/core/format.ts'
@@ -23,7 +23,11 @@ import { type Placement, withWorkerFallback } from './lib/retry-on-worker.ts'
 import { requireReadable, withLocksAndRetrieval, withRetrieval } from './lib/await-retrieval.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
 
-type RestoreInput = ParsedInput<'restore'>
+/** For a restore to a server, `destination` is the inspected database, and `isMissing` is true if the restore creates it. */
+type RestoreInput = ParsedInput<'restore'> & { destination?: ServerDestination; isMissing?: boolean }
+
+const isCopy = ({ destination }: RestoreInput): boolean => destination?.isSource === false
+const takesSafetyBackup = (input: RestoreInput): boolean => input.safetyBackup && !isCopy(input) && !input.isMissing
 
 const COMMIT_STEP = 'replace the live data'
 
@@ -33,6 +37,7 @@ interface RestoreJob extends ResolvedSource {
   options?: RestoreInputOptions
   /** The items at risk in the preview that a person confirmed, if any. */
   shown?: ItemsAtRisk
+  isPreviewed: boolean
 }
 
 /**
@@ -42,21 +47,33 @@ interface RestoreJob extends ResolvedSource {
  * data, backs up the live data, and prepares the restored data. Its last major step, the commit step, replaces the live data. A failure
  * before that step is rolled back. A failover does not interrupt that step.
  *
+ * A restore to a server takes the same steps, but needs no confirmation if the database is missing. Unless that database is the source's own,
+ * it is a copy: the source and its applications are left alone.
+ *
  * @throws CONFIRM_MISMATCH if, for a restore in place, `confirm` is not the identifier (fingerprint) of the system to be overwritten.
  * @throws INTEGRITY if no repository has an intact copy of the recovery point.
  */
 export const restore = defineWorkflow('restore', {
-  kind: ({ target }) => `restore ${target}`,
-  async execute(request, run) {
-    const { source, scenario } = request
+  kind: ({ target, server }) => `restore ${server ? 'server' : target}`,
+  async execute(original, run) {
+    const request = await inspectServer(run, original)
+    const { source } = request
     const inPlace = request.target === 'in-place'
     const { input, shown } = inPlace && !request.confirm ? await confirmRestore(run, request) : { input: request, shown: undefined }
     const lock = { operation: 'restore', wait: true, description: `restore of ${source}` } as const
     // A restore in place also locks the source, which blocks concurrent backups.
-    const resources = inPlace ? [`points/${source}`, `source/${source}`] : [`points/${source}`]
+    const replaced = isCopy(input) ? `server/${input.server}/${input.into}` : `source/${source}`
+    const resources = inPlace ? [`points/${source}`, replaced] : [`points/${source}`]
     const report = await withLocksAndRetrieval(run, { ...lock, resources }, async (recoveryPoint = input.recoveryPoint) => {
-      const resolved = await control.resolveSource({ source, repositoryOnly: !inPlace, inPlace, scenario })
-      const job = { ...resolved, run, input: { ...input, recoveryPoint }, options: collectRestoreOptions(input), shown }
+      const resolved = await resolveSource(input)
+      const job = {
+        ...resolved,
+        run,
+        input: { ...input, recoveryPoint },
+        options: collectRestoreOptions(input),
+        shown,
+        isPreviewed: input !== request,
+      }
       const replace = () =>
         job.group === undefined
           ? restoreInPlace(job)
@@ -70,13 +87,47 @@ export const restore = defineWorkflow('restore', {
   },
 })
 
+function resolveSource(input: RestoreInput): Promise<ResolvedSource> {
+  const { source, scenario, server } = input
+  if (isCopy(input)) return control.resolveSource({ source, repositoryOnly: true, scenario, server })
+  const inPlace = input.target === 'in-place'
+  return control.resolveSource({ source, repositoryOnly: !inPlace, inPlace, scenario })
+}
+
+/** Converts a restore to a server into a restore in place of the named database. Returns other requests unchanged. */
+async function inspectServer(run: Run, input: RestoreInput): Promise<RestoreInput> {
+  const { source, server, into = '' } = input
+  if (server === undefined) return input
+  const { driver, host } = await control.resolveSource({ source, repositoryOnly: true, server })
+  if (driver !== 'postgres-logical')
+    throw workflowFailure('INPUT_INVALID', `Cannot restore ${source} to a server: only the driver postgres-logical makes dumps`, {
+      object: source,
+      next: `restore to a new instance: holdfast restore ${source}`,
+    })
+  const { destination, missingFingerprint, ...found } = await dataWorker(host, 'restore').inspectDestination(
+    { source, server, into },
+    server,
+  )
+  if (destination.isSource) run.notes.push(`${into} on ${server} is the live database of ${source}, so this is a restore in place.`)
+  const roles = { ...found.roles, ...input.roles }
+  return {
+    ...input,
+    target: 'in-place',
+    destination,
+    roles: Object.keys(roles).length > 0 ? roles : undefined,
+    isMissing: missingFingerprint !== undefined,
+    confirm: input.confirm ?? missingFingerprint,
+  }
+}
+
 /** Waits until a person confirms a restore in place. Returns the input with the recovery point and the fingerprint that the person saw. */
 async function confirmRestore(run: Run, input: RestoreInput) {
-  const { source, safetyBackup, credentials, scenario } = input
+  const { source, credentials } = input
+  const safetyBackup = takesSafetyBackup(input)
   const options = collectRestoreOptions(input)
   let selected: ResolvedPoint | undefined
   const preview = async (retrievedId = input.recoveryPoint): Promise<Preview> => {
-    const resolved = await control.resolveSource({ source, repositoryOnly: false, inPlace: true, scenario })
+    const resolved = await resolveSource(input)
     const isRefresh = selected !== undefined
     // `latest` is resolved only once, so that a later backup of the broken data cannot become the recovery point.
     selected ??= await selectPoint(run, { ...input, recoveryPoint: retrievedId }, resolved)
@@ -123,7 +174,7 @@ async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
 
   // Applications stop before the safety backup, so that it contains their last writes.
   const restartApplications = dependents && (await stopApplications(run, dependents))
-  const safetyBackup = input.safetyBackup ? await takeSafetyBackup(job, point.id) : undefined
+  const safetyBackup = takesSafetyBackup(input) ? await takeSafetyBackup(job, point.id) : undefined
   const { report, committed, allowPreemption } = await withWorkerFallback(run, host, async (placement) => {
     const { report, staged, instance } = await stageRestore(job, point, placement)
 
@@ -159,7 +210,7 @@ async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
   if (preemptedBy)
     run.warn(`the ${preemptedBy} began during the commit, which was finished: check that the current primary has the restored data`)
   await standby?.rebuild(input.requestedBy)
-  return { ...report, host: undefined, ...committed, safetyBackup }
+  return { ...report, host: undefined, ...committed, safetyBackup, ...(isCopy(input) && { target: 'server', server: input.server }) }
 }
 
 /**
@@ -197,6 +248,9 @@ async function selectAndCheckPoint(job: RestoreJob) {
   )
 
   run.setStep('check the request', 'done', id)
+  // A preview has shown them already.
+  if (!job.isPreviewed)
+    for (const [index, limit] of (checked.result.limits ?? []).entries()) run.setStep(`note ${index + 1}`, 'done', limit)
 
   run.phase('verify')
   run.setStep('check the stored objects', 'running')
@@ -212,7 +266,7 @@ async function selectAndCheckPoint(job: RestoreJob) {
   run.setStep('check the stored objects', 'done')
   run.warn(describeMissingRecord(verification))
   // Without replicas, the safety backup goes to the same repository as that record. Refusing here keeps the applications running.
-  if (notRecorded && repositories.length <= 1 && target === 'in-place' && input.safetyBackup)
+  if (notRecorded && repositories.length <= 1 && target === 'in-place' && takesSafetyBackup(input))
     throw safetyBackupError(input, id, { code: notRecorded.code, reason: notRecorded.message })
   return { ...checked.result, point: { ...point, repository } }
 }
@@ -267,17 +321,21 @@ async function requireNoGreaterLoss({ input, options, host, shown }: RestoreJob,
 }
 
 /** Returns the restore options of the input, or undefined if none is set. */
-function collectRestoreOptions({
-  parts,
-  tables,
-  into,
-  mode,
-  time,
-  sequence,
-  endOfLog,
-  skipDamaged,
-}: RestoreInput): RestoreInputOptions | undefined {
-  const options = { parts, tables, into, mode, time, sequence, endOfLog, skipDamaged }
+function collectRestoreOptions(input: RestoreInput): RestoreInputOptions | undefined {
+  const { parts, tables, mode, time, sequence, endOfLog, skipDamaged, roles, createRoles, destination: server } = input
+  const options = {
+    parts,
+    tables,
+    into: server ? undefined : input.into,
+    mode,
+    time,
+    sequence,
+    endOfLog,
+    skipDamaged,
+    server,
+    roles,
+    createRoles,
+  }
   return Object.values(options).some((value) => value !== undefined) ? options : undefined
 }
 

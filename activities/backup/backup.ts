@@ -9,7 +9,7 @@ import {
 import { reservationKey } from '../../src/repository/catalog/layout.ts'
 import { type StagedBackup, writeStagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/config/keys.ts'
-import { listReplicaTargets, listSourceRepositories, listStanzaCatalogs } from '../../src/config/lookup.ts'
+import { getConfigEntry, listReplicaTargets, listSourceRepositories, listStanzaCatalogs } from '../../src/config/lookup.ts'
 import { isCluster, type SourceConfig, usesPgbackrest } from '../../src/config/schema.ts'
 import type { WalCatchUp } from '../../src/contract/results.ts'
 import { canUseBase, findSimilarPoint, planDelta } from '../../src/core/delta-policy.ts'
@@ -92,6 +92,8 @@ export function createBackupActivities(services: Services) {
       repositoryOnly?: boolean
       inPlace?: boolean
       scenario?: string
+      /** The name of the server that a copy is restored to. Its host takes precedence. */
+      server?: string
     }): Promise<ResolvedSource> {
       const { source, repositoryOnly, inPlace } = input
       const configured = getSourceConfig(config, source)
@@ -100,7 +102,8 @@ export function createBackupActivities(services: Services) {
       const targets = listReplicaTargets(configured)
       const isBackedUpSeparately = targets.some(({ pgbackrestConfig }) => pgbackrestConfig)
       const common = { driver, repositories: listSourceRepositories(configured), isBackedUpSeparately }
-      if (repositoryOnly) return { ...common, objectives, host: await resolveRepositoryHost(config, source) }
+      const serverHost = input.server === undefined ? undefined : getConfigEntry('server', config.servers, input.server).host
+      if (repositoryOnly) return { ...common, objectives, host: serverHost ?? (await resolveRepositoryHost(config, source)) }
       if (inPlace)
         return {
           ...common,

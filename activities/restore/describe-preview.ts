@@ -14,15 +14,19 @@ interface InPlaceFacts {
   options: DriverRestoreOptions
   safetyBackup: boolean
   target: LiveTarget
+  /** Sentences about what the restore leaves out or cannot check. */
+  limits?: readonly string[]
   /** The comparison with the live data, or the reason why the driver did not compare them. Absent if the driver cannot compare. */
   difference?: RestoreDiff | string
 }
 
 /** Builds the preview of a restore in place. */
-export function describeRestorePreview({ manifest, options, safetyBackup, target, difference }: InPlaceFacts): Preview {
+export function describeRestorePreview({ manifest, options, safetyBackup, target, limits = [], difference }: InPlaceFacts): Preview {
   const { id, createdAt, omissions = [] } = manifest
   const age = formatTimeSpan(createdAt)
-  const choices = Object.entries(options).flatMap(([name, value]) => (value === undefined ? [] : `${name}: ${[value].flat().join(', ')}`))
+  // The target and the limits describe the others.
+  const { server: _server, roles: _roles, createRoles: _createRoles, ...chosen } = options
+  const choices = Object.entries(chosen).flatMap(([name, value]) => (value === undefined ? [] : `${name}: ${[value].flat().join(', ')}`))
   // The safety backup contains the source, which is not the destination if `into` is set.
   const isBackedUp = safetyBackup && options.into === undefined
   const omitted = omissions.map((omission) =>
@@ -33,7 +37,7 @@ export function describeRestorePreview({ manifest, options, safetyBackup, target
   const preview = {
     action: `Restore ${id}, taken ${age} ago, over ${target.name}${choices.length > 0 ? ` (${choices.join('; ')})` : ''}`,
     fingerprint: target.fingerprint,
-    notes: [`Confirm only if ${target.condition}.`, ...omitted],
+    notes: [`Confirm only if ${target.condition}.`, ...limits.map((limit) => `Note: ${limit}.`), ...omitted],
   }
   const protection = isBackedUp
     ? 'A safety backup of the live data is taken first. It does not contain writes that arrive after it.'
@@ -53,7 +57,9 @@ export function describeRestorePreview({ manifest, options, safetyBackup, target
   }
 }
 
-function describeLostChanges({ time, sequence, endOfLog, mode, parts }: DriverRestoreOptions, age: string): string {
+function describeLostChanges({ time, sequence, endOfLog, mode, parts, server }: DriverRestoreOptions, age: string): string {
+  if (server?.isSource === false)
+    return `The present contents of ${server.database} on ${server.name}. The old database is kept under another name.`
   const scope = parts ? 'to the restored parts' : 'to the live data'
   if (mode === 'empty') return 'Nothing: the restore fails if the destination has data.'
   if (mode === 'upsert') return 'The current value of every item that is also in the recovery point.'

@@ -18,6 +18,7 @@ import { instanceDir, withAttemptInstance } from './instance-dirs.ts'
 import { recordInstance, recordUnfinishedInstance } from './instance-records.ts'
 import { markPointIfDamaged } from './mark-damaged-point.ts'
 import { trySwitchWal } from './point-in-time.ts'
+import { createServerActivities } from './servers.ts'
 import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
 
 interface RestorePointRef extends RecoveryPointRef, RestoreAccess {
@@ -31,7 +32,8 @@ interface RestoreStepInput extends RestorePointRef {
   owner?: string
 }
 
-type RestoreTarget = RestoreReport['target']
+/** A restore to a named server takes the steps of a restore in place. */
+type RestoreTarget = 'new-instance' | 'in-place'
 
 /** The result of validating a restore request. The fields are filled only for a restore in place, which overwrites the live data. */
 export interface RestorePreconditions {
@@ -39,6 +41,8 @@ export interface RestorePreconditions {
   dependents?: SourceDependents
   /** Names of the checks to run after the commit. */
   postChecks?: string[]
+  /** Sentences about what the restore leaves out or cannot check. */
+  limits?: string[]
 }
 
 /** Creates the activities of the restore workflow. */
@@ -51,6 +55,7 @@ export function createRestoreActivities(services: Services) {
   }
   return {
     ...createPreviewActivities(services),
+    ...createServerActivities(services),
 
     /**
      * Validates a restore request before anything changes. For a restore in place, also checks that the operator confirmed the right
@@ -70,10 +75,11 @@ export function createRestoreActivities(services: Services) {
         }
         // Without a WAL switch, a target from a few seconds ago would be refused as out of range.
         if (toWalTarget(options)) await trySwitchWal(services, source)
-        await inPlace.check(request, confirm)
+        const limits = await inPlace.check(request, confirm)
+        if (isCopy(options)) return { fingerprint: confirm, limits }
         const all = listSourceDependents(config, source)
         const dependents = all && inPlace.restoresProjections(options) ? { ...all, projections: [] } : all
-        return { fingerprint: confirm, dependents, postChecks: inPlace.postChecks.map(({ name }) => name) }
+        return { fingerprint: confirm, limits, dependents, postChecks: inPlace.postChecks.map(({ name }) => name) }
       },
     ),
 
@@ -149,9 +155,12 @@ async function openPoint(services: Services, context: AttemptContext, { options 
   return { context, manifest, artifacts, options }
 }
 
-async function requireInPlaceSupport(services: Services, { source, credentials, repository }: Omit<RestorePointRef, 'id'>) {
-  refuseSelfRestore(services.config, source)
-  const { inPlace, inPlaceHint, kind } = await services.driver(source, getActivityHost(), { credentials }, repository)
+const isCopy = (options?: DriverRestoreOptions): boolean => options?.server?.isSource === false
+
+async function requireInPlaceSupport(services: Services, { source, credentials, repository, options }: Omit<RestorePointRef, 'id'>) {
+  if (!isCopy(options)) refuseSelfRestore(services.config, source)
+  const access = { credentials, server: options?.server?.name }
+  const { inPlace, inPlaceHint, kind } = await services.driver(source, getActivityHost(), access, repository)
   if (inPlace) return inPlace
   throw errors.inputInvalid(`Cannot restore ${source} in place: the driver ${kind} does not support it`, {
     object: source,

@@ -10,6 +10,7 @@ import { benchRestic } from './restic.ts'
 import { benchLogicalRestore, benchPhysicalRestore } from './restores.ts'
 import { benchRocksdb } from './rocksdb.ts'
 import { benchScale } from './scale.ts'
+import { benchServerRestore } from './server-restore.ts'
 import { startSource } from './source.ts'
 import { startBenchStack } from './stack.ts'
 import { benchStatus } from './status.ts'
@@ -33,6 +34,7 @@ export const GROUPS: readonly BenchGroup[] = [
       if (selected.includes('load')) await benchLogicalRestore(bench, source, { shape: 'four equal tables', verify: true })
     },
   },
+  { parts: ['server'], run: async (bench) => benchServerRestore(bench, await startSource(bench)) },
   { parts: ['restic'], run: benchRestic },
   { parts: ['tables'], run: benchTables },
   {

@@ -102,6 +102,7 @@ function isPathSetting(at: ConfigPath): boolean {
   const [part, name, key, inner] = at
   if (part === 'access' && String(name).endsWith('Dirs')) return true
   if (part === 'repositories' && key === 'path') return true
+  if (part === 'servers') return key === 'sqlFiles'
   if (part === 'sources' && key === 'gpg' && inner === 'home') return true
   return PATH_KEY.test(String(at.at(-1))) && !USER_KEYED_MAPPINGS.includes(String(at.at(-2)))
 }

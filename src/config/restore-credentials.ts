@@ -17,6 +17,8 @@ import { resolveSecret } from './secrets.ts'
 export interface RestoreAccess {
   /** A reference like `${file:orders}`, from the input of the run. */
   credentials?: string
+  /** The name of an entry of `servers`, whose connection replaces that of the source. */
+  server?: string
 }
 
 type RestoreLoginRequest = RestoreAccess & { source: string }

@@ -6,6 +6,7 @@ import { archiveSchema, repositorySchema } from './schema/repositories.ts'
 import { drillSchema, scenarioSchema } from './schema/drills.ts'
 import { failoverGroup } from './schema/failover-groups.ts'
 import { notificationsSchema } from './schema/notifications.ts'
+import { serverSchema } from './schema/servers.ts'
 import { setSchema, sourceSchema } from './schema/sources.ts'
 import { name } from './schema/values.ts'
 
@@ -63,6 +64,7 @@ export const configSchema = z.strictObject({
     name.refine((key) => !['sets', 'index'].includes(key), 'this name is reserved'),
     sourceSchema,
   ),
+  servers: z.record(name, serverSchema).default({}),
   archives: z.record(name, archiveSchema).default({}),
   sets: z.record(name, setSchema).default({}),
   applications: z.record(name, applicationSchema).default({}),

@@ -50,6 +50,10 @@ export function validateSemantics(config: unknown, report: Report): void {
     checkPlanSteps(group, sections, prefixPaths(report, 'failoverGroups', key, 'steps'))
   }
   for (const [key, scenario] of asEntries(sections.scenarios)) checkScenario(scenario, sections, prefixPaths(report, 'scenarios', key))
+  // A misspelled name would leave a copy unmasked.
+  for (const [key, server] of asEntries(sections.servers))
+    for (const source of Object.keys(asFields(server.sqlFiles)))
+      checkReference(['servers', key, 'sqlFiles', source], source, 'source', sections.sources, report)
   for (const [key, drill] of asEntries(sections.drills)) checkDrill(drill, sections, prefixPaths(report, 'drills', key))
   const { channels, severities } = asFields(notifications)
   for (const [severity, rule] of asEntries(severities))
@@ -187,6 +191,7 @@ function checkDrill(drill: Fields, sections: Fields, report: Report): void {
   const { sources, sets, failoverGroups, scenarios } = sections
   checkReference(['source'], drill.source, 'source', sources, report)
   checkReference(['set'], drill.set, 'set', sets, report)
+  checkReference(['server'], drill.server, 'server', sections.servers, report)
   checkReference(['group'], drill.group, 'failover group', failoverGroups, report)
   checkReference(['scenario'], drill.scenario, 'scenario', scenarios, report)
   checkSchedule(['schedule'], drill.schedule, report)

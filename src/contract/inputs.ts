@@ -136,7 +136,7 @@ export const WORKFLOWS = {
     example: { source: 'orders', depth: 'full' },
   },
   restore: {
-    description: 'Restore a recovery point to a new instance, or in place after a confirmation',
+    description: 'Restore a recovery point to a new instance, to a named server, or in place after a confirmation',
     get schema() {
       return z
         .strictObject({
@@ -161,7 +161,17 @@ export const WORKFLOWS = {
             .optional()
             .describe('PostgreSQL: restore these tables, and show what copyBack would change'),
           relatedTables: z.boolean().optional().describe('false: do not also restore the tables that refer to `tables` by foreign keys'),
-          into: z.string().min(1).optional().describe('restore to this destination instead of the original location'),
+          into: z
+            .string()
+            .min(1)
+            .optional()
+            .describe('restore to this destination instead of the original location; with server, the name of the database'),
+          server: z.string().min(1).optional().describe('PostgreSQL dumps: restore to this entry of servers, regardless of target'),
+          roles: z
+            .record(z.string().min(1), z.string().min(1))
+            .optional()
+            .describe('with server or in place: the role that replaces each role of the source; * stands for all that cannot be kept'),
+          createRoles: z.literal(true).optional().describe('with server: create the roles of the source that the server lacks'),
           mode: z.enum(['empty', 'replace', 'upsert']).optional().describe('how to handle existing data'),
           time: time.optional().describe('also replay the WAL up to this time, if the driver supports it'),
           endOfLog: z.literal(true).optional().describe('also replay all archived WAL, if the driver supports it'),
@@ -175,6 +185,10 @@ export const WORKFLOWS = {
           (input) => [input.time, input.sequence, input.endOfLog].filter((value) => value !== undefined).length <= 1,
           'specify at most one of time, sequence, endOfLog',
         )
+        .refine(({ server, into, credentials }) => !server || (into !== undefined && credentials === undefined), {
+          error: 'a restore to a server needs the name of the database in into, and uses the login of the server instead of credentials',
+          path: ['into'],
+        })
     },
     example: { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana' },
   },
@@ -333,6 +347,7 @@ export const WORKFLOWS = {
           target: z.string().min(1).optional().describe('the source, set, failover group or, for a tabletop exercise, scenario'),
           scenario: z.string().min(1).optional().describe('the scenario whose objectives apply'),
           from: z.enum(['newest', 'random', 'random-time']).optional().describe('restore: the recovery point or moment to restore'),
+          server: z.string().min(1).optional().describe('restore: the server that PostgreSQL dumps are restored to'),
           host: z.string().min(1).optional().describe('rehearsal, or restore without a site: the host of the scratch servers'),
           stay: duration.optional().describe('failover: how long the other site serves'),
           answerWithin: duration.optional().describe('tabletop: the time allowed for each answer'),
@@ -341,8 +356,8 @@ export const WORKFLOWS = {
           reason: reason.default('drill'),
         })
         .refine(
-          ({ drill, scope, target, scenario, from, host, stay, answerWithin }) =>
-            drill ? !(scope ?? target ?? scenario ?? from ?? host ?? stay ?? answerWithin) : scope && target,
+          ({ drill, scope, target, scenario, from, server, host, stay, answerWithin }) =>
+            drill ? !(scope ?? target ?? scenario ?? from ?? server ?? host ?? stay ?? answerWithin) : scope && target,
           { error: 'specify either the name of a configured drill without other settings, or a scope and a target', path: ['drill'] },
         )
     },
@@ -487,5 +502,15 @@ export type CopyBackInput = Omit<ParsedInput<'copyBack'>, 'review' | keyof typeo
 /** The restore options that are passed to the driver: which parts, the destination, the mode and the replay target. */
 export type RestoreInputOptions = Pick<
   ParsedInput<'restore'>,
-  'parts' | 'tables' | 'into' | 'mode' | 'time' | 'sequence' | 'endOfLog' | 'skipDamaged'
->
+  'parts' | 'tables' | 'into' | 'mode' | 'time' | 'sequence' | 'endOfLog' | 'skipDamaged' | 'roles' | 'createRoles'
+> & { server?: ServerDestination }
+
+/** A database on a named server. */
+export interface ServerDestination {
+  name: string
+  database: string
+  /** True if it is the source's own database, so that the restore is a restore in place and not a copy. */
+  isSource: boolean
+  /** The path of an SQL file that runs in a copy before it gets its name. */
+  script?: string
+}

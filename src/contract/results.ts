@@ -116,10 +116,12 @@ interface InstanceReport extends LostDependents {
   warnings?: string[]
 }
 
-/** The result of a restore to a new instance (`new-instance`) or in place (`in-place`). */
+/** The result of a restore to a new instance (`new-instance`), in place (`in-place`) or to a named server (`server`). */
 export interface RestoreReport extends InstanceReport {
   id: string
-  target: 'new-instance' | 'in-place'
+  target: 'new-instance' | 'in-place' | 'server'
+  /** The name of the server that has the copy. */
+  server?: string
   connection?: string
   /** The shell command that connects to the restored instance. If absent, use `psql` with the connection string in `connection`. */
   connect?: string

@@ -18,6 +18,10 @@ export interface InPlaceCommandOptions {
   confirm?: string
   parts?: readonly string[]
   into?: string
+  /** The name of a server. It takes the place of `--in-place`. */
+  server?: string
+  roles?: Record<string, string>
+  createRoles?: boolean
   mode?: string
   time?: string
   sequence?: number
@@ -32,13 +36,27 @@ export interface InPlaceCommandOptions {
 /** Formats the `holdfast restore --in-place` command line for a request, so that an error message can suggest it to the operator. */
 export function formatInPlaceCommand(request: InPlaceCommandOptions): string {
   const { source, recoveryPoint, confirm, parts, into, mode, time, sequence, repository, credentials, safetyBackup = true } = request
-  const options = { confirm, part: parts, into, mode, time, sequence, repository, 'as-of': request.asOf, credentials }
+  const role = Object.entries(request.roles ?? {}).map((pair) => pair.join('='))
+  const options = {
+    server: request.server,
+    confirm,
+    part: parts,
+    into,
+    role,
+    mode,
+    time,
+    sequence,
+    repository,
+    'as-of': request.asOf,
+    credentials,
+  }
   const words = Object.entries(options).flatMap(([option, value]) =>
     [value ?? []].flat().map((item) => `--${option} ${quoteShellArg(String(item))}`),
   )
   if (request.endOfLog) words.push('--end-of-log')
+  if (request.createRoles) words.push('--create-roles')
   if (!safetyBackup) words.push('--no-safety-backup')
-  return ['holdfast restore', source, recoveryPoint, '--in-place', ...words].join(' ')
+  return ['holdfast restore', source, recoveryPoint, ...(request.server ? [] : ['--in-place']), ...words].join(' ')
 }
 
 /** Returns the command that copies tables from a restored instance into the live database. */

@@ -124,9 +124,9 @@ export interface InPlace<C, Staged> {
   identify(job: Job<C>, options: DriverRestoreOptions): Promise<LiveTarget>
   /**
    * Checks the preconditions of the restore, such as free space, without changing anything. Runs before Holdfast checks the operator's
-   * confirmation.
+   * confirmation. May return the limits of the restore as sentences, such as objects that it leaves out.
    */
-  check?(job: Omit<ConfirmedJob<C>, 'dir'>): Promise<void>
+  check?(job: Omit<ConfirmedJob<C>, 'dir'>): Promise<string[]> | Promise<void>
   /**
    * Returns true if an earlier `commit` with the same `job.confirm` was interrupted while replacing the live data.
    *
@@ -179,6 +179,8 @@ export interface LiveTarget {
    * <restore command>".
    */
   condition: string
+  /** True if the destination does not exist yet, so that nothing is replaced. */
+  isMissing?: boolean
 }
 
 /** The argument of the driver methods that need the operator's confirmation to overwrite live data. */
@@ -199,6 +201,7 @@ export interface StageResult<Staged> {
   bytes: number
   /** A driver-specific value that identifies the staged data. Holdfast passes this value to `commit`. */
   staged: Staged
+  notes?: string[]
   warnings?: string[]
 }
 

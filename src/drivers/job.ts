@@ -1,4 +1,5 @@
 /** The arguments that Holdfast passes to a driver, and the results that a driver returns. */
+import type { ServerDestination } from '../contract/inputs.ts'
 import type { PointKind } from '../core/ids.ts'
 import type { DriverContext } from '../core/progress.ts'
 import type { Artifact, DatabaseContent, EngineBackupReference, Inventory, Manifest, Omission } from '../core/records.ts'
@@ -192,6 +193,12 @@ export interface DriverRestoreOptions {
   sequence?: number
   /** If true, restores the items that are intact, and returns a warning that names the others. */
   skipDamaged?: boolean
+  /** A database on a named PostgreSQL server. The job's `connection` then leads to that server. */
+  server?: ServerDestination
+  /** The role that replaces each role of the source. The key `*` stands for all roles that cannot be kept. */
+  roles?: Record<string, string>
+  /** If true, a restore to a server creates the roles of the source that the server lacks. */
+  createRoles?: boolean
 }
 
 /** The position at which a point-in-time recovery stops. */

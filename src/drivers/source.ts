@@ -131,12 +131,15 @@ function openInPlace<C extends { driver: string }>(source: SourceContext<C>, dri
      */
     fingerprint: async (context: DriverContext, options: DriverRestoreOptions = {}) =>
       (await runJob(context, (job) => inPlace.identify(job, options))).fingerprint,
-    /** Checks the options, the preconditions and the confirmation, without changing anything. */
+    /** Describes the live system that the restore would overwrite. */
+    identify: (context: DriverContext, options: DriverRestoreOptions) => runJob(context, (job) => inPlace.identify(job, options)),
+    /** Checks the options, the preconditions and the confirmation, without changing anything. Returns the limits of the restore. */
     check: (request: Omit<InPlaceRequest, 'dir'>, confirm: string) =>
       runStep({ ...request, dir: '' }, confirm, async (job) => {
         refuseUnsupportedOptions(source, driver, job.options, true)
-        await inPlace.check?.(job)
+        const limits = await inPlace.check?.(job)
         if (!(await inPlace.isResuming?.(job))) await job.requireConfirmed()
+        return limits ?? undefined
       }),
     /**
      * Checks the options and the preconditions, and returns the live target and the changes that the restore would make. If the driver
@@ -147,10 +150,14 @@ function openInPlace<C extends { driver: string }>(source: SourceContext<C>, dri
         refuseUnsupportedOptions(source, driver, job.options, true)
         // A driver that checks the confirmation itself describes the target in more detail than `identify`.
         const described: (LiveTarget | undefined)[] = []
-        await inPlace.check?.({ ...job, requireConfirmed: async (target) => void described.push(target) })
+        const limits = (await inPlace.check?.({ ...job, requireConfirmed: async (target) => void described.push(target) })) ?? undefined
         const target = described[0] ?? (await inPlace.identify(job, job.options))
-        if (!inPlace.isDiffExpensive) return { target, difference: await diff?.(job).catch(messageOf) }
-        return { target, difference: `comparing takes long. To list them, run holdfast point diff ${source.source} ${job.manifest.id}` }
+        if (!inPlace.isDiffExpensive) return { target, limits, difference: await diff?.(job).catch(messageOf) }
+        return {
+          target,
+          limits,
+          difference: `comparing takes long. To list them, run holdfast point diff ${source.source} ${job.manifest.id}`,
+        }
       }),
     diff: diff && ((request: Omit<InPlaceRequest, 'dir'>) => runStep({ ...request, dir: '' }, '', diff)),
     async stage(request: InPlaceRequest) {

@@ -301,3 +301,14 @@ export async function patchArchiveFile(path: string, patch: PatchSql): Promise<r
     await file.close()
   }
 }
+
+/** Reads the table of contents from the start of an archive, and ends the stream there. Returns no entries for an unsupported format. */
+export async function readLeadingToc(archive: AsyncIterable<Buffer>): Promise<TocEntry[]> {
+  const parser = createTocParser(() => {})
+  try {
+    for await (const chunk of archive) if (parser.take(chunk).rest) return parser.entries
+  } catch (error) {
+    if (!(error instanceof UnknownArchiveError)) throw error
+  }
+  return []
+}

@@ -33,6 +33,8 @@ export interface ExtensionSupport {
   repairedTables?: readonly string[]
   /** Idempotent SQL that starts the background jobs of a database. It runs after a restore in place has ended the database's sessions. */
   startJobs?: string
+  /** Query for a statement that pauses the user's scheduled jobs in a copy. That statement returns the SQL that resumes them, if any. */
+  pauseJobsSql?: string
   /** Matches the warnings that pg_dump prints for every healthy database with the extension. */
   harmlessDumpWarning?: RegExp
   /** Set if the extension cannot be created in the staging database of a restore in place, which then omits it. */
@@ -157,6 +159,10 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
     beforeLoad: `select @extschema@.timescaledb_pre_restore(); delete from _timescaledb_catalog.metadata where key in ('install_timestamp', 'timescaledb_version', 'exported_uuid')`,
     afterLoad: 'select @extschema@.timescaledb_post_restore(); select _timescaledb_functions.stop_background_workers()',
     startJobs: 'select _timescaledb_functions.restart_background_workers()',
+    // `alter_job` would run the job's check function, which is user-defined code.
+    pauseJobsSql: `select format($$with paused as (update %s set scheduled = false where scheduled and id >= 1000 returning id)
+      select 'select alter_job(id, scheduled => true) from unnest(array[' || string_agg(id::text, ', ') || ']) id' from paused having count(*) > 0$$,
+      coalesce(to_regclass('_timescaledb_catalog.bgw_job'), to_regclass('_timescaledb_config.bgw_job')))`,
     harmlessDumpWarning: /circular foreign-key constraints on this table: (?:hypertable|chunk|continuous_agg)$/,
     probe: {
       queries: `select 'the setting timescaledb.restoring', $$select not current_setting('timescaledb.restoring')::bool$$ union all

@@ -82,6 +82,8 @@ export const CATALOG_SETTINGS = `set jit = off; select set_config('client_encodi
 
 /** SQL statement that disables triggers, including event triggers, which could reject or audit Holdfast's own DDL. Needs a superuser. */
 export const NO_EVENT_TRIGGERS = 'set session_replication_role = replica'
+/** Like `NO_EVENT_TRIGGERS`, but does nothing for other roles. */
+export const NO_TRIGGERS_FOR_SUPERUSER = `select set_config('session_replication_role', 'replica', false) where ${IS_SUPERUSER}`
 
 /**
  * Returns the connection's `options` value with `settings` appended, so that they override the user's. Also asks the server to send the

@@ -8,7 +8,7 @@
 import { randomUUID } from 'node:crypto'
 import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
 import { formatConnection, parseConnection, queryColumn, queryRow, queryRows, queryValue, withClient } from './client.ts'
-import { NO_EVENT_TRIGGERS } from './session-settings.ts'
+import { NO_TRIGGERS_FOR_SUPERUSER } from './session-settings.ts'
 import { appendIdentifierSuffix, quoteIdentifier, quoteLiteral } from './sql.ts'
 
 /** Returns the name of the login for restores of `database`. It is fixed, so that pg_hba.conf can name it and a rollback can find it. */
@@ -39,6 +39,8 @@ export async function requireLoginAllowed(connection: string, role: string): Pro
 
 export interface TemporaryLogin {
   role: string
+  /** False if this is the configured login, which must not be changed. */
+  isTemporary: boolean
   /** The connection string, with the password. */
   connection: string
   /** Disables the login. Throws INTEGRITY if its password was changed, because others may have logged in with it. */
@@ -47,21 +49,33 @@ export interface TemporaryLogin {
   drop(): Promise<void>
 }
 
+/** Returns the configured login in place of a temporary one. It must not be a superuser. */
+export const useOwnLogin = (connection: string, role: string): TemporaryLogin => ({
+  role,
+  connection,
+  isTemporary: false,
+  close: async () => {},
+  drop: async () => {},
+})
+
 /**
  * Creates a login without privileges or memberships, and replaces any that an earlier attempt has left. Its sessions have the settings in
  * the `options` of `connection`, except for `role` and `search_path`.
  *
- * @param connection - A superuser's connection.
+ * @param connection - The connection of a superuser, or of a role with CREATEROLE, which becomes a member of the login.
  */
 export async function createLogin(connection: string, role: string): Promise<TemporaryLogin> {
   await dropLogin(connection, role)
   const name = quoteIdentifier(role)
-  const findRole = 'select oid, rolpassword from pg_authid where rolname = $1'
   return withClient(connection, {}, async (client) => {
+    const isSuperuser = (await queryValue(client, 'show is_superuser')) === 'on'
+    // For other roles, the password reads as stars.
+    const findRole = `select oid, rolpassword from ${isSuperuser ? 'pg_authid' : 'pg_roles'} where rolname = $1`
     // The server generates the password, so that it is in no logged statement.
     const password = await queryValue(client, `select set_config('holdfast.password', gen_random_uuid()::text, false)`)
     const create = `begin execute ${quoteLiteral(`create role ${name} login password `)} || quote_literal(current_setting('holdfast.password')); end`
-    await client.query(`set password_encryption = 'scram-sha-256'; do ${quoteLiteral(create)}`)
+    const join = isSuperuser ? '' : `grant ${name} to current_user`
+    await client.query(`set password_encryption = 'scram-sha-256'; do ${quoteLiteral(create)}; ${join}`)
     // The login may not choose these settings itself.
     const reserved = await queryColumn(client, `select name from pg_settings where source = 'client' and context ~ '^superuser'`)
     for (const setting of reserved) await client.query(`alter role ${name} set ${setting} from current`)
@@ -70,10 +84,13 @@ export async function createLogin(connection: string, role: string): Promise<Tem
       [...reserved, 'role', 'search_path'].includes(setting) ? '' : option,
     )
     const { oid, rolpassword } = await queryRow<{ oid: number; rolpassword: string }>(client, findRole, role)
+    const own = formatConnection(params, { user: role, password, options })
     return {
       role,
-      connection: formatConnection(params, { user: role, password, options }),
+      isTemporary: true,
+      connection: own,
       async close() {
+        if (!isSuperuser) await queryRows(own, 'select')
         if ((await queryRows(connection, `${findRole} and rolpassword = $2`, role, rolpassword)).length === 0)
           throw errors.integrity(`Cannot continue the restore: code in the backup or another attempt changed the role ${role}`, {
             object: role,
@@ -97,7 +114,7 @@ export function dropLogin(connection: string, role: string, oid?: number): Promi
     const [found] = await queryColumn<number>(client, 'select oid from pg_roles where rolname = $1', role)
     if (found === undefined || found !== (oid ?? found)) return
     const name = quoteIdentifier(role)
-    await client.query(`${NO_EVENT_TRIGGERS}; alter role ${name} nologin`)
+    await client.query(`${NO_TRIGGERS_FOR_SUPERUSER}; alter role ${name} nologin`)
     await client.query(`select pg_terminate_backend(pid) from pg_stat_activity where usesysid = ${found}; drop owned by ${name}`)
     await client.query(`drop role ${name}`).catch((error: { code?: string }) => {
       // 2BP01 is dependent_objects_still_exist.

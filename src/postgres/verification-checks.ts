@@ -17,11 +17,16 @@ const USER_CHECK_TIMEOUT_MS = 300_000
  * Runs the user-defined SQL checks, each in its own read-only transaction with a timeout of five minutes. A check passes only if its query
  * returns the single value `true`. A query error fails the check and is not thrown.
  */
-export async function runUserChecks(connection: string, checks: readonly UserDefinedCheck[], signal?: AbortSignal) {
+export async function runUserChecks(
+  connection: string,
+  checks: readonly UserDefinedCheck[],
+  signal?: AbortSignal,
+  { isLive = false } = {},
+) {
   const results: VerificationCheck[] = []
   for (const check of checks) {
     signal?.throwIfAborted()
-    results.push({ name: check.name, expected: 'true', ...(await runUserCheck(connection, String(check['sql']), signal)) })
+    results.push({ name: check.name, expected: 'true', ...(await runUserCheck(connection, { sql: String(check['sql']), signal, isLive })) })
   }
   return results
 }
@@ -36,15 +41,15 @@ export function describeCheckError(error: unknown): string {
   return isDataException ? messageOf(error).replace(/".*"/s, '"…"') : messageOf(error)
 }
 
-async function runUserCheck(connection: string, sql: string, signal?: AbortSignal): Promise<{ ok: boolean; actual: string }> {
+async function runUserCheck(connection: string, query: Omit<UserQuery, 'timeoutMs'>): Promise<{ ok: boolean; actual: string }> {
   try {
-    const rows = await runUserSql(connection, { sql, timeoutMs: USER_CHECK_TIMEOUT_MS, signal })
+    const rows = await runUserSql(connection, { ...query, timeoutMs: USER_CHECK_TIMEOUT_MS })
     const [row] = rows
     if (rows.length !== 1 || row?.length !== 1)
       return { ok: false, actual: `${rows.length} rows of ${row?.length ?? 0} columns instead of one boolean` }
     return { ok: row[0] === true, actual: describeCheckValue(row[0]) }
   } catch (error) {
-    if (signal?.aborted) throw error
+    if (query.signal?.aborted) throw error
     return { ok: false, actual: describeCheckError(error) }
   }
 }

@@ -173,12 +173,16 @@ const NOT_COMPARED = 'A comparison of the restored contents with the source. Onl
 function describeRestore(report: RestoreReport): Partial<RunFindings> {
   const { source, id, target, instance, bytes, host, safetyBackup, notes = [] } = report
   const isInPlace = target === 'in-place'
-  const destination = isInPlace ? 'over the live data' : `to the new instance ${instance}`
+  const copy = target === 'server' ? `to ${report.database} on ${report.server}` : `to the new instance ${instance}`
+  const destination = isInPlace ? 'over the live data' : copy
   const saved = safetyBackup ? ` The replaced data is in the recovery point ${safetyBackup}.` : ''
   return {
     summary: `The recovery point ${id} of ${source} (${formatBytes(bytes)}) was restored ${destination}.${saved}`,
     recoveries: toRecoveries('restore', report),
-    skipped: [NOT_COMPARED, ...(isInPlace && !safetyBackup ? ['The safety backup of the replaced data.'] : [])],
+    skipped: [
+      ...(target === 'server' ? [] : [NOT_COMPARED]),
+      ...(isInPlace && !safetyBackup ? ['The safety backup of the replaced data.'] : []),
+    ],
     host,
     notes,
   }

@@ -41,6 +41,7 @@ function requireConfiguredNames(config: Config, type: WorkflowType, input: Recor
   const references: [noun: string, section: Record<string, unknown>, name: unknown][] = [
     ['source', config.sources, input['source']],
     ['failover group', config.failoverGroups, input['group']],
+    ['server', config.servers, input['server']],
     ['set', config.sets, input['set']],
     ['drill', config.drills, input['drill']],
     ['scenario', config.scenarios, input['scenario']],

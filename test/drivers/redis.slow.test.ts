@@ -164,7 +164,10 @@ describe('a Redis server monitored by Sentinel', () => {
     await ask(master.url, 'FLUSHALL')
     const live = bindInPlace(driver, repository, join(dir, 'restore-1'))
     const confirm = await live.fingerprint()
-    const refusal = await live.check(manifest, confirm).catch((error: unknown) => error as HoldfastError)
+    const refusal = await live.check(manifest, confirm).then(
+      () => undefined,
+      (error: unknown) => error as HoldfastError,
+    )
     expect(refusal).toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('Sentinel monitors the live server as shop') })
     const [command = ''] = /redis-cli .*/.exec(refusal?.next ?? '') ?? []
     await run({ program: 'sh', args: ['-c', command] })

@@ -69,9 +69,9 @@ export function inPlaceOf(driver: Source, from: Repository = repository) {
   }
   let staged: unknown
   return {
-    fingerprint: () => steps.fingerprint(contextFor()),
+    fingerprint: (options?: DriverRestoreOptions) => steps.fingerprint(contextFor(), options),
     check: (manifest: Manifest, confirm: string, options?: DriverRestoreOptions) => steps.check(request(manifest, options), confirm),
-    preview: (manifest: Manifest) => steps.preview(request(manifest)),
+    preview: (manifest: Manifest, options?: DriverRestoreOptions) => steps.preview(request(manifest, options)),
     async stage(manifest: Manifest, options?: DriverRestoreOptions, context?: DriverContext) {
       const result = await steps.stage(request(manifest, options, context))
       staged = result.staged
@@ -83,6 +83,15 @@ export function inPlaceOf(driver: Source, from: Repository = repository) {
   }
 }
 export type InPlaceSteps = ReturnType<typeof inPlaceOf>
+
+/** Runs all steps of a restore in place or to a server. Returns the limits that were known beforehand, and the warnings and notes. */
+export async function runInPlace(steps: InPlaceSteps, manifest: Manifest, options?: DriverRestoreOptions) {
+  const confirm = await steps.fingerprint(options)
+  const limits = (await steps.check(manifest, confirm, options)) ?? []
+  const results = [await steps.stage(manifest, options), await steps.commit(manifest, confirm, options)]
+  return { limits, warnings: results.flatMap(({ warnings = [] }) => warnings), notes: results.flatMap(({ notes = [] }) => notes) }
+}
+
 export const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 export const sessions = async () =>
   (await cluster.query("select query from pg_stat_activity where application_name like 'holdfast%'")).map(({ query }) => query)

@@ -1,5 +1,5 @@
 /** The drill scope `restore`: restores a source or a set to scratch instances, checks the instances, and removes them. */
-import { CancellationScope, isCancellation } from '@temporalio/workflow'
+import { CancellationScope, isCancellation, workflowInfo } from '@temporalio/workflow'
 import type { DrillChoice, RestoreDrillConfig } from '../../activities/drills/plan-restore-drill.ts'
 import type { CheckOutcome, DrillFindings } from '../../src/contract/drills.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
@@ -110,6 +110,7 @@ async function testSource(drill: RestoreDrill, choice: DrillChoice, liveServerHi
     }
     run.phase('restore')
     attempted = restoreCheck
+    if (await testOnServer(drill, choice, restoreCheck)) return
     const restored = await run.step(`restore ${source}`, () => restoreSource(drill, choice), { describe: ({ instance }) => instance })
     const checkCount = checks.length
     try {
@@ -138,6 +139,41 @@ async function testSource(drill: RestoreDrill, choice: DrillChoice, liveServerHi
     if ('isRollbackFailed' in details)
       drill.cleanupProblems.push(`The failed restore of ${source} may have left files: holdfast instance list`)
   })
+}
+
+/**
+ * Restores a dump into a new database on the drill's server, runs the source's SQL checks there, and drops the database. Returns false, and
+ * does nothing, if the drill has no server or the source makes no dumps.
+ */
+async function testOnServer(drill: RestoreDrill, { source, id = '' }: DrillChoice, restoreCheck: { name: string; expected: string }) {
+  const { run, request, checks } = drill
+  const { server, scenario } = drill.settings
+  if (server === undefined) return false
+  const { driver, host } = await control.resolveSource({ source, repositoryOnly: true, server })
+  if (driver !== 'postgres-logical') {
+    drill.skipped.push(`${source} was not restored to ${server}, because it is not a PostgreSQL dump`)
+    return false
+  }
+  const copy = { source, server, database: `holdfast_drill_${workflowInfo().runId.slice(-12)}_${checks.length}` }
+  const name = `${copy.database} on ${server}`
+  try {
+    const restore = () => runChild('restore', source, { ...request, source, scenario, recoveryPoint: id, server, into: copy.database })
+    const { measurement, warnings = [], notes = [] } = await run.step(`restore ${source}`, restore, { describe: () => name })
+    drill.measurements.set(source, measurement)
+    drill.skipped.push(...warnings.map((warning) => `${source}: ${warning}`))
+    checks.push({ ...restoreCheck, ok: true, found: notes.join('; ') })
+    run.phase('verification')
+    const results = await run.step(`check ${source}`, () => dataWorker(host, 'restore').checkDrillCopy(copy, name))
+    checks.push(...results.map((check) => ({ ...check, name: `${source}: ${check.name}` })))
+    drill.hosts.add(server)
+  } finally {
+    await CancellationScope.nonCancellable(() => run.step(`remove ${source}`, () => cleanupWorker(host).dropDrillCopy(copy, name))).then(
+      () => drill.removed.push(name),
+      (error: unknown) =>
+        drill.cleanupProblems.push(`${name} may remain: ${rootFailure(error).reason}. Run: drop database ${copy.database}`),
+    )
+  }
+  return true
 }
 
 /** Runs the restore workflow that an operator would run. It neither connects to the live server nor makes it archive its current WAL. */

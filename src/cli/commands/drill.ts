@@ -30,6 +30,7 @@ export function addDrillCommands(program: CliCommand): void {
     .option('--scope <scope>', DRILL_SCOPES.join(', '), oneOf(DRILL_SCOPES))
     .option('--scenario <name>', 'with --scope: the scenario whose objectives apply')
     .option('--from <point>', 'with --scope restore: newest (default), random or random-time')
+    .option('--server <name>', 'with --scope restore: restore PostgreSQL dumps to this server')
     .option('--host <host>', 'with --scope rehearsal: the host of the scratch servers')
     .option('--stay <duration>', 'with --scope failover: how long the other site serves (default: 1h)')
     .option('--answer-within <duration>', 'with --scope tabletop: the time allowed for each answer (default: 1h)')

@@ -20,7 +20,7 @@ import {
   withInterruptSignal,
 } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
-import { readOfflineDefaults, restoreOffline } from '../offline/restore.ts'
+import { parseNameValuePairs, readOfflineDefaults, restoreOffline } from '../offline/restore.ts'
 import { addInstanceCommands, CREDENTIALS_OPTION } from './instances.ts'
 
 interface RestoreCommandOptions {
@@ -44,6 +44,10 @@ interface RestoreCommandOptions {
   sequence?: number
   endOfLog?: true
   timeline?: number
+  server?: string
+  role?: string[]
+  createRoles?: true
+  sqlFile?: string
   inPlace?: true
   confirm?: string
   credentials?: string
@@ -65,7 +69,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--table <name>', 'restore this table, and show what a copy-back would change; repeatable', collectRepeated)
     .option('--no-related-tables', 'do not also restore the tables that refer to --table by foreign keys')
     .option('--part <name>', 'restore only this part, such as a file, a collection or a schema; repeatable', collectRepeated)
-    .option('--into <target>', 'folder, name or new table to restore into; with --offline, a new folder')
+    .option('--into <target>', 'folder, name, database or new table to restore into')
     .addOption(new Option('--mode <mode>', 'refuse existing data (empty), replace it, or add to it (upsert)').choices(MODES))
     .option('--skip-damaged', 'restore the intact files or objects of a damaged backup; list the rest')
     .option('--repository <name>', 'read from this repository; with --offline, also a URL such as s3://bucket/prefix')
@@ -82,6 +86,11 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--sequence <number>', 'recover an event store up to this event', Number)
     .option('--end-of-log', 'recover to the end of the archived WAL')
     .option('--timeline <number>', 'timeline to follow, if the target is on several', Number)
+    .optionsGroup('Restore to a PostgreSQL server, into the database --into:')
+    .option('--server <name>', 'an entry of servers; with --offline, a connection string')
+    .option('--role <old=new>', "give a role's objects to another role, also in place; repeatable", collectRepeated)
+    .option('--create-roles', 'create the roles of the source that the server lacks')
+    .option('--sql-file <file>', 'with --offline: run this file in the copy before it gets its name')
     .optionsGroup('Restore in place:')
     .option('--in-place', 'replace the live database, after a preview, a confirmation and a safety backup')
     .option('--confirm <fingerprint>', 'do not ask: replace the live database if it has this fingerprint')
@@ -111,19 +120,24 @@ const TARGET_FLAGS = ['--time', '--lsn', '--xid', '--restore-point', '--sequence
 const NEW_INSTANCE_FLAGS = ['--lsn', '--xid', '--restore-point', '--timeline']
 const DRIVER_FLAGS = ['--part', '--mode', '--skip-damaged']
 
-/** Maps each `restore` flag that is valid only together with another flag to that other flag. */
+/** Maps each `restore` flag that is valid only together with another flag to the flags of which it needs one. */
 const REQUIRED_FLAGS = {
-  '--no-related-tables': '--table',
-  '--confirm': '--in-place',
-  '--no-safety-backup': '--in-place',
-  '--format': '--offline',
-  '--identity': '--offline',
-  '--public-key': '--offline',
-  '--engine-setting': '--offline',
+  '--no-related-tables': ['--table'],
+  '--confirm': ['--in-place', '--server'],
+  '--no-safety-backup': ['--in-place', '--server'],
+  '--server': ['--into'],
+  '--role': ['--server', '--in-place'],
+  '--create-roles': ['--server'],
+  '--sql-file': ['--server'],
+  '--format': ['--offline'],
+  '--identity': ['--offline'],
+  '--public-key': ['--offline'],
+  '--engine-setting': ['--offline'],
 }
 
 /** Rejects flags that would have no effect, because ignoring them would mislead the user. */
-function validateRestoreFlags(used: ReadonlySet<string | undefined>, { recoveryPoint, repository, table }: RestoreCommandOptions): void {
+function validateRestoreFlags(used: ReadonlySet<string | undefined>, options: RestoreCommandOptions): void {
+  const { recoveryPoint, repository, table, server } = options
   const refuse = (flag: string, problem: string, next: string) => errors.inputInvalid(`${flag} ${problem}`, { object: flag, next })
   const refuseCombination = (mode: string, flags: string[], hint = '') => {
     const flag = flags.find((candidate) => used.has(candidate))
@@ -137,6 +151,15 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, { recoveryP
       'and --offline cannot be combined',
       'use --offline to restore into a folder, or --in-place to replace live data',
     )
+  if (used.has('--server')) {
+    const walFlags = TARGET_FLAGS.filter((flag) => flag !== '--sequence')
+    refuseCombination('--server', ['--in-place', '--table', '--credentials', '--format', ...DRIVER_FLAGS, ...walFlags])
+    if (used.has('--sql-file') && !used.has('--offline'))
+      throw refuse('--sql-file', 'needs --offline', 'name the file in servers.NAME.sqlFiles of holdfast.yaml')
+    // A connection string can have a password, which must not enter the history of a workflow.
+    if (!used.has('--offline') && /[=:]/.test(server ?? ''))
+      throw refuse('--server', 'takes the name of a server, unless you add --offline', 'add the connection to servers in holdfast.yaml')
+  }
   const copyBackHint = ': the restore prints the command that copies the table into the live database'
   if (table) refuseCombination('--table', [...DRIVER_FLAGS, '--in-place'], copyBackHint)
   if (used.has('--offline'))
@@ -148,7 +171,7 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, { recoveryP
       'add --offline, or choose a repository of holdfast.yaml that has replicas of the source',
     )
 
-  if (target && (recoveryPoint !== undefined || used.has('--in-place'))) {
+  if (target && (recoveryPoint !== undefined || used.has('--in-place') || server)) {
     const start = used.has('--in-place') ? '--in-place' : 'a recovery point'
     refuseCombination(start, NEW_INSTANCE_FLAGS, '. Such a restore can stop at --time, --sequence or --end-of-log')
     const flag = ['--table', '--offline'].find((candidate) => used.has(candidate))
@@ -158,7 +181,8 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, { recoveryP
   } else if (used.has('--timeline')) throw refuse('--timeline', 'needs --time', 'add --time or another target, or leave --timeline out')
 
   for (const [flag, required] of Object.entries(REQUIRED_FLAGS))
-    if (used.has(flag) && !used.has(required)) throw refuse(flag, `needs ${required}`, `add ${required}, or leave ${flag} out`)
+    if (used.has(flag) && !required.some((other) => used.has(other)))
+      throw refuse(flag, `needs ${required.join(' or ')}`, `add ${required[0]}, or leave ${flag} out`)
   if (used.has('--credentials') && !used.has('--in-place') && !(table && used.has('--into')))
     throw refuse(
       '--credentials',
@@ -175,11 +199,17 @@ function getRecoveryTarget({ time, lsn, xid, restorePoint: name, sequence, endOf
   return given.length > 0 ? (Object.fromEntries(given) as Partial<typeof target>) : undefined
 }
 
+const getServerOptions = ({ server, role, createRoles }: RestoreCommandOptions) => ({
+  server,
+  roles: role && parseNameValuePairs(role, '--role', 'app=staging_app'),
+  createRoles,
+})
+
 /** Returns the workflow that performs the restore, and its input. */
 function selectRestoreWorkflow(options: RestoreCommandOptions) {
   const { source, repository, asOf, scenario, table: tables } = options
   const recoveryTarget = getRecoveryTarget(options)
-  if (recoveryTarget && options.recoveryPoint === undefined && !options.inPlace)
+  if (recoveryTarget && options.recoveryPoint === undefined && !options.inPlace && !options.server)
     return ['pointInTimeRecovery', { source, repository, asOf, scenario, tables, target: recoveryTarget }] as const
 
   const { recoveryPoint = 'latest', requestedBy, reason, confirm, safetyBackup, part: parts, mode, skipDamaged } = options
@@ -187,7 +217,7 @@ function selectRestoreWorkflow(options: RestoreCommandOptions) {
   const relatedTables = options.relatedTables && options.into === undefined
   const scope = tables
     ? { tables, relatedTables }
-    : { parts, into: options.into, mode, ...recoveryTarget, skipDamaged, credentials: options.credentials }
+    : { parts, into: options.into, mode, ...recoveryTarget, skipDamaged, credentials: options.credentials, ...getServerOptions(options) }
   return [
     'restore',
     { source, repository, asOf, scenario, recoveryPoint, requestedBy, reason, target, confirm, safetyBackup, ...scope },
@@ -239,6 +269,10 @@ async function runOfflineRestore(context: CommandContext, options: RestoreComman
     location: configured?.location,
     into,
     format: options.format,
+    ...getServerOptions(options),
+    sqlFile: options.sqlFile,
+    confirm: options.confirm,
+    onLimit: (limit: string) => output.note(`note: ${limit}`),
     asOf: options.asOf,
   }
   const onProgress = (progress: Progress) => output.progress(output.live ? formatProgress(progress) : progress.phase)
@@ -249,7 +283,7 @@ async function runOfflineRestore(context: CommandContext, options: RestoreComman
     `restored ${result.id}`,
     ...result.files.map((file) => `  ${file}`),
     ...formatWarnings(result.warnings),
-    'next:',
+    result.next.length > 0 ? 'next:' : undefined,
     ...result.next.map((line) => `  ${line}`),
   ])
   return result.warnings.length > 0 ? EXIT.degraded : EXIT.ok

@@ -20,9 +20,10 @@ import type { Manifest } from '../../core/records.ts'
 import { createArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { openStore } from '../../repository/stores/open.ts'
 import { type OfflineTarget, restoreFiles } from '../../download/plain-files.ts'
+import { type OfflineServerOptions, restoreToServer } from './server.ts'
 import { restoreCluster } from './pgbackrest-cluster.ts'
 
-export interface OfflineRequest extends OfflineTarget {
+export interface OfflineRequest extends OfflineTarget, Partial<OfflineServerOptions> {
   source: string
   /** A recovery point ID, or `latest`. */
   point: string
@@ -64,7 +65,7 @@ export async function readOfflineDefaults(config: Config, name: string, reposito
 }
 
 /**
- * Restores a recovery point into a new directory. Removes the directory if the restore fails.
+ * Restores a recovery point into a new directory, or with `server` into a database. Removes the directory if the restore fails.
  *
  * @returns The ID of the recovery point, the restored files, warnings, and in `next` the commands to run, in order.
  * @throws INPUT_INVALID if an argument is malformed or the directory cannot be created.
@@ -90,6 +91,10 @@ export async function restoreOffline(request: OfflineRequest) {
     const points = target ? await catalog.listPoints(source) : []
     const manifests = await mapConcurrently(points, async ({ id }) => (await catalog.readManifest(source, id)).manifest)
     const artifacts = createArtifactSource({ store, identityFile, findHeaders: catalog.headers(), signal })
+    if (request.server !== undefined) {
+      const restored = await restoreToServer(manifest, artifacts, { ...request, server: request.server })
+      return { ...restored, id: manifest.id, warnings: [...warnings, ...restored.warnings] }
+    }
     await mkdir(into, { mode: 0o700 }).catch((cause: NodeJS.ErrnoException) => {
       const reason = cause.code === 'EEXIST' ? 'it already exists' : cause.message
       throw errors.inputInvalid(`Cannot create ${into}: ${reason}`, { object: into, next: 'name a new folder with --into', cause })
@@ -150,7 +155,8 @@ function parsePublicKeys(pairs: string[]): Record<string, string> {
   return parseNameValuePairs(pairs, '--public-key', 'key-2026=mQ9x…=')
 }
 
-function parseNameValuePairs(pairs: string[], option: string, example: string): Record<string, string> {
+/** Parses the values of a repeatable option. Throws INPUT_INVALID unless each is `name=value`. */
+export function parseNameValuePairs(pairs: string[], option: string, example: string): Record<string, string> {
   return Object.fromEntries(
     pairs.map((pair) => {
       const at = pair.indexOf('=')

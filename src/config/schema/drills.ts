@@ -40,6 +40,7 @@ export const drillSchema = z.discriminatedUnion('scope', [
     source: name.optional().describe('source to restore; specify either source or set'),
     set: name.optional().describe('set to restore'),
     from: z.enum(['newest', 'random', 'random-time']).default('newest').describe('recovery point, or moment in the WAL, to restore'),
+    server: name.optional().describe('server that PostgreSQL dumps are restored to, instead of scratch instances'),
     host: name.optional().describe('host that restores the sources whose own host is in the site that the scenario loses'),
     ...common,
   }),

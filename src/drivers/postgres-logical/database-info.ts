@@ -2,10 +2,11 @@
  * Reads the database properties that a dump and a restore need, and converts them to and from manifest fields. Also selects the PostgreSQL
  * programs that can restore a dump.
  */
+import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { type Client, queryRow } from '../../postgres/client.ts'
-import { findBinDir, parseMajorVersion, readServerVersion } from '../../postgres/programs.ts'
+import { findBinDir, parseMajorVersion, readProgramVersion, readServerVersion } from '../../postgres/programs.ts'
 import type { DumpSelection } from '../../postgres/table-selection.ts'
 import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
 import type { RestoreJob } from '../job.ts'
@@ -105,9 +106,14 @@ export function createDatabaseSql(name: string, database: RecordedDatabase, vers
 export const findRestoreBinDir = async ({ config, manifest: { versions } }: ProgramQuery): Promise<string> =>
   config.binDir ?? findBinDir({ version: newestVersion(versions['postgresql'], versions['pg_dump']), newer: true, server: true })
 
-/** Returns the bin directory that can load the dump into the live server. */
-export const findLoadBinDir = async ({ config, connection, manifest }: ProgramQuery): Promise<string> =>
-  config.binDir ?? findBinDir({ version: newestVersion(await readServerVersion(connection), manifest.versions['pg_dump']), newer: true })
+/** Returns the bin directory that can load the dump into the live server. The source's `binDir` may be too old for another server. */
+export async function findLoadBinDir({ config, connection, manifest, options }: ProgramQuery & Pick<RestoreJob<unknown>, 'options'>) {
+  if (config.binDir && !options.server) return config.binDir
+  const version = newestVersion(await readServerVersion(connection), manifest.versions['pg_dump'])
+  const configured = config.binDir && (await readProgramVersion(join(config.binDir, 'pg_restore')))
+  const isNewEnough = configured && parseMajorVersion(configured) >= parseMajorVersion(version ?? '0')
+  return (isNewEnough && config.binDir) || findBinDir({ version, newer: true })
+}
 
 type ProgramQuery = Pick<RestoreJob<{ binDir?: string }>, 'config' | 'connection' | 'manifest'>
 

@@ -4,9 +4,10 @@
  */
 import pg from 'pg'
 import { type Client, queryRow } from '../../postgres/client.ts'
+import type { RoleMap } from '../../postgres/role-mapping.ts'
 import { type DatabaseProperties, splitLibraryList } from '../../postgres/server-settings.ts'
 import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
-import { type LoadTarget, withLoadSession } from './load/load-job.ts'
+import { type LoadJob, type LoadTarget, withLoadSession } from './load/load-job.ts'
 
 /** Reads the properties of the current database. Needs only the CONNECT privilege. */
 export const readDatabaseProperties = (on: Client | string): Promise<DatabaseProperties> =>
@@ -19,6 +20,28 @@ export const readDatabaseProperties = (on: Client | string): Promise<DatabasePro
          from pg_db_role_setting, unnest(setconfig) item where setdatabase = d.oid) as settings
      from pg_database d where datname = current_database()`,
   )
+
+/**
+ * Returns the properties with other roles. A role that can only stand for the database's owner is replaced with `login` as that owner, and
+ * gets no settings.
+ */
+export function mapDatabaseRoles(properties: DatabaseProperties, roles: RoleMap, login: string): DatabaseProperties {
+  const map = <T extends { role: string | null }>(item: T): T => ({ ...item, role: item.role && (roles.get(item.role) ?? item.role) })
+  const isBuiltIn = ({ role }: { role: string | null }) => role === 'pg_database_owner'
+  const mapped = roles.get(properties.owner) ?? properties.owner
+  const owner = isBuiltIn({ role: mapped }) ? login : mapped
+  // The settings of a role can restrict it, as with a read-only default, so they do not pass to a role that replaces several.
+  const isShared = (role: string | null) => role !== null && [...roles].some(([from, to]) => from !== role && to === roles.get(role))
+  return {
+    ...properties,
+    owner,
+    grants: properties.grants?.map(map).map((grant) => (isBuiltIn(grant) ? { ...grant, role: owner } : grant)) ?? null,
+    settings: properties.settings
+      .filter(({ role }) => !isShared(role))
+      .map(map)
+      .filter((setting) => !isBuiltIn(setting)),
+  }
+}
 
 /** Matches the list settings, whose elements are stored with quotes. */
 const LIST_SETTING = /^(?:search_path|temp_tablespaces|\w+_preload_libraries)$/
@@ -42,11 +65,15 @@ export function applyDatabaseSettings(target: LoadTarget, settings: DatabaseProp
   })
 }
 
-/** Gives all properties to a database that has the default privileges. Returns the warnings about its settings. */
-export async function applyDatabaseProperties(target: LoadTarget, properties: DatabaseProperties): Promise<string[]> {
+/** Gives all properties to a database that PUBLIC cannot connect to yet. Returns the warnings about its settings. */
+export async function applyDatabaseProperties(target: LoadJob, properties: DatabaseProperties): Promise<string[]> {
   const { connectionLimit, isTemplate, comment, grants } = properties
   const [database, owner] = [`database ${quoteIdentifier(target.database)}`, quoteIdentifier(properties.owner)]
   const statements = [
+    // Only a superuser can return to the implicit privileges. The explicit ones are equivalent.
+    target.isSuperuser
+      ? 'update pg_database set datacl = null where datname = current_database()'
+      : `grant connect, temporary on ${database} to public`,
     `alter ${database} owner to ${owner}`,
     `alter ${database} connection limit ${Number(connectionLimit)} is_template ${Boolean(isTemplate)}`,
     `comment on ${database} is ${quoteLiteral(comment ?? '')}`,

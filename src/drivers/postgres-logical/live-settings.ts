@@ -10,19 +10,25 @@ import type { RestoreJob } from '../job.ts'
 
 type LiveJob = Pick<RestoreJob<unknown>, 'connection' | 'manifest'>
 
-/** Throws SOURCE_UNFIT unless the server preloads every library that the extensions of the backup need. */
+/** Returns undefined if the role may not read the setting. */
+const readSetting = (on: Client | string, name: string) =>
+  queryValue<string | undefined>(on, 'select setting from pg_settings where name = $1', name)
+
+/** Throws SOURCE_UNFIT if the server is known to lack a preloaded library that the extensions of the backup need. */
 export async function requirePreloadedLibraries(client: Client, { connection, manifest }: LiveJob): Promise<void> {
   const omitted = Object.values(EXTENSIONS).flatMap(({ preload, omittedInPlace }) => (omittedInPlace ? [preload] : []))
-  const loaded = splitLibraryList(await queryValue(client, 'show shared_preload_libraries'))
+  const list = await readSetting(client, 'shared_preload_libraries')
+  if (list === undefined) return
+  const loaded = splitLibraryList(list)
   const missing = listRequiredLibraries(manifest).filter((name) => ![...loaded.map(toLibraryName), ...omitted].includes(name))
   if (missing.length === 0) return
   const object = describeConnection(connection)
-  const list = [...loaded, ...missing].map(quoteLiteral).join(', ')
+  const needed = [...loaded, ...missing].map(quoteLiteral).join(', ')
   throw errors.sourceUnfit(
-    `Cannot restore ${object} in place: the backup's database needs ${missing.join(', ')} in shared_preload_libraries, which is "${loaded.join(', ')}" on this server`,
+    `Cannot restore to ${object}: the backup's database needs ${missing.join(', ')} in shared_preload_libraries, which is "${loaded.join(', ')}" on this server`,
     {
       object,
-      next: `install the library if it is missing, run "alter system set shared_preload_libraries = ${list}", and restart the server`,
+      next: `install the library if it is missing, run "alter system set shared_preload_libraries = ${needed}", and restart the server`,
     },
   )
 }
@@ -52,7 +58,7 @@ export async function selectSessionSettings(job: LiveJob, recorded: RecordedSett
   const custom = settings.flatMap(([name]) => (name.includes('.') ? [name] : []))
   const libraries = listSessionLibraries(job.manifest, recorded.libraries['session_preload_libraries'])
   if (libraries.length > 0) {
-    const loaded = splitLibraryList(await queryValue(job.connection, 'show session_preload_libraries'))
+    const loaded = splitLibraryList(await readSetting(job.connection, 'session_preload_libraries'))
     settings.push(['session_preload_libraries', [...new Set([...loaded, ...libraries])].map((entry) => `"${entry}"`).join()])
   }
   const withOptions = (connection: string, chosen: [string, string][]) => {
@@ -77,7 +83,8 @@ export async function selectSessionSettings(job: LiveJob, recorded: RecordedSett
     for (const setting of settings.toSorted(([, a], [, b]) => a.length - b.length)) {
       const problem = await findProblem([...accepted, setting])
       if (problem === undefined) accepted.push(setting)
-      else warnings.push(`the restore ran without the source's value of ${setting[0]}: ${problem}`)
+      // Only a superuser may choose some settings, even if the value stays the same.
+      else if ((await queryRows(job.connection, HAS_VALUE_SQL, ...setting)).length === 0) warnings.push(`the restore ran without the source's value of ${setting[0]}: ${problem}`)
     }
   }
   return {
@@ -86,6 +93,8 @@ export async function selectSessionSettings(job: LiveJob, recorded: RecordedSett
     describeDifferences: (connection) => describeDifferences(connection, job.manifest, custom, libraries),
   }
 }
+
+const HAS_VALUE_SQL = 'select from pg_settings where lower(name) = $1 and $2 in (setting, current_setting(name))'
 
 /** Matches the SQLSTATEs for an invalid value, an invalid name, a setting that needs a restart, and a library that cannot be loaded. */
 const REJECTED_OPTION = /^(?:22|42|55P02|58|XX)/

@@ -62,7 +62,17 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   // live server it protects the disk.
   const connection = formatConnection({ ...server, dbname: 'template1', options: '-c temp_file_limit=-1' })
   if (database === 'postgres') await queryRows(connection, 'drop database postgres')
-  const load: LoadJob = { ...job, binDir, connection, database, dir: join(dir, 'dump'), jobs: config.jobs, isIsolated: true, tables }
+  const load: LoadJob = {
+    ...job,
+    binDir,
+    connection,
+    database,
+    dir: join(dir, 'dump'),
+    jobs: config.jobs,
+    isSuperuser: true,
+    isIsolated: true,
+    tables,
+  }
   load.indexMemory = setup.settings['maintenance_work_mem']
   await setCustomParameters(connection, setup.remaining)
   await mkdir(load.dir, { mode: 0o700 })

@@ -14,10 +14,12 @@ import { withReaders } from '../../postgres/snapshot-readers.ts'
 import { listUsedSettings } from '../../postgres/table-selection.ts'
 import { runAllOrStop } from '../../process/concurrency.ts'
 import type { VerifyJob } from '../job.ts'
-import { runCheck } from '../kit/checks.ts'
+import { equalCheck, runCheck } from '../kit/checks.ts'
 import { compareColumns, readColumns } from './columns.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import { findRestoreBinDir, readDatabaseInfo, readRecordedSource } from './database-info.ts'
+import { measureDump } from './dump-stats.ts'
+import { archiveCommand } from './dump/pg-dump.ts'
 import { measureRestored } from './dump/measure-restored.ts'
 import { acceptRepairedRows } from './load/extension-steps.ts'
 import { startScratchInstance } from './restore.ts'
@@ -113,11 +115,10 @@ export async function checkContent(check: ContentCheck): Promise<VerificationChe
 
 /** Dumps the restored database in the same way as the source and compares the statistics. */
 async function compareDumps(check: ContentCheck, expected: DatabaseContent): Promise<VerificationCheck[]> {
-  const { manifest, binDir, signal } = check
+  const { manifest, signal } = check
   const options = { ...check, info: await readDatabaseInfo(check.connection), applicationName: 'holdfast verify' }
   const actual = await measureRestored(options, readRecordedSource(manifest), expected)
-  const printed = { postgresql: options.info.version, pg_dump: await readProgramVersion(join(binDir, 'pg_dump'), signal) }
-  const other = Object.entries(printed).find(([name, version]) => !isSameMajorVersion(manifest.versions[name], version))
+  const other = await findOtherVersion(check, options.info.version)
   if (other) actual.schema = ''
   const checks = compareContent(expected, omitUnlistedEmptyTables(expected, actual), { sequences: 'equal' })
   const { columns } = readRecordedSource(manifest)
@@ -130,6 +131,23 @@ async function compareDumps(check: ContentCheck, expected: DatabaseContent): Pro
   const [name, version] = other
   const recordedVersion = `printed by ${name} ${manifest.versions[name]}`
   return [...checks, { name: 'definitions (not compared)', ok: true, expected: recordedVersion, actual: `printed by ${name} ${version}` }]
+}
+
+/** Compares the definitions with the manifest, without reading rows. Returns undefined if they are not comparable. */
+export async function checkDefinitions(check: ContentCheck): Promise<VerificationCheck | undefined> {
+  const { manifest, signal } = check
+  const options = { ...check, info: await readDatabaseInfo(check.connection), applicationName: 'holdfast verify' }
+  if (!manifest.content?.schema || (await findOtherVersion(check, options.info.version))) return undefined
+  const { selection, unrestorable } = readRecordedSource(manifest)
+  const dump = archiveCommand(options, selection)
+  const { schema } = await measureDump({ ...dump, args: [...dump.args, '--schema-only'] }, signal, unrestorable)
+  return equalCheck('definitions', manifest.content.schema, schema)
+}
+
+/** Returns the name and version of the server or of pg_dump, if its major version is not that of the backup. */
+async function findOtherVersion({ manifest, binDir, signal }: ContentCheck, postgresql: string) {
+  const printed = { postgresql, pg_dump: await readProgramVersion(join(binDir, 'pg_dump'), signal) }
+  return Object.entries(printed).find(([name, version]) => !isSameMajorVersion(manifest.versions[name], version))
 }
 
 const isSameMajorVersion = (recorded: string | undefined, current: string): boolean =>

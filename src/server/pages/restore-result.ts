@@ -18,7 +18,7 @@ export function renderRestoreResult({ type, input = {}, result }: RunDescription
   if (result === undefined) return undefined
   if (type === 'copyBack') return renderCopyBackResult(result as CopyBackResult, input, context)
   const report = result as InstanceReport
-  if (type !== 'pointInTimeRecovery' && (type !== 'restore' || report.target === 'in-place')) return undefined
+  if (type !== 'pointInTimeRecovery' && (type !== 'restore' || report.target !== 'new-instance')) return undefined
   return renderWarnings(report.warnings) + renderCopyBackOffer(report, input, context) + renderInstanceReport(report, context)
 }
 

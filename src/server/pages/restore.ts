@@ -14,7 +14,7 @@ import type { WebContext } from '../api.ts'
 import { hasRole, roleToStart } from '../roles.ts'
 import { sourcePagePath } from '../urls.ts'
 import { commandSnippet, emptyState, figureList, linkButton, notice, pageHeading, panel, renderTable, renderTime } from './components.ts'
-import { type FormContext, inputField, optionalCredentials, startForm } from './forms.ts'
+import { type FormContext, inputField, optionalCredentials, selectField, startForm } from './forms.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { renderKind, verificationBadge } from './recovery-points.ts'
 import { readTableChoices, renderTablePicker, type TableChoices } from './restore-tables.ts'
@@ -33,6 +33,8 @@ export interface RestorePageData {
   partsHint?: string | undefined
   /** Set if individual tables can be restored and then copied into the live database. */
   tables?: TableChoices | undefined
+  /** The names of the servers that the source can be restored to. */
+  servers?: readonly string[]
   /** The point-in-time recovery windows, if the source archives WAL. */
   windows?: RecoveryWindows | undefined
   /** The error message if the point-in-time recovery windows could not be read. */
@@ -53,7 +55,11 @@ export function addRestorePage(server: FastifyInstance, context: WebContext): vo
     const selected = point === 'latest' ? chooseForRestore(points, Date.now()) : choosePoint(points, source, point)
     const tables =
       selected && isPostgres(settings) && canRestore(form) ? await readTableChoices(context, { source, id: selected.id }) : undefined
-    return sendHtml(reply, restorePage({ source, points, selected, tables, isPointInTime: query.time !== undefined, ...choices }, form))
+    const servers = settings.driver === 'postgres-logical' ? Object.keys(config.servers) : []
+    return sendHtml(
+      reply,
+      restorePage({ source, points, selected, tables, servers, isPointInTime: query.time !== undefined, ...choices }, form),
+    )
   })
 }
 
@@ -155,7 +161,7 @@ function renderTimeline(windows: RecoveryWindows['windows'], now: number): strin
   return html`<div class="recovery-windows" aria-hidden="true"><svg viewBox="0 0 ${TIMELINE_WIDTH} 26" preserveAspectRatio="none">!${bars}<path d="M0 20H${TIMELINE_WIDTH}${ticks}"/></svg><p class="quiet">!${labels}</p></div>`
 }
 
-function renderForm({ source, selected, isPointInTime, partsHint, tables }: RestorePageData, context: FormContext): string {
+function renderForm({ source, selected, isPointInTime, partsHint, tables, servers = [] }: RestorePageData, context: FormContext): string {
   if (!selected) return ''
   if (!canRestore(context))
     return panel(
@@ -172,6 +178,19 @@ function renderForm({ source, selected, isPointInTime, partsHint, tables }: Rest
           'You see which rows, views and keys were lost, also by cascade, and then copy them back.',
           hasMissingTables,
           renderTablePicker(tables, isPointInTime === true),
+        )
+      : '',
+    servers.length > 0 && !isPointInTime
+      ? renderScope(
+          'server',
+          'To a server',
+          'Creates a database there. To replace one, you first confirm a preview.',
+          false,
+          selectField(
+            'server',
+            'Server',
+            servers.map((name) => [name, name]),
+          ) + inputField('into', 'Database', { value: `${source}_copy` }),
         )
       : '',
     isPointInTime
@@ -210,7 +229,8 @@ const renderScope = (value: string, title: string, explanation: string, isSelect
  */
 export function applyRestoreScope({ scope, ...input }: Record<string, unknown>): Record<string, unknown> {
   if (scope === undefined) return input
-  const { tables, relatedTables, credentials, ...shared } = input
+  const { tables, relatedTables, credentials, server, into, ...shared } = input
+  if (scope === 'server') return { ...shared, parts: undefined, server, into }
   if (scope === 'in-place') return { ...shared, target: 'in-place', credentials }
   if (scope !== 'tables') return shared
   if (tables === undefined) throw errors.inputInvalid('No table is selected', { object: 'tables', next: 'go back and select a table' })

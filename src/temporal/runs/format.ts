@@ -45,8 +45,10 @@ const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) =>
 export function formatWorkflowResult(type: string, result: unknown): string[] {
   const format = RESULT_FORMATTERS[type as WorkflowType] as ((result: unknown) => Lines) | undefined
   if (result === undefined || !format) return []
-  const { measurement } = result as { measurement?: RecoveryMeasurement }
-  return [...format(result).filter((line) => line !== undefined), ...(measurement ? formatMeasurement(measurement) : [])]
+  const { measurement, target } = result as { measurement?: RecoveryMeasurement; target?: unknown }
+  // A copy loses nothing of the source.
+  const measured = measurement ? formatMeasurement(measurement).slice(0, target === 'server' ? 1 : 2) : []
+  return [...format(result).filter((line) => line !== undefined), ...measured]
 }
 
 /** Formats one line per warning. */
@@ -101,16 +103,16 @@ function formatVerificationResult(result: VerificationResult): string[] {
 
 function formatRestoreReport(result: RestoreReport): Lines {
   const { source, id, target, repository, warnings, host, connection, connect, safetyBackup, notes = [], instance } = result
-  const isInPlace = target === 'in-place'
+  const places = { 'in-place': 'in place', 'new-instance': 'to a new instance', server: `to ${result.database} on ${result.server}` }
   return [
-    `restored ${id} ${repository ? `from ${repository} ` : ''}${isInPlace ? 'in place' : 'to a new instance'}`,
+    `restored ${id} ${repository ? `from ${repository} ` : ''}${places[target]}`,
     ...formatWarnings(warnings),
     connection && `connect${formatHostSuffix(host)}: ${formatConnectCommand({ connect, connection })}`,
     ...formatRestoredTables(result),
     safetyBackup && `safety backup ${safetyBackup}`,
     ...notes,
     formatKeepHint(result),
-    !isInPlace && instance ? formatDiscardHint({ source, instance }) : undefined,
+    target === 'new-instance' && instance ? formatDiscardHint({ source, instance }) : undefined,
   ]
 }
 

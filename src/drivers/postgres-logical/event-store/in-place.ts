@@ -9,7 +9,8 @@ import type { ConfirmedJob, InPlace, InPlaceCommitResult } from '../../driver.ts
 import type { DriverRestoreOptions } from '../../job.ts'
 import type { EventStoreConfig } from '../config.ts'
 import { findLoadBinDir } from '../database-info.ts'
-import { databaseInPlace, stageDatabase } from '../in-place.ts'
+import { databaseInPlace } from '../in-place.ts'
+import { stageDatabase } from '../stage-database.ts'
 import { createLabels } from './age-graphs.ts'
 import { readRecordedLog, readRecordedWatermark } from './event-log.ts'
 import {
@@ -34,7 +35,7 @@ import { listBaselineCommands, runCheckCommand } from './verify.ts'
  * database in one transaction.
  */
 export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
-  restoreOptions: ['parts', 'mode', 'sequence'],
+  restoreOptions: ['parts', 'mode', 'sequence', ...databaseInPlace.restoreOptions],
   identify: databaseInPlace.identify,
   diff: databaseInPlace.diff,
   async check(job) {
@@ -48,6 +49,7 @@ export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
       await requireLoadable(client, job, lenses)
       await findOwnerForLogin({ ...job, tables: listWrittenTables(job, lenses), role: await readLoginName(job) })
     })
+    return []
   },
   async stage(job) {
     const { parts, sequence } = job.options
@@ -82,10 +84,11 @@ export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
 const readLoginName = async ({ connection }: { connection: string }): Promise<string> =>
   formatLoginName(await queryValue(connection, 'select current_database()::text'))
 
-function requireValidOptions({ parts, mode, sequence }: DriverRestoreOptions): void {
+function requireValidOptions({ parts, mode, sequence, server, roles }: DriverRestoreOptions): void {
   const refuse = (object: string, message: string, next: string): never => {
     throw errors.inputInvalid(message, { object, next })
   }
+  if (parts && (server || roles)) refuse('parts', 'Cannot restore single lenses to a server or with other roles', 'omit --part')
   if (mode && !parts) refuse('mode', '--mode needs --part: it applies to single lenses', 'choose lenses with --part, or omit --mode')
   if (parts && !mode) {
     const message = `Cannot restore ${parts.join(', ')} into the live database without --mode: the mode decides what happens to existing rows`

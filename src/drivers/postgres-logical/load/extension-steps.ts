@@ -12,7 +12,7 @@ export const limitJobs = (load: LoadJob): LoadJob =>
 /** Returns true if an extension of the recovery point has a step that must run before its rows are loaded. */
 export const hasBeforeLoadStep = (manifest: Manifest): boolean => listRecordedExtensions(manifest).some(({ beforeLoad }) => beforeLoad)
 
-/** Runs a step of each extension in the database, as the superuser. Returns a warning for each step that the server rejects. */
+/** Runs a step of each extension in the database, as the administrator. Returns a warning for each step that the server rejects. */
 export function runExtensionSteps(target: LoadTarget, step: 'beforeLoad' | 'afterLoad' | 'startJobs'): Promise<string[]> {
   return withLoadSession({ ...target, login: undefined }, async (client) => {
     const warnings: string[] = []
@@ -85,6 +85,8 @@ export interface OmittedExtension {
   effect: string
   /** Tells the operator how to restore the extension after the restore in place. */
   warning: string
+  /** Tells the operator that the extension is off in a copy, and how to turn it on. */
+  copyNote: string
   /** Returns true if an archive entry belongs to the extension. A user's objects in the extension's schema do not. */
   hasEntry(entry: TocEntry): boolean
   /** Returns true if the check with this name compares an object in the extension's schema. */
@@ -102,6 +104,7 @@ export function listOmittedExtensions(manifest: Manifest): OmittedExtension[] {
       {
         effect: `${name} is not restored, so it stops working until you restore ${table}`,
         warning: `${name} was not restored, so ${table} has no effect. To restore it, ${steps}`,
+        copyNote: `${name} is not created, so its scheduled jobs are off. To turn them on, create the extension, and add the rows of: holdfast restore ${manifest.source} ${manifest.id} --table ${table}`,
         hasEntry: (entry) => (entry.schema === schema ? entry.kind === 'ACL' || objects.test(entry.name) : ownNames.includes(entry.name)),
         hasCheck: (check) => check.startsWith(`table ${schema}.`) || check.startsWith(`sequence ${schema}.`),
       },

@@ -82,7 +82,7 @@ async function restoreEntries(load: LoadJob, { path, download }: LocalArchive, r
   const { binDir, database, dir, isIsolated } = load
   await download?.(run.entries)
   const args = [...(run.args ?? []), ...(run.creates ? ['--create', '--dbname=template1'] : [`--dbname=${databaseArgument(database)}`])]
-  if (isIsolated) args.push('--no-tablespaces')
+  if (isIsolated || load.ignoresTablespaces) args.push('--no-tablespaces')
   if (load.login) args.push('--no-owner', '--no-privileges', '--no-comments')
   if (run.entries) {
     const list = join(dir, 'entries')

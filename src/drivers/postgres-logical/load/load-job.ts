@@ -6,7 +6,8 @@ import { parseConnection, withDatabase } from '../../../postgres/conninfo.ts'
 import { describeEntry, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { giveTreeToPostgres, sandboxPostgres } from '../../../postgres/isolated-instance.ts'
 import { parseMajorVersion } from '../../../postgres/programs.ts'
-import { NO_EVENT_TRIGGERS, programEnvironment, psqlEnvironment } from '../../../postgres/session-settings.ts'
+import type { RoleMap } from '../../../postgres/role-mapping.ts'
+import { NO_TRIGGERS_FOR_SUPERUSER, programEnvironment, psqlEnvironment } from '../../../postgres/session-settings.ts'
 import type { TemporaryLogin } from '../../../postgres/temporary-login.ts'
 import { run } from '../../../process/run.ts'
 import type { Command } from '../../../process/command.ts'
@@ -17,19 +18,23 @@ import { readRecordedSource } from '../database-info.ts'
 import type { DownloadEntries } from '../dump/split-archive.ts'
 import type { AdminStatement, AdminStatements } from './admin-statements.ts'
 
-/** The login of a load into a live server, and the work that remains for the superuser. The load fills the lists. */
+/** The login of a load into a live server, and the work that remains for the administrator. The load fills the lists. */
 export interface LoadLogin extends TemporaryLogin, AdminStatements {
   /** True if Holdfast did not write the dump, so that its text cannot be trusted. */
   isImported: boolean
+  roles: RoleMap
   /** The REFRESH statements of an archive, or those of a script that failed. */
   views: string[]
 }
 
 export interface LoadJob extends Pick<RestoreJob<LogicalSourceConfig>, 'config' | 'manifest' | 'artifacts' | 'signal' | 'onProgress'> {
   binDir: string
-  /** A superuser connection to any database of the server. */
+  /** The administrator's connection to any database of the server. The administrator is a superuser, or has CREATEDB. */
   connection: string
-  /** If set, this login runs the dump's statements instead of the superuser. Required on a live server. */
+  isSuperuser: boolean
+  /** If true, all objects go to the default tablespace, as they do in a scratch instance. */
+  ignoresTablespaces?: boolean
+  /** If set, this login runs the dump's statements instead of the administrator. Required on a live server. */
   login?: LoadLogin | undefined
   /** Name of the database to create. */
   database: string
@@ -45,6 +50,8 @@ export interface LoadJob extends Pick<RestoreJob<LogicalSourceConfig>, 'config' 
   indexMemory?: string | undefined
   /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
   tables?: readonly string[]
+  /** Receives the warnings about rejected extensions before any row is loaded, and can throw to end the load. */
+  onPrepared?(warnings: readonly string[]): void
   /** Filter that returns true for each archive entry that must not be restored. */
   shouldSkip?: (entry: TocEntry) => boolean
 }
@@ -115,23 +122,30 @@ export function withLoadSession<T>({ connection, login, database, signal }: Load
     })
   }
   return withClient(login?.connection ?? connection, { database, signal }, async (client) => {
-    await client.query(`set default_transaction_read_only = off; ${login ? '' : NO_EVENT_TRIGGERS}`)
+    await client.query(`set default_transaction_read_only = off; ${login ? '' : NO_TRIGGERS_FOR_SUPERUSER}`)
     // Test the connection afterwards: callers turn statement errors into warnings, which could hide a lost connection.
     return use(client).finally(() => client.query('select').catch(throwConnectionLost))
   })
 }
 
-/** Matches an error of psql, and captures the line number and the message. Ignores the error for an existing role (42710, duplicate_object). */
-const PSQL_ERROR = /^psql:<stdin>:(\d+): ERROR: +(?!42710: role )\w{5}: (.*)$/gm
+/**
+ * Matches an error of psql in any language, and captures the line number and the message. Ignores the error for an existing role (42710),
+ * and all warnings except those about a GRANT or REVOKE without effect (01007, 01006).
+ */
+const PSQL_ERROR = /^psql:<stdin>:(\d+): [^:\n]+: +(?!42710: role |0[01](?!00[67]))\w{5}: (.*)$/gm
 
 /**
- * Runs the statements as the superuser, in one psql session on `connection`, and returns those that the server rejected, with their errors.
+ * Runs the statements as the administrator, in one psql session on `connection`, and returns those that the server rejected, with their errors.
  *
  * @param encode - Converts a statement to psql's input.
  */
 export async function runStatements(load: LoadJob, statements: readonly AdminStatement[], encode = (statement: string) => statement) {
   if (statements.length === 0) return []
-  const settings = { role: 'none', lc_messages: 'C', default_transaction_read_only: 'off', client_min_messages: 'error' }
+  const settings = {
+    role: 'none',
+    default_transaction_read_only: 'off',
+    ...(load.isSuperuser ? { lc_messages: 'C', client_min_messages: 'error' } : { client_min_messages: 'warning' }),
+  }
   const args = ['-Xqw', '--set=VERBOSITY=verbose', '--file=-']
   const stdin = Buffer.from(statements.map(({ statement }) => encode(statement)).join('\n'))
   const { stderr } = await run(

@@ -65,6 +65,22 @@ export async function refreshViews(load: LoadJob, views: readonly string[]): Pro
   })
 }
 
+/**
+ * Runs `body` while row security does not apply to the login that owns all tables, so that it reads and changes all rows. Other roles
+ * cannot connect meanwhile, and a failed load drops the database.
+ */
+export async function withoutForcedPolicies<T>(load: LoadJob, body: () => Promise<T>): Promise<T> {
+  const tables = await withLoadSession(load, (client) => queryColumn(client, FORCED_TABLES_SQL))
+  const alter = (action: string) =>
+    withLoadSession(load, async (client) => {
+      for (const table of tables) await client.query(`alter table if exists ${table} ${action} row level security`)
+    })
+  await alter('no force')
+  const result = await body()
+  await alter('force')
+  return result
+}
+
 const FORCED_TABLES_SQL = `select oid::regclass::text from pg_class where relforcerowsecurity and pg_get_userbyid(relowner) = current_user`
 
 const listUnpopulatedViews = (on: Client | string): Promise<string[]> =>

@@ -14,7 +14,7 @@ import { type LoadTarget, withLoadSession } from './load-job.ts'
 import { deleteLoadedRows, hasNoLoadedRows, type MissingObject, queryByName, type RejectedDefinition } from './retry-failed.ts'
 
 const MESSAGE = /^pg_restore: (?!detail: )/m
-const ERROR = /^error: (?:(?:could not execute query|COPY failed for table "(?<table>[\s\S]*?)"): ERROR: +)?(?<error>.*)/
+const ERROR = /^error: (?:(?:could not execute query|COPY failed for table "(?<table>[\s\S]*?)"): [^:\n]+: +)?(?<error>.*)/
 /**
  * Captures the failed statement from an error of pg_restore. Uses the last "Command was" line, because row data earlier in the message
  * could contain the same text.

@@ -7,6 +7,7 @@
 import { errors, messageOf } from '../../../core/errors.ts'
 import { type Client, queryColumn } from '../../../postgres/client.ts'
 import { describeEntry, hasInserts, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
+import { replaceRoles } from '../../../postgres/role-mapping.ts'
 import { withUserSearchPath } from '../../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../../../table-restore/run-as-owner.ts'
@@ -68,7 +69,7 @@ async function retryDefinition(
   { statement: withOwner, error: first, entry }: RejectedDefinition,
 ): Promise<{ error?: string | undefined; warning?: string }> {
   // A login cannot assign owners.
-  const statement = (load.login && entry?.sql.trim()) || withOwner
+  const statement = load.login ? replaceRoles(entry?.sql.trim() || withOwner, (role) => load.login?.roles.get(role)) : withOwner
   // U+FFFD means that the statement was not UTF-8 and lost characters in decoding, so it must not run.
   if (statement.includes('\uFFFD')) return { error: first }
   if (load.login && statement.startsWith('REFRESH ')) {
@@ -90,7 +91,7 @@ async function retryDefinition(
     if (variant === statement || !PERMISSION_ERROR.test(failure)) error = failure
   }
   if (load.login && !load.login.isImported && PERMISSION_ERROR.test(error) && isInertDefinition(statement))
-    return { error: await createAsSuperuser(load, statement, owner) }
+    return { error: await createAsSuperuser(load, statement, load.login.roles.get(owner) ?? owner) }
   if (!CONSTRAINT_VIOLATION.test(error)) return { error }
   const failure = await addNotValid(client, statement)
   const name = /ADD CONSTRAINT ("(?:[^"]|"")+"|\S+)/.exec(statement)?.[1] ?? 'a constraint'

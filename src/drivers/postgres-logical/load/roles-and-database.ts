@@ -1,10 +1,12 @@
 /** Loads a recovery point into a running server: creates the roles and the database, downloads the dump and restores it. */
 import { join } from 'node:path'
 import { setInterval as every } from 'node:timers/promises'
-import { errors } from '../../../core/errors.ts'
+import { errors, messageOf } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
 import { queryColumn, queryRows, queryValue, withClient } from '../../../postgres/client.ts'
 import { withDatabase } from '../../../postgres/conninfo.ts'
+import type { TocEntry } from '../../../postgres/dump-toc.ts'
+import { listRoles } from '../../../postgres/role-mapping.ts'
 import { quoteIdentifier, quoteLiteral, unquoteIdentifier } from '../../../postgres/sql.ts'
 import { readPart } from '../../kit/manifest.ts'
 import { CORRECTIONS_PART } from '../columns.ts'
@@ -19,18 +21,31 @@ import { prepareArchive, refreshViews } from './materialized-views.ts'
 import { retryDefinitions } from './retry-failed.ts'
 import { prepareUnprivilegedLoad } from './unprivileged-load.ts'
 
+/** The roles that a restore creates on a live server. */
+interface NewRoles {
+  names: readonly string[]
+  /** If true, no role becomes a superuser. */
+  isCopy: boolean
+}
+
 /**
  * Creates the backup's roles on the target server, and returns a warning for each failure. On a live server, existing roles keep their
- * passwords and privileges. On a temporary (isolated) instance, also creates the tablespaces, which the database may refer to.
+ * passwords and privileges, and an administrator who is no superuser becomes a member of the new ones. Without `chosen`, the server is a
+ * scratch instance, which gets all roles and also the tablespaces that the database may refer to.
  */
-export async function loadRoles(load: LoadJob): Promise<string[]> {
+export async function loadRoles(load: LoadJob, chosen?: NewRoles): Promise<string[]> {
   const { manifest, connection } = load
+  if (chosen?.names.length === 0) return []
   const existing = await queryColumn(connection, 'select rolname::text from pg_roles')
-  if (findArtifact(manifest, 'globals')) return restoreGlobals(load, new Set(load.isIsolated ? [] : existing))
-  // Without a globals artifact, only the role names are known.
-  const missing = readRecordedSource(manifest).database.roles.filter((role) => !existing.includes(role))
-  for (const role of missing) await queryRows(connection, `create role ${quoteIdentifier(role)} nologin`)
-  return []
+  const missing = chosen?.names ?? readRecordedSource(manifest).database.roles.filter((role) => !existing.includes(role))
+  const hasGlobals = findArtifact(manifest, 'globals') !== undefined
+  const warnings = hasGlobals ? await restoreGlobals(load, chosen && { ...chosen, existing }) : []
+  for (const role of missing.map(quoteIdentifier)) {
+    // Without a globals artifact, only the role names are known.
+    if (!hasGlobals) await queryRows(connection, `create role ${role} nologin`)
+    if (!load.isSuperuser) await queryRows(connection, `grant ${role} to current_user`)
+  }
+  return warnings
 }
 
 /**
@@ -63,11 +78,15 @@ export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>)
   load.onProgress({ phase: 'restore' })
   return withLoadProgress(load, async () => {
     const { warnings, rest } = await restoreDefinitions(load, archive, creates)
+    // pg_restore cannot change the roles of a policy.
+    const isRemapped = (entry: TocEntry) => entry.kind === 'POLICY' && listRoles(entry.sql).some((role) => load.login?.roles.has(role))
+    const policies = archive.entries.filter((entry) => isRemapped(entry) && !rest.shouldSkip(entry))
     return [
       ...prepared,
       ...warnings,
       ...(await applyCorrections(load)),
-      ...(await restoreContents(rest, archive)),
+      ...(await restoreContents({ ...rest, shouldSkip: (entry) => isRemapped(entry) || rest.shouldSkip(entry) }, archive)),
+      ...(await retryDefinitions(load, policies.map((entry) => ({ entry, statement: entry.sql, error: '' })))),
       // The query of a materialized view may use an extension.
       ...(await runExtensionSteps(load, 'afterLoad')),
       ...(load.tables ? [] : await refreshViews(load, archive.views)),
@@ -127,10 +146,15 @@ function isCreatedByArchive({ manifest, database }: LoadJob): boolean {
   return source.database.name === database && !source.selection.tables?.length && !findArtifact(manifest, 'plain')
 }
 
-async function createDatabase({ manifest, connection, database }: LoadJob): Promise<void> {
+async function createDatabase({ manifest, connection, database, isIsolated }: LoadJob): Promise<void> {
   const source = readRecordedSource(manifest)
   const versionNumber = Number(await queryValue(connection, 'show server_version_num'))
-  await queryRows(connection, createDatabaseSql(database, source.database, versionNumber))
+  await queryRows(connection, createDatabaseSql(database, source.database, versionNumber)).catch((cause: { code?: string }) => {
+    // 42809 is an unknown locale, and 0A000 a locale provider that the server was built without.
+    if (isIsolated || !['42809', '0A000', '22023'].includes(cause.code ?? '')) throw cause
+    const next = `install the locale ${source.database.icuLocale ?? source.database.collate} on the server`
+    throw errors.sourceUnfit(`Cannot create the database, and nothing was loaded: ${messageOf(cause)}`, { object: database, next, cause })
+  })
   // A dump of selected tables does not create their schemas.
   if (!source.selection.tables?.length) return
   for (const schema of source.selection.schemas ?? [])
@@ -172,16 +196,17 @@ const LOCATION = /^(CREATE TABLESPACE .* LOCATION) .*;$/
  * Runs the script that creates the roles and tablespaces of a recovery point. Returns a warning for each failed statement, except for roles
  * that already exist.
  *
- * @param keep - Roles to leave unchanged.
+ * @param chosen - On a live server, the roles to create and those that exist.
  */
-async function restoreGlobals(load: LoadJob, keep: ReadonlySet<string>): Promise<string[]> {
+async function restoreGlobals(load: LoadJob, chosen?: NewRoles & { existing: string[] }): Promise<string[]> {
   const runAll = (all: string[]) =>
     runStatements(
       load,
       all.map((statement) => ({ statement })),
     )
   const statements = ((await readPart(load.manifest, load.artifacts, 'globals')).match(STATEMENT) ?? [])
-    .filter((text) => (load.isIsolated || !TABLESPACE.test(text)) && !isAboutKeptRoles(text, keep))
+    .filter((text) => !chosen || (!TABLESPACE.test(text) && isAboutNewRoles(text, chosen)))
+    .map((text) => (chosen && (chosen.isCopy || !load.isSuperuser) ? removeReservedAttributes(text, load.isSuperuser) : text))
     .map((text) => text.replace(LOCATION, "SET allow_in_place_tablespaces = on; $1 '';"))
   const failed = await runAll(statements)
   // Retry without GRANTED BY, because the grantor may be missing on this server or lack the privilege.
@@ -201,8 +226,18 @@ const ROLE = '("(?:[^"]|"")+"|[^\\s;"]+)'
 const ROLE_STATEMENT = new RegExp(`^(?:CREATE ROLE|ALTER ROLE|COMMENT ON ROLE) ${ROLE}`)
 const MEMBERSHIP_STATEMENT = new RegExp(`^GRANT ${ROLE} TO ${ROLE}`)
 
-/** Returns true if the statement affects only roles in `keep`. */
-function isAboutKeptRoles(line: string, keep: ReadonlySet<string>): boolean {
-  const named = (ROLE_STATEMENT.exec(line) ?? MEMBERSHIP_STATEMENT.exec(line))?.slice(1)
-  return named?.every((role) => keep.has(unquoteIdentifier(role))) ?? false
+/** Returns true if the statement names no role, or a new role and otherwise only existing ones. */
+function isAboutNewRoles(line: string, { names, existing }: NewRoles & { existing: string[] }): boolean {
+  const named = (ROLE_STATEMENT.exec(line) ?? MEMBERSHIP_STATEMENT.exec(line))?.slice(1).map(unquoteIdentifier)
+  if (!named) return !/^(?:GRANT|REVOKE|SECURITY) /.test(line) || listRoles(line).some((role) => names.includes(role))
+  return named.some((role) => names.includes(role)) && named.every((role) => names.includes(role) || existing.includes(role))
 }
+
+const ROLE_ATTRIBUTES = new RegExp(`^(ALTER ROLE ${ROLE} WITH)((?: [A-Z]+)+)`)
+
+/** Removes SUPERUSER from the attributes of a role. For other administrators, even naming some of the negated attributes is an error. */
+const removeReservedAttributes = (line: string, isSuperuser: boolean): string =>
+  line.replace(ROLE_ATTRIBUTES, (_, start: string, _role, attributes: string) => {
+    const reserved = isSuperuser ? / SUPERUSER/ : / (?:(?:NO)?(?:SUPERUSER|REPLICATION)|NOBYPASSRLS|NOCREATEDB)/g
+    return `${start}${attributes.replace(reserved, '')}`
+  })

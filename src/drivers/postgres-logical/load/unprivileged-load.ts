@@ -1,13 +1,14 @@
 /**
- * Keeps a source's code away from the superuser while a dump is loaded into a live server.
+ * Keeps a source's code away from the administrator while a dump is loaded into a live server.
  *
- * A temporary login without memberships creates and fills all objects, and so owns them. The superuser creates the extensions beforehand,
- * and assigns the real owners and privileges afterwards.
+ * A temporary login without memberships creates and fills all objects, and so owns them. The administrator creates the extensions
+ * beforehand, and assigns the real owners and privileges afterwards. An administrator who is no superuser may be that login itself.
  */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { queryColumn, queryRows, withDatabase } from '../../../postgres/client.ts'
 import { FIRST_USER_OID } from '../../../postgres/dependencies.ts'
+import { listRoles, replaceRoles } from '../../../postgres/role-mapping.ts'
 import { quoteIdentifier, quoteLiteral } from '../../../postgres/sql.ts'
 import { HAS_ONLY_TRUSTED_CODE_SQL, IS_SAFE_TO_QUERY_SQL, SUPERUSERS_SQL } from '../../../postgres/user-code.ts'
 import { run } from '../../../process/run.ts'
@@ -16,12 +17,16 @@ import { type LoadJob, type LoadLogin, type LocalArchive, runStatements, withLoa
 import { refreshViews } from './materialized-views.ts'
 import { formatMissingWarnings } from './retry-failed.ts'
 
-/** The privileges that the login `$1` needs on tablespaces, schemas, functions and the dumped tables of extensions. */
+/** The privileges that the login `$1` needs on tablespaces, schemas, functions and the dumped tables of extensions, if they can be granted. */
 const GRANTS_SQL = `select format('grant %s to %I', privilege, $1::text) from (
-  select format('create on tablespace %I', spcname) from pg_tablespace where spcname <> 'pg_global'
-  union all select format('all on schema %I', nspname) from pg_namespace where oid >= ${FIRST_USER_OID} and nspname !~ '^pg_' or nspname = 'public'
-  union all select format('execute on routine %s', oid::regprocedure) from pg_proc p where proacl is not null and ${MAY_LOGIN_EXECUTE_SQL}
-  union all select format('select, insert, update, delete, references on %s', unnest(extconfig)::regclass) from pg_extension) needed (privilege)`
+  select format('create on tablespace %I', spcname) from pg_tablespace
+    where spcname <> 'pg_global' and has_tablespace_privilege(oid, 'create with grant option')
+  union all select format('all on schema %I', nspname) from pg_namespace
+    where (oid >= ${FIRST_USER_OID} and nspname !~ '^pg_' or nspname = 'public') and has_schema_privilege(oid, 'usage with grant option')
+  union all select format('execute on routine %s', oid::regprocedure) from pg_proc p
+    where proacl is not null and ${MAY_LOGIN_EXECUTE_SQL} and has_function_privilege(oid, 'execute with grant option')
+  union all select format('select, insert, update, delete, references on %s', config::regclass) from pg_extension, unnest(extconfig) config
+    where has_table_privilege(config, 'select with grant option')) needed (privilege)`
 
 /** Sets the search path to the database's. `$user` would name the login, so the schemas that are named after a role replace it. */
 const SEARCH_PATH_SQL = `select set_config(name, replace(reset_val, '"$user"', (select concat_ws(',', '"$user"', string_agg(quote_ident(nspname), ','))
@@ -41,15 +46,13 @@ const buildGuardSql = (role: string): string => `create function pg_catalog.hold
 const hideFromPsql = (statement: string): string =>
   `select convert_from('\\x${Buffer.from(statement, 'latin1').toString('hex')}', pg_client_encoding()) \\gexec`
 
-const runAsSuperuser = async (load: LoadJob, statements: readonly AdminStatement[]): Promise<string[]> =>
-  formatMissingWarnings(
-    await runStatements({ ...load, connection: withDatabase(load.connection, load.database) }, statements, hideFromPsql),
-  )
+const tryAsAdmin = (load: LoadJob, statements: readonly AdminStatement[]) =>
+  runStatements({ ...load, connection: withDatabase(load.connection, load.database) }, statements, hideFromPsql)
 
 /**
  * Creates the schemas and extensions of a dump in the empty database, and lets `load.login` create the rest. Does nothing without a login.
  *
- * @param dump - An archive, or the path of an SQL script, from which the superuser's statements are removed.
+ * @param dump - An archive, or the path of an SQL script, from which the administrator's statements are removed.
  * @returns A warning for each extension that the server rejects.
  */
 export async function prepareUnprivilegedLoad(load: LoadJob, dump: LocalArchive | string): Promise<string[]> {
@@ -63,12 +66,15 @@ export async function prepareUnprivilegedLoad(load: LoadJob, dump: LocalArchive 
     entry,
   }))
   await queryRows(load.connection, `revoke all on database ${database} from public`)
-  const warnings = await runAsSuperuser(load, prepare)
+  const warnings = formatMissingWarnings(await tryAsAdmin(load, prepare))
+  load.onPrepared?.(warnings)
+  if (!login.isTemporary) return warnings
   await withLoadSession({ ...load, login: undefined }, async (client) => {
     await client.query((await queryColumn(client, GRANTS_SQL, login.role)).join(';'))
-    await client.query(`grant all on database ${database} to ${role}; ${buildGuardSql(login.role)};
-      alter role ${role} set lc_messages = 'C'; alter role ${role} set session_replication_role = replica;
-      ${SEARCH_PATH_SQL}; alter role ${role} set search_path from current`)
+    await client.query(`grant all on database ${database} to ${role}; ${SEARCH_PATH_SQL}; alter role ${role} set search_path from current`)
+    if (!load.isSuperuser) return
+    await client.query(`${buildGuardSql(login.role)};
+      alter role ${role} set lc_messages = 'C'; alter role ${role} set session_replication_role = replica`)
   })
   return warnings
 }
@@ -113,29 +119,87 @@ async function refreshAsOwners(load: LoadJob, { views, isImported }: LoadLogin) 
 
 /** Gives the dump's schemas to `$1`. The login never owns them, because it could then rename the schema of an extension. */
 const SCHEMA_OWNERS_SQL = `select format('alter schema %I owner to %I', nspname, $1::text) from pg_namespace n
-  where n.oid >= ${FIRST_USER_OID} and nspname !~ '^pg_' and not exists (select from pg_depend where objid = n.oid and deptype = 'e')`
+  where n.oid >= ${FIRST_USER_OID} and nspname !~ '^pg_' and pg_has_role(nspowner, 'usage')
+    and not exists (select from pg_depend where objid = n.oid and deptype = 'e')`
+
+/** Lists the missing CREATE privileges that the roles `$2` need to receive objects in the schemas `$1`. A null schema stands for all. */
+const LACKING_CREATE_SQL = `select distinct format('create on schema %I', nspname) as privilege, quote_ident(role) as role
+    from unnest($1::text[], $2::text[]) needed (schema, role) join pg_roles r on rolname = role join pg_namespace n on nspname = coalesce(schema, nspname)
+    where nspname !~ '^pg_' and has_schema_privilege(n.oid, 'create with grant option') and not has_schema_privilege(r.oid, n.oid, 'create')
+  union select format('create on database %I', current_database()), quote_ident(rolname) from pg_roles
+    where rolname = any($2) and not has_database_privilege(oid, current_database(), 'create')`
+
+const decodeName = (name: string): string => Buffer.from(name, 'latin1').toString()
+
+/** Replaces the roles in a statement. Only a superuser may change the session's user, but any member of a grantor may take its role. */
+function adaptStatement({ login, isSuperuser }: LoadJob & { login: LoadLogin }, { statement, entry }: AdminStatement): AdminStatement {
+  const mapped = replaceRoles(statement, (role) => {
+    const name = login.roles.get(decodeName(role))
+    return name && Buffer.from(name).toString('latin1')
+  })
+  return { statement: isSuperuser ? mapped : mapped.replace(/^((?:RE)?SET) SESSION AUTHORIZATION\b/, '$1 ROLE'), entry }
+}
 
 /**
  * Disables the login, and gives the loaded objects their owners, privileges, comments and event triggers. Returns `missing`, a warning for
- * each statement that the server rejects, and `warnings` for the result of the restore.
+ * each statement that the server rejects, `warnings` for the result of the restore, and `isChanged` if a grantor differs from the source's.
  *
  * @param owner - The role for the objects whose owner the dump does not name.
+ * @param options - With `allowsDropped`, statements about objects that no longer exist may fail.
  */
-export async function handOver(job: LoadJob & { login: LoadLogin }, owner: string) {
+export async function handOver(job: LoadJob & { login: LoadLogin }, owner: string, { allowsDropped = false } = {}) {
   const { login } = job
   const load = { ...job, login: undefined }
   const role = quoteIdentifier(login.role)
+  const query = (sql: string) => withLoadSession(load, (client) => client.query(sql))
+  const {
+    settings = [],
+    schemas = [],
+    owners = [],
+    rest = [],
+  } = Object.groupBy(
+    login.handOver.map((item) => adaptStatement(job, item)),
+    ({ statement }) => {
+      if (statement.startsWith('SET client_encoding')) return 'settings'
+      if (!/^ALTER (?!DEFAULT )/.test(statement)) return 'rest'
+      return statement.startsWith('ALTER SCHEMA ') ? 'schemas' : 'owners'
+    },
+  )
+  // With its setting, TimescaleDB lets each of its internal tables and views get its own owner.
+  settings.push({ statement: `${job.isSuperuser ? 'set timescaledb.restoring = on; ' : ''}set synchronous_commit = off;` })
+  const runAll = (statements: AdminStatement[]) => tryAsAdmin(load, statements.length > 0 ? [...settings, ...statements] : [])
   await login.close()
   await withLoadSession(load, async (client) => client.query((await queryColumn(client, SCHEMA_OWNERS_SQL, owner)).join(';')))
-  // With its setting, TimescaleDB lets each of its internal tables and views get its own owner.
-  const rejected = await runAsSuperuser(load, [
-    { statement: 'set timescaledb.restoring = on; set synchronous_commit = off;' },
-    ...login.handOver,
-  ])
-  await withLoadSession(load, (client) =>
-    client.query(`drop function pg_catalog.holdfast_guard cascade; reassign owned by ${role} to ${quoteIdentifier(owner)};
-      drop owned by ${role}; update pg_database set datacl = null where datname = current_database()`),
-  )
+  const rejected = await runAll(schemas)
+
+  // Unless a superuser assigns an object, its new owner needs CREATE on the schema.
+  const needed = [
+    [null, owner],
+    ...owners.map(({ statement, entry }) => [decodeName(entry?.schema ?? ''), decodeName(listRoles(statement).at(-1) ?? '')]),
+  ]
+  const lent = job.isSuperuser
+    ? []
+    : await withLoadSession(load, (client) =>
+        queryRows<Record<string, string>>(client, LACKING_CREATE_SQL, ...[0, 1].map((column) => needed.map((pair) => pair[column]))),
+      )
+  await query(lent.map((grant) => `grant ${grant['privilege']} to ${grant['role']};`).join(''))
+  rejected.push(...(await runAll(owners)))
+  if (job.isSuperuser) await query('drop function pg_catalog.holdfast_guard cascade')
+  // For the administrator's own login, REASSIGN OWNED would also give away its other databases.
+  if (login.isTemporary) await query(`reassign owned by ${role} to ${quoteIdentifier(owner)}; drop owned by ${role}`)
+  await query(lent.map((grant) => `revoke ${grant['privilege']} from ${grant['role']};`).join(''))
+  rejected.push(...(await runAll(rest)))
+
   const { missing, warnings } = await refreshAsOwners(load, login)
-  return { missing: [...rejected, ...missing, ...(await runAsSuperuser(load, login.eventTriggers))], warnings }
+  rejected.push(
+    ...(await tryAsAdmin(
+      load,
+      login.eventTriggers.map((item) => adaptStatement(job, item)),
+    )),
+  )
+  const { grantors = [], others = [] } = Object.groupBy(rejected, ({ statement }) =>
+    statement.startsWith('SET ROLE') ? 'grantors' : 'others',
+  )
+  const failed = others.filter(({ error }) => !(allowsDropped && / does not exist$/.test(error)))
+  return { missing: [...formatMissingWarnings(failed), ...missing], warnings, isChanged: grantors.length > 0 }
 }

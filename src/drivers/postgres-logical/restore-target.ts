@@ -1,0 +1,109 @@
+/** Locates the database that a restore creates or replaces on a live server, and checks that the login can do so. */
+import { errors } from '../../core/errors.ts'
+import { formatRestoreLoginHint } from '../../core/shell.ts'
+import { queryColumn, queryRow, queryValue } from '../../postgres/client.ts'
+import { describeConnection, withDatabase } from '../../postgres/conninfo.ts'
+import { formatAddress, type LoginRights, readSystemId } from '../../postgres/login-rights.ts'
+import { appendIdentifierSuffix, quoteIdentifier } from '../../postgres/sql.ts'
+import { formatLoginName } from '../../postgres/temporary-login.ts'
+import type { LiveTarget } from '../driver.ts'
+import type { RestoreJob } from '../job.ts'
+import type { LogicalSourceConfig } from './config.ts'
+
+export type TargetJob = Omit<RestoreJob<LogicalSourceConfig>, 'dir'>
+type TargetRequest = Pick<TargetJob, 'connection' | 'options'>
+
+export interface DatabaseTarget {
+  /** A connection string to another database of the server, because a session cannot rename or drop its own database. */
+  server: string
+  /** The name of the database to create or replace. */
+  live: string
+  /** The name of the temporary database that the backup is loaded into. */
+  staging: string
+  /** The name of the temporary login. */
+  role: string
+  /** False if the database is the source's own. */
+  isCopy: boolean
+}
+
+async function locateDatabase({ connection, options }: TargetRequest) {
+  const current = await queryValue(connection, 'select current_database()::text')
+  const live = options.server?.database ?? current
+  return { live, server: live === current ? withDatabase(connection, live === 'postgres' ? 'template1' : 'postgres') : connection }
+}
+
+export async function locateTarget(job: TargetJob): Promise<DatabaseTarget> {
+  const { live, server } = await locateDatabase(job)
+  const staging = appendIdentifierSuffix(live, `_restore_${job.manifest.id}`)
+  return { server, live, staging, role: formatLoginName(live), isCopy: job.options.server?.isSource === false }
+}
+
+export const findDatabaseOid = (server: string, database: string) =>
+  queryValue<string | undefined>(server, 'select oid::text from pg_database where datname = $1', database)
+
+/**
+ * Describes the database, so that the user can confirm its replacement. The fingerprint has the form `<system identifier>/<database>/<oid>`.
+ * It has the address if the identifier is unreadable, and ends in `/missing` if there is nothing to replace.
+ */
+export async function identifyDatabase(request: TargetRequest): Promise<LiveTarget> {
+  const { connection, options } = request
+  const { live } = await locateDatabase(request)
+  const oid = await findDatabaseOid(connection, live)
+  const address = describeConnection(options.server ? withDatabase(connection, live) : connection)
+  return {
+    fingerprint: `${(await readSystemId(connection)) ?? formatAddress(connection)}/${live}/${oid ?? 'missing'}`,
+    name: options.server?.isSource === false ? `the database ${address} on ${options.server.name}` : `the live database ${address}`,
+    condition: 'this is the database to replace',
+    isMissing: oid === undefined,
+  }
+}
+
+/** Returns the owner of a database, or undefined if the database is missing. */
+export const findDatabaseOwner = (server: string, database: string) =>
+  queryValue<string | undefined>(server, 'select pg_get_userbyid(datdba)::text from pg_database where datname = $1', database)
+
+/** Throws SOURCE_UNFIT unless the server is a primary on which the login can create a database, and rename the existing one. */
+export async function requireReplaceable(job: TargetJob, { server, live }: DatabaseTarget, rights: LoginRights): Promise<void> {
+  const object = describeConnection(withDatabase(server, live))
+  const refuse = (reason: string, next: string) => errors.sourceUnfit(`Cannot restore ${object}: ${reason}`, { object, next })
+  const { isStandby, subscriptions } = await queryRow<{ isStandby: boolean; subscriptions: string | null }>(
+    server,
+    `select pg_is_in_recovery() as "isStandby", (select string_agg(subname, ', ') from pg_subscription join pg_database d on d.oid = subdbid
+       where datname = $1 and subenabled) as subscriptions`,
+    live,
+  )
+  if (isStandby) throw refuse('it is a standby', `connect the ${job.options.server ? 'server' : 'source'} to the primary`)
+  if (rights.isSuperuser) return
+  const user = quoteIdentifier(rights.user)
+  const owner = (await findDatabaseOwner(server, live)) ?? rights.user
+  const lacking = [
+    ...(rights.canCreateDatabases ? [] : [{ right: 'CREATEDB', sql: `alter role ${user} createdb` }]),
+    ...(rights.assignable.includes(owner)
+      ? []
+      : [{ right: `the rights of the owner ${owner}`, sql: `grant ${quoteIdentifier(owner)} to ${user}` }]),
+  ]
+  if (lacking.length > 0) {
+    const grant = rights.superusers.includes(owner)
+      ? `as a superuser, give the database to a role with CREATEDB, and restore as that role`
+      : `as an administrator, run: ${lacking.map(({ sql }) => sql).join('; ')}`
+    throw refuse(
+      `the role ${rights.user} lacks ${lacking.map(({ right }) => right).join(' and ')}`,
+      job.options.server
+        ? grant
+        : `${formatRestoreLoginHint('a superuser, or of an owner of the database who has CREATEDB', job.manifest.source)}`,
+    )
+  }
+  if (subscriptions)
+    throw refuse(`only a superuser can stop its subscriptions during the swap: ${subscriptions}`, 'run: alter subscription NAME disable')
+}
+
+/** SQL condition that is true if the current role may end the session `pg_stat_activity a`. */
+export const CAN_END_SESSION_SQL = `(current_setting('is_superuser') = 'on' or not exists (select from pg_roles where oid = a.usesysid and rolsuper)
+  and (pg_has_role(a.usesysid, 'usage') or pg_has_role('pg_signal_backend', 'usage')))`
+
+/** Returns a sentence about the sessions of a database that the login may not end, or undefined if there are none. */
+export async function describeForeignSessions(server: string, database: string): Promise<string | undefined> {
+  const sql = `select distinct usename::text from pg_stat_activity a where datname = $1 and usename is not null and not ${CAN_END_SESSION_SQL} order by 1`
+  const roles = await queryColumn(server, sql, database)
+  return roles.length > 0 ? `${database} has sessions of ${roles.join(', ')}, which the login of the restore may not end` : undefined
+}

@@ -1,0 +1,249 @@
+/** Loads a recovery point into a staging database on a live server, and compares it with the backup. */
+import { mkdir, rm } from 'node:fs/promises'
+import { join } from 'node:path'
+import { errors, hasErrorCode, type HoldfastError } from '../../core/errors.ts'
+import { plural } from '../../core/format.ts'
+import { omittedNames } from '../../core/omissions.ts'
+import type { Manifest, VerificationCheck } from '../../core/records.ts'
+import { queryColumn, queryValue } from '../../postgres/client.ts'
+import { formatConnection, parseConnection, withDatabase } from '../../postgres/conninfo.ts'
+import { describeEntry, type TocEntry } from '../../postgres/dump-toc.ts'
+import { type LoginRights, readLoginRights } from '../../postgres/login-rights.ts'
+import { readRecordedSettings } from '../../postgres/server-settings.ts'
+import { createLogin, requireLoginAllowed, useOwnLogin } from '../../postgres/temporary-login.ts'
+import type { StageResult } from '../driver.ts'
+import type { RestoreJob } from '../job.ts'
+import type { LogicalSourceConfig } from './config.ts'
+import { findLoadBinDir } from './database-info.ts'
+import { applyDatabaseProperties, applyDatabaseSettings, mapDatabaseRoles, readDatabaseProperties } from './database-properties.ts'
+import { copyTablespace, dropDatabase } from './database-swap.ts'
+import { selectSessionSettings } from './live-settings.ts'
+import { listOmittedExtensions } from './load/extension-steps.ts'
+import { listExtensionData } from './load/load-archive.ts'
+import type { LoadJob, LoadLogin } from './load/load-job.ts'
+import { withoutForcedPolicies } from './load/materialized-views.ts'
+import { type LoadPlan, planLoad } from './load/plan-load.ts'
+import { pauseJobs, runCopyScript } from './load/prepare-copy.ts'
+import { MISSING_WARNING, NOT_VALID_WARNING } from './load/retry-failed.ts'
+import { loadDatabase, loadRoles } from './load/roles-and-database.ts'
+import { handOver } from './load/unprivileged-load.ts'
+import { type DatabaseTarget, findDatabaseOid, locateTarget, requireReplaceable, type TargetJob } from './restore-target.ts'
+import { checkContent, checkDefinitions, checkExtensionsWork } from './verify.ts'
+
+export const LIVE_PROPERTIES = 'the restored database has the owner, privileges and settings of the database that it replaces'
+
+/**
+ * Inspects the server and the backup without changing anything.
+ *
+ * @throws SOURCE_UNFIT if the login or the server cannot complete the restore.
+ */
+export async function prepareStaging(job: TargetJob) {
+  const target = await locateTarget(job)
+  const rights = await readLoginRights(job.connection)
+  await requireReplaceable(job, target, rights)
+  const recorded = await readRecordedSettings(job)
+  const exists = (await findDatabaseOid(target.server, target.live)) !== undefined
+  const defaults = { owner: rights.user, connectionLimit: -1, isTemplate: false, comment: null, grants: null, settings: [] }
+  const properties = recorded.database ?? (exists ? await readDatabaseProperties(withDatabase(target.server, target.live)) : defaults)
+  const plan = await planLoad({ job, target, rights, properties })
+  return { target, rights, recorded, exists, properties, plan, ownLoginReason: await findOwnLoginReason(job, target, rights, plan) }
+}
+
+/**
+ * Returns the reason why the configured login must load the dump itself, or undefined if a temporary login can. A superuser never does.
+ *
+ * @throws SOURCE_UNFIT if the login is a superuser, and the server allows no temporary login.
+ */
+async function findOwnLoginReason({ manifest }: TargetJob, target: DatabaseTarget, rights: LoginRights, plan: LoadPlan) {
+  const requireAllowed = () => requireLoginAllowed(withDatabase(target.server, target.staging), target.role)
+  if (rights.isSuperuser) return requireAllowed().then(() => undefined)
+  if (!rights.canCreateRoles) return 'it may not create a temporary role'
+  // The login may be unable to pass on its privileges for these.
+  const hasRows = (entry: TocEntry) => (manifest.content?.tables[entry.copy.split(' ')[1] ?? '']?.rows ?? 1) > 0
+  if (listExtensionData(plan.entries).some(hasRows)) return 'the backup has rows of extensions'
+  if (!plan.ignoresTablespaces && plan.entries.some(({ tablespace }) => tablespace)) return 'the backup uses tablespaces'
+  return requireAllowed().then(
+    () => undefined,
+    (error: unknown) => (hasErrorCode(error, 'CANCELLED') ? Promise.reject(error) : 'the server does not let a temporary role log in'),
+  )
+}
+
+/**
+ * Loads and verifies the staging database, and returns its OID. Other roles cannot connect to it until it is complete.
+ *
+ * @param finish - Callback that may modify the verified staging database. Receives the configured login's connection string for that
+ *   database, and the name for a temporary login.
+ */
+export async function stageDatabase(
+  job: RestoreJob<LogicalSourceConfig>,
+  finish?: (connection: string, role: string) => Promise<void>,
+): Promise<StageResult<string>> {
+  const { config, manifest } = job
+  const { target, rights, recorded, exists, plan, ownLoginReason, ...source } = await prepareStaging(job)
+  const { server, live, staging, role, isCopy } = target
+  const settings = await selectSessionSettings(job, recorded)
+  const properties = mapDatabaseRoles(source.properties, plan.roles, rights.user)
+  const skipped = new Set([...plan.leftOut].map(({ id }) => id))
+  const omitted = listOmittedExtensions(manifest)
+  const load: LoadJob = {
+    ...job,
+    binDir: await findLoadBinDir(job),
+    connection: withLoginRole(settings.applyTo(server)),
+    isSuperuser: rights.isSuperuser,
+    ignoresTablespaces: plan.ignoresTablespaces,
+    database: staging,
+    dir: join(job.dir, 'dump'),
+    jobs: config.jobs,
+    onPrepared: (warnings) => requireComplete(job, plan, warnings, []),
+    shouldSkip: (entry) => skipped.has(entry.id) || omitted.some(({ hasEntry }) => hasEntry(entry)),
+  }
+  let oid: string | undefined
+  const onCreated = async () => {
+    oid = await findDatabaseOid(server, staging)
+    await copyTablespace(server, live, staging)
+    // Retried statements and materialized views need the search path. Other settings could break the load, so they are applied afterwards.
+    const searchPaths = properties.settings.filter(({ name }) => name === 'search_path')
+    await applyDatabaseSettings(load, searchPaths)
+  }
+  await rm(load.dir, { recursive: true, force: true })
+  await mkdir(load.dir, { mode: 0o700 })
+  try {
+    await dropDatabase(server, staging)
+    const warnings = [...plan.warnings, ...settings.warnings, ...(await loadRoles(load, { names: plan.newRoles, isCopy }))]
+    const session = ownLoginReason ? useOwnLogin(load.connection, rights.user) : await createLogin(load.connection, role)
+    const remaining = { prepare: [], handOver: [], eventTriggers: [], views: [] }
+    const login = { ...session, ...remaining, roles: plan.roles, isImported: manifest.imported !== undefined }
+    load.login = login
+    const loadWarnings = await loadDatabase(load, onCreated)
+    const owner = plan.roles.get(source.properties.owner) ?? properties.owner
+    const checked = await checkAndHandOver({ job, load: { ...load, login }, plan, owner, loadWarnings, isCopy })
+    warnings.push(...checked.warnings, ...(await applyDatabaseProperties(load, properties)))
+    if (!recorded.database && !manifest.imported && exists)
+      warnings.push(`${LIVE_PROPERTIES}, because those of the backup are not available`)
+    const connection = withDatabase(load.connection, staging)
+    await finish?.(connection, role)
+    if (oid === undefined || oid !== (await findDatabaseOid(server, staging))) throw stagingReplacedError(staging)
+
+    const notes = [...checked.notes, ...plan.notes]
+    if (isCopy) notes.push(...omitted.map(({ copyNote }) => copyNote), ...describeOmittedData(manifest))
+    else warnings.push(...omitted.map(({ warning }) => warning), ...(exists ? await describeLosses(job, target, connection) : []))
+    warnings.push(...(await settings.describeDifferences(withDatabase(server, staging))))
+    const bytes = await queryValue<number>(server, 'select pg_database_size($1)::float8', staging)
+    return { database: staging, staged: oid, bytes, notes, warnings: warnings.length > 0 ? warnings : undefined }
+  } catch (error) {
+    // The live database is unchanged. Drop the staging database, unless a later attempt has recreated it under the same name.
+    if (oid !== undefined && oid === (await findDatabaseOid(server, staging))) await dropDatabase(server, staging)
+    await load.login?.drop()
+    throw error
+  } finally {
+    // The commit may run on another worker, which could not remove the decrypted dump.
+    await rm(load.dir, { recursive: true, force: true })
+  }
+}
+
+/** Overrides a default role of the login, because the plan is based on the login's own rights. */
+function withLoginRole(connection: string): string {
+  const params = parseConnection(connection)
+  return formatConnection(params, { options: `${params['options'] ?? ''} -c role=none`.trim() })
+}
+
+interface LoadedDatabase {
+  job: TargetJob
+  load: LoadJob & { login: LoadLogin }
+  plan: LoadPlan
+  /** The role for the objects whose owner the dump does not name. */
+  owner: string
+  loadWarnings: string[]
+  isCopy: boolean
+}
+
+/**
+ * Compares the rows while the login can read them all, prepares a copy, assigns the owners, and then compares the definitions.
+ *
+ * @throws VERIFY_FAILED if the database differs from the backup in a way that the plan does not explain.
+ */
+async function checkAndHandOver({ job, load, plan, owner, loadWarnings, isCopy }: LoadedDatabase) {
+  const { manifest } = job
+  const script = job.options.server?.script
+  const check = { ...job, binDir: load.binDir, connection: withDatabase(load.connection, load.database), depth: 'full' } as const
+  const notes: string[] = []
+  const warnings = await withoutForcedPolicies(load, async () => {
+    const probed = await checkExtensionsWork({ ...job, connection: withDatabase(load.login.connection, load.database) })
+    const compared = (await checkContent(check)).filter(({ name }) => !name.startsWith('definitions'))
+    const tolerated = requireComplete(job, plan, loadWarnings, [...compared, ...probed])
+    const tables = compared.filter(({ name, ok }) => ok && name.startsWith('table ')).length
+    if (job.options.server && manifest.content) notes.push(`the rows of ${plural(tables, 'table')} match the backup`)
+    if (isCopy) notes.push(...(await pauseJobs(load)))
+    if (script === undefined) return tolerated
+    notes.push(`${script} ran after that comparison`)
+    return [...tolerated, ...(await runCopyScript(load, script))]
+  })
+  const handedOver = await handOver(load, owner, { allowsDropped: script !== undefined })
+  await load.login.drop()
+  warnings.push(...requireComplete(job, plan, handedOver.missing, []), ...handedOver.warnings)
+
+  // All definitions share one hash, so any known difference rules out a comparison.
+  const isChanged = plan.roles.size > 0 || plan.leftOut.size > 0 || script !== undefined || handedOver.isChanged
+  const isIncomplete = [...loadWarnings, ...handedOver.missing].some((text) => MISSING_WARNING.test(text) || NOT_VALID_WARNING.test(text))
+  const definitions = isChanged || isIncomplete ? undefined : await checkDefinitions(check)
+  if (definitions) requireComplete(job, plan, [], [definitions])
+  else if (job.options.server)
+    notes.push('the columns were compared, but not the other definitions, because the version, roles or objects differ')
+  return { warnings, notes }
+}
+
+/** Throws VERIFY_FAILED for each failed check or missing object that the plan does not allow. Returns the warnings about the allowed ones. */
+function requireComplete({ manifest }: TargetJob, plan: LoadPlan, loadWarnings: readonly string[], checks: readonly VerificationCheck[]) {
+  const omitted = listOmittedExtensions(manifest)
+  const optional = [...plan.optional]
+  const isAllowed = (warning: string) =>
+    warning.startsWith('also ') ? optional.length > 0 : optional.some((entry) => warning.startsWith(`missing: ${describeEntry(entry)}: `))
+  const missing = loadWarnings.filter((warning) => MISSING_WARNING.test(warning))
+  const optionalNames = new Set(optional.map(({ schema, name }) => `${schema}.${name}`))
+  const isExpected = ({ name, actual }: VerificationCheck) =>
+    omitted.some(({ hasCheck }) => hasCheck(name)) || (actual === 'missing' && optionalNames.has(name.replace(/^\w+ |"/g, '')))
+  const { expected = [], failed = [] } = Object.groupBy(
+    checks.filter(({ ok }) => !ok),
+    (check) => (isExpected(check) ? 'expected' : 'failed'),
+  )
+  if (failed.length === 0 && missing.every(isAllowed)) {
+    const lost = expected.filter(({ name }) => !omitted.some(({ hasCheck }) => hasCheck(name))).map(({ name }) => name)
+    // The plan has named the extensions that are left out, and the server has rejected only statements about their members.
+    const refused = missing.filter((warning) => !/^also | does not exist; /.test(warning))
+    return [...refused, ...(lost.length > 0 ? [`left out with their extension: ${lost.join(', ')}`] : [])]
+  }
+  const object = `${manifest.source}/${manifest.id}`
+  const differences = failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
+  const problems = [...loadWarnings.filter((warning) => !isAllowed(warning) || failed.length > 0), ...differences]
+  throw errors.verifyFailed(`Cannot restore ${object}: it is incomplete on this server: ${problems.slice(0, 5).join('; ')}`, {
+    object,
+    next: `fix these problems, or ${formatNewInstanceHint(manifest)}`,
+  })
+}
+
+export const formatNewInstanceHint = ({ source, id }: Manifest): string =>
+  `restore to a new instance, and copy back what you need: holdfast restore ${source} ${id}`
+
+/** Describes the data that the backup unexpectedly lacks. Role passwords are left out, because existing roles keep theirs. */
+export const describeOmittedData = ({ omissions = [] }: Manifest): string[] =>
+  omissions
+    .filter(({ cause, names }) => cause === 'unavailable' && !names.some((name) => /^(?:role passwords$|the separate dump )/.test(name)))
+    .map((omission) => `the restored database lacks ${omittedNames(omission)} (${omission.reason})`)
+
+/** Returns warnings about omitted data, and about the tables that extensions have in the live database but not in the staging database. */
+async function describeLosses({ manifest }: TargetJob, { server, live }: DatabaseTarget, staging: string): Promise<string[]> {
+  const sql = `select objid::regclass::text from pg_depend join pg_class c on c.oid = objid join pg_extension e on e.oid = refobjid
+    where classid = 'pg_class'::regclass and deptype = 'e' and relkind in ('r', 'p') and extname = any($1) order by 1`
+  const extensions = await queryColumn(staging, 'select extname from pg_extension')
+  const known = new Set([...(await queryColumn(staging, sql, extensions)), ...(manifest.omissions ?? []).flatMap(({ names }) => names)])
+  const lost = (await queryColumn(withDatabase(server, live), sql, extensions)).filter((name) => !known.has(name))
+  const tables = lost.length > 0 ? [`the restored database lacks these tables of extensions: ${lost.slice(0, 20).join(', ')}`] : []
+  return [...describeOmittedData(manifest), ...tables].map((loss) => `${loss}. Copy what you need from the old database, which is kept`)
+}
+
+export function stagingReplacedError(database: string): HoldfastError {
+  return errors.storeConflict(`Cannot continue with ${database}: another attempt of this restore replaced it`, {
+    object: database,
+    next: 'start the restore again',
+  })
+}
