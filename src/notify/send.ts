@@ -94,7 +94,10 @@ function requireAllowedAddress(host: string, allowPrivateAddresses: boolean): vo
   }
   if (BLOCKED_ADDRESSES.check(address, family)) refuse('it is a link-local or metadata address', 'configure a different receiver address')
   if (!allowPrivateAddresses && PRIVATE_ADDRESSES.check(address, family))
-    refuse('it is on this machine or in a private network', 'set notifications.allowPrivateAddresses: true if the receiver is yours')
+    refuse(
+      'it is on this machine or in a private network, and notifications.allowPrivateAddresses is not set',
+      'set notifications.allowPrivateAddresses: true if the receiver is yours',
+    )
 }
 
 /** Returns a DNS lookup function that fails for blocked addresses. Checking at connection time prevents DNS rebinding. */

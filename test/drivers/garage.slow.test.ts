@@ -86,7 +86,7 @@ describe.skipIf(!lookUpProgram('garage'))('a repository on Garage', () => {
   })
 
   it('is reported by doctor until conditionalWrites is set to emulated', async () => {
-    const overwriting = ['nothing is overwritten', 'upload in parts']
+    const overwriting = ['conditional writes', 'upload in parts']
     const overwritingChecks = async (settings: object) =>
       (await failedChecks((await createRepository(settings)).config)).filter(({ name }) => overwriting.includes(name))
     const next = expect.stringContaining('conditionalWrites: emulated')

@@ -100,7 +100,7 @@ describe('doctor and apply', { timeout: 300_000 }, () => {
       'holdfast-host-east',
       'holdfast-host-west',
     ])
-    expect(checks.filter(({ area }) => area === 'repositories').map(({ name }) => name)).toContain('nothing is overwritten')
+    expect(checks.filter(({ area }) => area === 'repositories').map(({ name }) => name)).toContain('conditional writes')
   })
 
   it('doctor checks clock, TLS, versions and grants, and passes after its advice is followed', async () => {

@@ -15,6 +15,7 @@ import {
   type PointSummary,
   type VerificationRecord,
 } from '../../core/records.ts'
+import { choosePoint } from '../../core/select-point.ts'
 import { findShrinkHold, findUnacceptedShrink, shrinkWarning } from '../../core/shrink.ts'
 import { listOwnerIds } from '../../repository/catalog/layout.ts'
 import { suggestUndelete } from '../../repository/undelete.ts'
@@ -51,7 +52,7 @@ export function addPointCommands(program: CliCommand): void {
     .handle(listPoints)
   point
     .command('show <source> <recovery-point>')
-    .description('show the contents, verifications and holds of a recovery point')
+    .description('show the contents, verifications and holds of a recovery point, or of "latest"')
     .option('--repository <name>', 'show the replica in this repository')
     .option(...AS_OF_OPTION)
     .handle(showPoint)
@@ -121,8 +122,13 @@ async function listPoints(context: CommandContext, { source, kind, verified, tag
   return problems.length > 0 ? EXIT.degraded : EXIT.ok
 }
 
-function showPoint(context: CommandContext, { source, recoveryPoint: id, repository: requested }: OptionValues): Promise<void> {
+function showPoint(context: CommandContext, { source, recoveryPoint, repository: requested }: OptionValues): Promise<void> {
   return withServices(context, async (services, config) => {
+    const findLatest = async () => {
+      const { points, byRepository } = await listRecoveryPoints(services, config, source)
+      return choosePoint([...(byRepository.get(requested) ?? points)], source, 'latest').id
+    }
+    const id: string = recoveryPoint === 'latest' ? await findLatest() : recoveryPoint
     const { catalog, manifest, digest, repository, others } = await openPoint(services, config, { source, id, repository: requested })
     const [points, verifications, holds, readers] = await Promise.all([
       catalog.listPoints(source),

@@ -5,6 +5,7 @@ import type { HealthCheckResult } from '../../drivers/job.ts'
 import { computeCrc32, readObject, type Store, abortPendingUploads, listObjects } from './store.ts'
 
 interface Probe {
+  /** The subject of the test. It is not a statement, because it also heads the message of a failure. */
   name: string
   next: string
   run(store: Store, key: string): Promise<ProbeOutcome>
@@ -35,7 +36,7 @@ const PROBES: Probe[] = [
     },
   },
   {
-    name: 'nothing is overwritten',
+    name: 'conditional writes',
     next: 'use a store that honours If-None-Match on PutObject, or set "conditionalWrites: emulated" to accept a weaker check',
     async run(store, key) {
       const first = Buffer.from('first')
@@ -48,7 +49,7 @@ const PROBES: Probe[] = [
     },
   },
   {
-    name: 'listing is current',
+    name: 'listing',
     next: 'use a store that lists every object as soon as it is written',
     async run(store, key) {
       if (await isListed(store, key)) return fail('the store lists an object that was never written')
@@ -71,7 +72,7 @@ const PROBES: Probe[] = [
     },
   },
   {
-    name: 'damaged uploads are refused',
+    name: 'checksum validation',
     next: 'use a store that checks the CRC32 of whole objects',
     async run(store, key) {
       if (!(await isRefused(uploadTwoParts(store, key, computeCrc32(Buffer.from('other'))), 'INTEGRITY')))
@@ -82,7 +83,7 @@ const PROBES: Probe[] = [
     },
   },
   {
-    name: 'checksums are kept',
+    name: 'stored checksums',
     next: 'without checksums, --depth list compares only sizes: verify with --depth read',
     async run(store, key) {
       const sent = await uploadTwoParts(store, key)

@@ -31,6 +31,7 @@ notifications:
     ops: { type: email, server: "${mail.server}", tls: false, from: a@example.com, to: [b@example.com] }
 `
   await writeFile(join(folder, 'holdfast.yaml'), BASE + channels)
+  await writeFile(join(folder, 'public.yaml'), BASE + channels.replace('allowPrivateAddresses: true', ''))
   await writeFile(join(folder, 'none.yaml'), BASE)
 })
 afterAll(async () => {
@@ -50,6 +51,11 @@ describe('holdfast notify --test', () => {
     ])
     expect(code).toBe(3)
     expect(headerOf(mail.mails[0] ?? '', 'Subject')).toBe('[P4] Holdfast test message')
+  })
+
+  it('names the setting that allows a private address', async () => {
+    const { stdout } = await holdfast('--config', join(folder, 'public.yaml'), 'notify', '--test', '--channel', 'chat')
+    expect(stdout).toMatch(/^FAILED {2}chat: .*notifications\.allowPrivateAddresses/)
   })
 
   it('resolves the test incident that it triggers', async () => {

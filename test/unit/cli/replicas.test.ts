@@ -127,6 +127,11 @@ describe('status', () => {
 })
 
 describe('show', () => {
+  it('accepts latest for the newest recovery point', async () => {
+    await fill()
+    expect(JSON.parse((await run('--json', 'point', 'show', 'orders', 'latest')).stdout)).toMatchObject({ manifest: { id: YOUNG } })
+  })
+
   it('lists the other repositories of a recovery point, and finds one that exists only as a replica', async () => {
     await fill()
     expect((await run('point', 'show', 'orders', YOUNG)).stdout).toContain('in hot; also in dr')

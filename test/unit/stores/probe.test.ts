@@ -7,11 +7,7 @@ import { keysIn } from '../../support/catalog.ts'
 import { createFaultyStore } from '../../support/faulty.ts'
 
 const broken: [string, string[], (store: Store) => Partial<Store>][] = [
-  [
-    'ignores If-None-Match on put',
-    ['nothing is overwritten'],
-    (store) => ({ put: (key, body) => store.put(key, body, { ifAbsent: false }) }),
-  ],
+  ['ignores If-None-Match on put', ['conditional writes'], (store) => ({ put: (key, body) => store.put(key, body, { ifAbsent: false }) })],
   [
     'ignores If-None-Match on complete',
     ['upload in parts'],
@@ -30,7 +26,7 @@ const broken: [string, string[], (store: Store) => Partial<Store>][] = [
   ],
   [
     'compares no checksums',
-    ['damaged uploads are refused'],
+    ['checksum validation'],
     (store) => ({
       startUpload: async (key) => {
         const upload = await store.startUpload(key)
@@ -51,7 +47,7 @@ const broken: [string, string[], (store: Store) => Partial<Store>][] = [
   ],
   [
     'keeps no checksums',
-    ['checksums are kept'],
+    ['stored checksums'],
     (store) => ({
       head: async (key) => {
         const found = await store.head(key)
@@ -59,12 +55,8 @@ const broken: [string, string[], (store: Store) => Partial<Store>][] = [
       },
     }),
   ],
-  [
-    'lists late',
-    ['listing is current'],
-    (store) => ({ list: (prefix) => (prefix.endsWith('/') ? store.list(prefix) : (async function* () {})()) }),
-  ],
-  ['does not delete', ['listing is current', 'delete'], () => ({ delete: async () => 'deleted' })],
+  ['lists late', ['listing'], (store) => ({ list: (prefix) => (prefix.endsWith('/') ? store.list(prefix) : (async function* () {})()) })],
+  ['does not delete', ['listing', 'delete'], () => ({ delete: async () => 'deleted' })],
 ]
 
 describe('the store probes of holdfast doctor', () => {
