@@ -82,7 +82,7 @@ export function withSite<T>(site: Site, use: (client: Client) => Promise<T>): Pr
     probe: (signal: AbortSignal) => probePort({ host, port }, PROBE_MESSAGE, signal),
     createError: () => errors.sourceUnreachable(`Cannot connect to ${server}: the server does not answer`, { object: server }),
   }
-  return callPeer(peer, (signal) => withClient(siteConnectionString(site), { signal }, use))
+  return callPeer(peer, (signal) => withClient(siteConnectionString(site), { signal, isDirect: true }, use))
 }
 
 /**

@@ -1,13 +1,14 @@
 /** Opens PostgreSQL sessions from a libpq connection string, and runs queries. */
 import { readFile } from 'node:fs/promises'
 import pg from 'pg'
-import { messageOf } from '../core/errors.ts'
+import { HoldfastError, messageOf } from '../core/errors.ts'
 import { currentWatchdog, watchRequest } from '../process/watchdog.ts'
 import { authenticate } from './authentication.ts'
 import { classifyConnectionError } from './connection-errors.ts'
 import { type ConnectionParams, resolveParameters } from './connection-parameters.ts'
 import { describeConnection, parseConnection } from './conninfo.ts'
-import { beginSession, sessionName, setSessionQuery, startupOptions } from './session-settings.ts'
+import { recordPooler, requireSessionMode } from './poolers.ts'
+import { beginPooledSession, beginSession, sessionName, setSessionQuery, startupOptions } from './session-settings.ts'
 import { listTlsOptions, throwUnreadable } from './tls-options.ts'
 
 export { describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase, type ConnectionParams } from './conninfo.ts'
@@ -24,8 +25,10 @@ export interface ConnectOptions {
   /** Overrides the database of the connection string. */
   database?: string
   applicationName?: string
-  /** If true, the session may go through a pooler. It has none of the fixed settings, so its SQL must qualify every name. */
+  /** If true, the session may go through a pooler in any mode. It has none of the fixed settings, so its SQL must qualify every name. */
   isPooled?: boolean
+  /** If true, even a pooler in session mode is refused. */
+  isDirect?: boolean
   timeoutMs?: number
   /** Signal that closes the session's socket when aborted, even during a query. */
   signal?: AbortSignal
@@ -37,11 +40,42 @@ export interface ConnectOptions {
  *
  * @throws CONFIG_INVALID if the connection string is invalid.
  * @throws SOURCE_UNREACHABLE if connecting fails. Not retryable if a setting must change first, such as a password.
- * @throws SOURCE_UNFIT if the connection goes through a pooler such as PgBouncer.
+ * @throws SOURCE_UNFIT if the connection goes through a pooler, such as PgBouncer, that is not in session mode.
  */
 export async function connect(connection: string, options: ConnectOptions = {}): Promise<Client> {
   const params = resolveParameters({ ...parseConnection(connection), ...(options.database !== undefined && { dbname: options.database }) })
   const config = { ...(await buildClientConfig(params, options)), application_name: sessionName(connection, options) }
+  const timeoutMs = config.connectionTimeoutMillis
+  const open = (startup: string | undefined, begin?: BeginSession) =>
+    openSession(params, { ...config, options: startup }, { signal: options.signal, server: describeConnection(connection), begin })
+  if (options.isPooled) return open(undefined)
+  try {
+    return await open(startupOptions(params), async (client) => {
+      if (!(await beginSession(client, timeoutMs))) throw new Error('the session options did not reach the server')
+      recordPooler(params, false)
+    })
+  } catch (error) {
+    if (options.isDirect || !(error instanceof HoldfastError && error.details['isPooler'])) throw error
+  }
+  recordPooler(params, true)
+  return open(params['options'], async (client) => {
+    await requireSessionMode(client, { params, timeoutMs }, async (use) => {
+      const other = await open(params['options'])
+      await use(other).finally(() => closeSession(other))
+    })
+    await beginPooledSession(client, timeoutMs)
+  })
+}
+
+/** Initializes a session after its login. If it throws, the session is closed. */
+type BeginSession = (client: Client) => Promise<void>
+
+/** Logs in, with each TLS setting that `sslmode` allows. */
+async function openSession(
+  params: ConnectionParams,
+  config: pg.ClientConfig,
+  options: { signal: AbortSignal | undefined; server: string; begin: BeginSession | undefined },
+): Promise<Client> {
   let failure: unknown
   for (const ssl of await listTlsOptions(params)) {
     const sslnegotiation = ssl && params['sslnegotiation'] === 'direct' ? 'direct' : 'postgres'
@@ -55,15 +89,16 @@ export async function connect(connection: string, options: ConnectOptions = {}):
     const stop = () => client.connection.stream.destroy()
     options.signal?.addEventListener('abort', stop, { once: true })
     client.on('end', () => options.signal?.removeEventListener('abort', stop))
-    watchClient(client, describeConnection(connection))
+    watchClient(client, options.server)
     try {
       options.signal?.throwIfAborted()
       await authenticate(client, params)
-      if (options.isPooled || (await beginSession(client, config.connectionTimeoutMillis))) return client
-      throw new Error('the session options did not reach the server')
+      await options.begin?.(client)
+      return client
     } catch (error) {
       // Destroy the socket. `end()` would wait for the server, which may be unresponsive.
       stop()
+      if (error instanceof HoldfastError && error.code.startsWith('SOURCE_')) throw error
       const lacksTls = /does not support SSL/.test(messageOf(error))
       if (!lacksTls || !failure) failure = classifyConnectionError({ user: client.user ?? '', ...params }, error)
       // `sslmode=prefer` falls back only if the server has no TLS, and `allow` only if the server rejects an unencrypted session.
@@ -145,7 +180,6 @@ async function buildClientConfig(params: ConnectionParams, options: ConnectOptio
     user: params['user'],
     password,
     database: params['dbname'],
-    options: options.isPooled ? undefined : startupOptions(params),
   } satisfies pg.ClientConfig
 }
 

@@ -43,6 +43,13 @@ export async function listCollationWarnings(client: Client): Promise<string[]> {
   return ok ? [] : [`${detail}. To fix this, ${next}`]
 }
 
+/** Returns those of `extensions` that the installation in `binDir` lacks, or undefined if its extensions cannot be listed. */
+export async function listMissingExtensions(binDir: string, extensions: readonly string[], signal: AbortSignal) {
+  const shared = await readProgramProperty(join(binDir, 'pg_config'), '--sharedir', signal).catch(() => undefined)
+  const files = shared && (await readdir(join(shared.trim(), 'extension')).catch(() => undefined))
+  return files ? extensions.filter((name) => !files.includes(`${name}.control`)) : undefined
+}
+
 /**
  * Checks that the given PostgreSQL extensions are installed on the worker, which needs them to restore or verify a backup. Returns
  * undefined if the installed extensions cannot be listed.
@@ -53,10 +60,8 @@ export async function checkExtensions(
   version: string,
   signal: AbortSignal,
 ): Promise<SourcePreflightCheck | undefined> {
-  const shared = await readProgramProperty(join(binDir, 'pg_config'), '--sharedir', signal).catch(() => undefined)
-  const files = shared && (await readdir(join(shared.trim(), 'extension')).catch(() => undefined))
-  if (!files) return undefined
-  const missing = extensions.filter((name) => !files.includes(`${name}.control`))
+  const missing = await listMissingExtensions(binDir, extensions, signal)
+  if (!missing) return undefined
   const [pronoun, noun] = missing.length > 1 ? ['them', 'these extensions'] : ['it', 'this extension']
   const major = parseMajorVersion(version)
   const detail =

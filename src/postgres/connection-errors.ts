@@ -4,6 +4,7 @@ import { type ConnectionAdvice, explainNetworkError } from '../process/network-e
 import { METHOD_REFUSED } from './authentication.ts'
 import type { ConnectionParams } from './connection-parameters.ts'
 import { describeConnection, formatConnection } from './conninfo.ts'
+import { poolerError } from './poolers.ts'
 import { quoteIdentifier } from './sql.ts'
 
 interface Rule extends ConnectionAdvice {
@@ -29,6 +30,7 @@ function listRules({ user = '', dbname = user }: ConnectionParams): Rule[] {
     permanent(/^28000 .*certificate/, `set sslcert and sslkey to a client certificate for ${role}`),
     permanent(/^28/, `correct the user in the connection, or run as a superuser: create role ${role} login`),
     permanent(/^3D000 /, `correct the database name. To restore a dropped database in place, first run: create database ${database}`),
+    permanent(/^08P01 no such database/, `correct the database name, or add ${database} to the databases of the connection pooler`),
     permanent(/^42501 .*parameter/, 'remove that setting from options in the connection'),
     permanent(/^42501 /, `run as a superuser: grant connect on database ${database} to ${role}`),
     permanent(/^(42704|42601|22023|55P02) /, 'correct options in the connection'),
@@ -65,7 +67,7 @@ export function classifyConnectionError(params: ConnectionParams, cause: unknown
   const rule = listRules(params).find(({ pattern }) => pattern.test(`${code} ${message}`))
   const advice = rule ?? explainNetworkError(code, 'sslrootcert')
   // A pooler either rejects or drops the startup parameter `options`, and both messages name it.
-  if (!advice && /\boptions\b/.test(message)) return poolerError(server, cause)
+  if (!advice && /\boptions\b/.test(message)) return poolerError(server, message, cause)
   return errors.sourceUnreachable(`Cannot connect to ${server}: ${rule?.reason ?? message}`, {
     object: server,
     cause,
@@ -79,16 +81,3 @@ const describeOtherCause = ({ sslnegotiation }: ConnectionParams): string =>
   sslnegotiation === 'direct'
     ? 'check that the server is PostgreSQL 17 or newer, which sslnegotiation=direct needs'
     : 'check that the server is running and that this machine can reach it'
-
-/**
- * Builds the SOURCE_UNFIT error for a connection through a pooler such as PgBouncer. Poolers are unsafe, because Holdfast's session
- * settings may leak to the next application on the same server connection. With Holdfast's search path, that application would not find its
- * tables.
- */
-function poolerError(server: string, cause: unknown): HoldfastError {
-  return errors.sourceUnfit(`${server} is reached through a connection pooler such as PgBouncer: ${messageOf(cause)}`, {
-    object: server,
-    cause,
-    next: "connect directly to PostgreSQL: put the server's host and port in the connection string",
-  })
-}

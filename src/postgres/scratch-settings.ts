@@ -82,11 +82,17 @@ export async function configureScratchInstance(job: ScratchRestore, target: Scra
     // Holdfast's sessions clear `local_preload_libraries`, but the user's checks need those libraries too.
     session_preload_libraries: [...splitLibraryList(session), ...splitLibraryList(local)],
   }
-  const notes = recorded.unreadable.map((hidden) => `the backup role could not read ${hidden}, so the restored instance may lack them`)
+  const notes = recorded.unreadable.map(
+    (hidden) =>
+      `the backup role could not read ${hidden}, so the restored instance may lack them. holdfast doctor --all shows the missing grants`,
+  )
   for (const [list, entries] of Object.entries(lists))
     for (const name of new Set(entries.map(toLibraryName))) {
       const { problem, note } = await addLibrary(job, target, settings, { list, name })
-      if (problem !== undefined) warnings.push(reportLibrary(job, name, problem))
+      const isOfProvider = recorded.provider !== undefined && !listRequiredLibraries(manifest).includes(name)
+      if (problem !== undefined && isOfProvider)
+        notes.push(`the restored instance runs without the library ${name} of ${recorded.provider}`)
+      else if (problem !== undefined) warnings.push(reportLibrary(job, name, problem))
       if (note !== undefined) notes.push(note)
     }
   await saveScratchSettings(target.dataDir, settings)
@@ -208,7 +214,7 @@ async function findLibrary(binDir: string, name: string): Promise<{ path: string
  * @param binDir - The programs that restores use. If undefined, the libraries are not checked.
  */
 export async function checkServerSettings(client: Client, binDir: string | undefined): Promise<SourcePreflightCheck[]> {
-  const { unreadable, grants } = await readSettingsAccess(client)
+  const { unreadable, grants, provider } = await readSettingsAccess(client)
   const lists = await queryValue<string | null>(
     client,
     `select string_agg(setting, ',') from pg_settings where name ~ '_preload_libraries$'`,
@@ -222,6 +228,7 @@ export async function checkServerSettings(client: Client, binDir: string | undef
   return [
     // The backup records this gap and its restores report it, so it is not repeated in the result of every backup.
     ...(unreadable.length > 0 ? [{ ...advice, report: 'byBackup' as const }] : []),
-    ...(missing.length > 0 ? [noteCheck('preloaded libraries', false, absent, 'install these libraries on the worker')] : []),
+    // A provider preloads its own libraries. The check of the extensions covers those that the database needs.
+    ...(missing.length > 0 && !provider ? [noteCheck('preloaded libraries', false, absent, 'install these libraries on the worker')] : []),
   ]
 }

@@ -9,6 +9,7 @@ import { readPart } from '../drivers/kit/manifest.ts'
 import { type Client, queryColumn, queryRow, queryRows } from './client.ts'
 import { FIRST_USER_OID } from './dependencies.ts'
 import { EXTENSIONS, listRecordedExtensions } from './extensions.ts'
+import { detectProvider } from './providers.ts'
 
 /** Values by setting name, in the syntax of postgresql.conf and without quotes. */
 export type ServerSettings = Record<string, string>
@@ -21,6 +22,8 @@ export interface RecordedSettings {
   libraries: ServerSettings
   /** Memory settings in kB, and the limits that size the lock table. */
   sizes: Record<string, number>
+  /** The name of the server's provider, if it is managed. The provider chooses most of the preloaded libraries. */
+  provider?: string
   /** Describes the settings that the backup role could not read. */
   unreadable: string[]
   /**
@@ -110,11 +113,12 @@ export async function readServerSettings(client: Client, checks: unknown, { with
   const isCustom = (name: string) => CUSTOM_NAME.test(name) && !definedNames.has(name)
   const access = await readSettingsAccess(client)
   recorded.unreadable = access.unreadable
+  recorded.provider = access.provider
   // Holdfast's sessions override some settings, whose configured values are therefore only in these sources. Later rows take precedence.
   const configured = await queryRows<{ name: string; value: string }>(
     client,
     `select lower(name) as name, value from (
-       ${access.unreadable.length === 0 ? 'select name, setting, seqno from pg_file_settings where error is null' : "select '', '', 0"}
+       ${access.canReadFiles ? 'select name, setting, seqno from pg_file_settings where error is null' : "select '', '', 0"}
        union all select split_part(item, '=', 1), substr(item, strpos(item, '=') + 1), 1e9 + setdatabase::int8
        from pg_db_role_setting, unnest(setconfig) item
        where setrole = 0 and (setdatabase = 0 or $1 and setdatabase = (select oid from pg_database where datname = current_database()))
@@ -149,17 +153,22 @@ async function listReferencedSettings(client: Client, checks: unknown): Promise<
   return new Set([...inDatabase, ...inChecks].map((name) => name.toLowerCase()))
 }
 
-/** Describes the settings that the session's role cannot read, and returns the statements that would allow it. */
-export async function readSettingsAccess(client: Client): Promise<{ unreadable: string[]; grants: string }> {
+/**
+ * Describes the settings that the session's role cannot read (`unreadable`), and returns the statements that would allow it (`grants`). The
+ * configuration files of a managed server do not count, because they are the provider's and no customer can grant access to them.
+ */
+export async function readSettingsAccess(client: Client) {
+  const provider = (await detectProvider(client))?.name
   const { role, canReadAll, canReadFiles } = await queryRow<{ role: string; canReadAll: boolean; canReadFiles: boolean }>(
     client,
     `select quote_ident(current_user) as role, pg_has_role('pg_read_all_settings', 'usage') as "canReadAll",
        has_table_privilege('pg_file_settings', 'select') and has_function_privilege('pg_show_all_file_settings()', 'execute') as "canReadFiles"`,
   )
   const libraries = canReadAll ? [] : ['the preloaded libraries']
-  const custom = canReadAll && canReadFiles ? [] : ['custom parameters that no definition or check names']
-  const grants = ['pg_read_all_settings', 'select on pg_file_settings', 'execute on function pg_show_all_file_settings()']
-  return { unreadable: [...libraries, ...custom], grants: grants.map((grant) => `grant ${grant} to ${role}`).join('; ') }
+  const custom = provider || (canReadAll && canReadFiles) ? [] : ['custom parameters that no definition or check names']
+  const onFiles = provider ? [] : ['select on pg_file_settings', 'execute on function pg_show_all_file_settings()']
+  const grants = ['pg_read_all_settings', ...onFiles].map((grant) => `grant ${grant} to ${role}`).join('; ')
+  return { provider, canReadFiles: canReadAll && canReadFiles, unreadable: [...libraries, ...custom], grants }
 }
 
 /** Stores the settings as an artifact of a backup. */

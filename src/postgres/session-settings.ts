@@ -9,6 +9,7 @@ import { messageOf } from '../core/errors.ts'
 import type { Environment } from '../process/command.ts'
 import { currentWatchdog, progressWatchdog, watchRequest } from '../process/watchdog.ts'
 import { type ConnectionParams, describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase } from './conninfo.ts'
+import { isBehindPooler, poolerError } from './poolers.ts'
 
 /**
  * PostgreSQL settings that every Holdfast session sends when it connects. They override the defaults of the database and the role.
@@ -74,8 +75,7 @@ const IS_SUPERUSER = `(select r.rolsuper from pg_catalog.pg_roles r where r.roln
 const BEGIN_SESSION_SQL = `select pg_catalog.set_config('holdfast.schemas', pg_catalog.current_schemas(true)::pg_catalog.text, false),
   pg_catalog.set_config('search_path', '${SEARCH_PATH}', false),
   case when ${IS_SUPERUSER} then pg_catalog.set_config('role', 'none', false) end,
-  ${NEWER_TIMEOUTS.map((name) => `case when pg_catalog.current_setting('${name}', true) is not null then pg_catalog.set_config('${name}', '0', false) end`).join(', ')}
-  where pg_catalog.current_setting('${OPTIONS_MARKER}', true) operator(pg_catalog.=) 'own'`
+  ${NEWER_TIMEOUTS.map((name) => `case when pg_catalog.current_setting('${name}', true) is not null then pg_catalog.set_config('${name}', '0', false) end`).join(', ')}`
 
 /** SQL that prepares a session for large catalog queries. The text of an SQL_ASCII database may be invalid UTF-8. */
 export const CATALOG_SETTINGS = `set jit = off; select set_config('client_encoding', 'SQL_ASCII', false) where getdatabaseencoding() = 'SQL_ASCII'`
@@ -105,8 +105,16 @@ export const startupOptions = (params: ConnectionParams): string =>
  * server did not receive Holdfast's connection options, which some connection poolers discard.
  */
 export async function beginSession(client: Client, timeoutMs: number): Promise<boolean> {
-  const first = { text: BEGIN_SESSION_SQL, query_timeout: timeoutMs }
+  const text = `${BEGIN_SESSION_SQL} where pg_catalog.current_setting('${OPTIONS_MARKER}', true) operator(pg_catalog.=) 'own'`
+  const first = { text, query_timeout: timeoutMs }
   return (await client.query(first)).rowCount === 1
+}
+
+/** Like {@link beginSession}, behind a pooler in session mode. Also applies the settings that other sessions send when they connect. */
+export async function beginPooledSession(client: Client, timeoutMs: number): Promise<void> {
+  const settings = Object.entries(STARTUP_SETTINGS).map(([name, value]) => `set ${name} = '${value.replaceAll('\\', '')}';`)
+  const first = { text: `${settings.join(' ')} ${BEGIN_SESSION_SQL}`, query_timeout: timeoutMs }
+  await client.query(first)
 }
 
 /**
@@ -133,8 +141,11 @@ export async function withTablesOnly<T>(client: Client, use: () => Promise<T>): 
  * need the user's value to resolve table name patterns, and then clear it themselves.
  *
  * @param more - Additional server settings.
+ * @throws SOURCE_UNFIT if the connection goes through a pooler, because the program would run without the settings.
  */
 export function programEnvironment(connection: string, more: Readonly<Record<string, string>> = {}): Environment {
+  if (isBehindPooler(connection))
+    throw poolerError(describeConnection(connection), 'it does not pass on the session settings that psql and pg_restore need')
   const options = appendSettings(parseConnection(connection), { ...STARTUP_SETTINGS, ...deadClientSettings(), ...more })
   return { ...pgEnvironment(connection), PGAPPNAME: sessionName(connection), PGOPTIONS: options }
 }

@@ -21,7 +21,8 @@ beforeAll(async () => {
   dir = await createAccessibleTempDir('holdfast-own-')
   cluster = await createCluster({ dbname: 'orders' })
   await fillShop(cluster, 'orders')
-  await cluster.query(`create role backup login bypassrls password 'secret' in role pg_read_all_data`)
+  const sql = /```sql\n([\s\S]*?)```/.exec(await readFile(join(ROOT, 'README.md'), 'utf8'))?.[1] ?? ''
+  await cluster.query(sql, 'orders')
   // docs/sources.md requires this setting for databases with large objects.
   await cluster.query('alter role backup set lo_compat_privileges = on')
   const hba = ['local all all trust', 'host all postgres 127.0.0.0/8 trust', 'host all all 127.0.0.0/8 scram-sha-256']
@@ -67,5 +68,5 @@ it('the commands of the README lead to verified backups, and all exit with 0', {
 
   const usage = await readCommands('Use it')
   expect(usage).toContainEqual(expect.stringMatching(/^holdfast restore orders /))
-  for (const command of usage) await shell(command)
+  for (const command of usage) expect((await shell(command)).stdout).not.toContain('the backup role could not read')
 })

@@ -5,6 +5,8 @@
  * As at the providers, the bootstrap superuser gets the provider's name and `postgres` becomes an administrator who is no superuser. So
  * `cluster.query` and `cluster.connection` act as that administrator afterwards.
  */
+import { copyFile, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
 import { type Cluster, queryOnce, type Row } from '../../scripts/toolbox/postgres.ts'
 import { PROVIDERS, type Provider } from '../../src/postgres/providers.ts'
 
@@ -63,6 +65,17 @@ async function imitate(cluster: Cluster, superuser: string, database: string): P
   return { provider, database, connection: cluster.connection(database), asProvider }
 }
 
+/** Makes the server preload a library that the worker lacks: a copy of a harmless one, under the provider's name. Restarts the server. */
+async function preloadLibrary(cluster: Cluster, { asProvider }: ManagedImitation, name: string): Promise<void> {
+  const [{ setting } = {}] = await asProvider(`select setting from pg_config where name = 'PKGLIBDIR'`)
+  const file = join(cluster.dir, `${name}.so`)
+  await copyFile(join(String(setting), 'auth_delay.so'), file)
+  const [{ shared_preload_libraries: others } = {}] = await asProvider('show shared_preload_libraries')
+  await asProvider(`alter system set shared_preload_libraries = '${[...String(others).split(/, */).filter(Boolean), file].join("', '")}'`)
+  await cluster.stop()
+  await cluster.start()
+}
+
 /**
  * Turns a new cluster into an imitation of Amazon RDS, with the database `shop` and the extensions `aws_commons` and `aws_s3`.
  *
@@ -83,9 +96,8 @@ export async function imitateRds(cluster: Cluster): Promise<ManagedImitation> {
     comment on extension aws_s3 is 'Imitation of an extension of Amazon RDS';
     grant usage on schema aws_commons, aws_s3 to rds_superuser`)
   const rules = ['host rdsadmin rdsadmin all trust', 'host rdsadmin all all reject', 'local all all trust', 'host all all all trust']
-  await imitation.asProvider(
-    `copy (select unnest(array['${rules.join("', '")}'])) to '${cluster.dataDir}/pg_hba.conf'; select pg_reload_conf()`,
-  )
+  await writeFile(join(cluster.dataDir, 'pg_hba.conf'), `${rules.join('\n')}\n`)
+  await preloadLibrary(cluster, imitation, 'rdsutils')
   return imitation
 }
 
@@ -140,5 +152,6 @@ export async function imitateSupabase(cluster: Cluster): Promise<ManagedImitatio
     insert into vault.secrets (name, secret) values ('api key', 'encrypted by the provider');
     grant usage on schema vault to postgres;
     grant select, delete on vault.secrets, vault.decrypted_secrets to postgres`)
+  await preloadLibrary(cluster, imitation, 'supabase_vault')
   return imitation
 }

@@ -65,8 +65,8 @@ async function runInit(context: CommandContext, { keys, connection, restoreConne
   const isServerMissing = !server && connection !== false
   await ensureBackupPrograms()
   const installation = await createInstallation(files, server)
-  const { address, version, databases, warnings } = server ?? {}
-  context.output.result({ ...installation, server: server && { address, version, databases, warnings } }, [
+  const { address, version, provider, databases, warnings } = server ?? {}
+  context.output.result({ ...installation, server: server && { address, version, provider, databases, warnings } }, [
     ...(server ? await formatServerSummary(server, installation.sources) : []),
     isServerMissing
       ? `Found no PostgreSQL server on this machine. To have the sources filled in, remove the new files and run ${INIT_EXAMPLE}`
@@ -89,14 +89,14 @@ function describeRestoreLogin({ params, restoreLogin, superuser }: DiscoveredSer
 }
 
 async function formatServerSummary(server: DiscoveredServer, sources: { source: string; database: string }[]): Promise<string[]> {
-  const { address, version, databases, warnings } = server
+  const { address, version, provider, databases, warnings } = server
   const rows = databases.map(({ name, bytes: size, leftOut }) => [
     `  ${name}`,
     size === undefined ? '' : formatBytes(size),
     leftOut === undefined ? `source ${sources.find(({ database }) => database === name)?.source}` : `left out: ${leftOut}`,
   ])
   return [
-    `PostgreSQL ${version} at ${address}`,
+    `PostgreSQL ${version} at ${address}${provider ? `, managed by ${provider}: see docs/managed.md` : ''}`,
     ...formatColumns(rows),
     describeRestoreLogin(server),
     ...formatWarnings(warnings),

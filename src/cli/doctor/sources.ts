@@ -1,5 +1,6 @@
 /** Checks the sources and their PostgreSQL servers. */
 import { join } from 'node:path'
+import { TLSSocket } from 'node:tls'
 import { listArchiveOwners, listPgbackrestRepositories, type PgbackrestRepository } from '../../config/lookup.ts'
 import {
   type Config,
@@ -16,6 +17,7 @@ import { formatRestoreLoginHint } from '../../core/shell.ts'
 import type { HealthCheckResult } from '../../drivers/job.ts'
 import { type Client, type ConnectionParams, formatConnection, parseConnection, queryRow, withClient } from '../../postgres/client.ts'
 import { resolveParameters } from '../../postgres/connection-parameters.ts'
+import { detectProvider } from '../../postgres/providers.ts'
 import { run } from '../../process/run.ts'
 import { parseMajorVersion, findBinDir, readProgramVersion } from '../../postgres/programs.ts'
 import { checkSlotWalLimit } from '../../failover/lag-and-slots.ts'
@@ -127,7 +129,8 @@ async function checkDatabaseCoverage(config: Config, recorder: DoctorRecorder): 
     await recorder.guard(name, 'other databases', async () => {
       const connection = await resolveSecret(source.connection)
       const { server, own, databases } = await queryRow<{ server: string; own: string; databases: string[] }>(connection, DATABASES_QUERY)
-      const covered = isCluster(source) ? databases : [own, ...(source.ignoreDatabases ?? [])]
+      const reserved = (await detectProvider(connection))?.databases ?? []
+      const covered = isCluster(source) ? databases : [own, ...reserved, ...(source.ignoreDatabases ?? [])]
       coverages.push({ source: name, params: parseConnection(connection), server, databases, covered })
     })
   }
@@ -149,7 +152,8 @@ interface ServerTarget {
   /** The configured directory of the PostgreSQL programs, if any. */
   binDir: string | undefined
   /**
-   * If true, the client programs must have the server's major version, because they work on its data files. Otherwise they may be newer.
+   * If true, the client programs must have the server's major version, because they work on its data files. Otherwise they may be newer,
+   * and may connect through a pooler.
    */
   sameVersion: boolean
   /** Checks the server's WAL archiving and replication slots, and that no other cluster manager controls it. */
@@ -259,17 +263,18 @@ async function findMissingRewindGrants(client: Client, site: Site): Promise<stri
 
 async function checkServer(server: ServerTarget, recorder: DoctorRecorder): Promise<void> {
   const { object, connection } = server
-  await withClient(connection, {}, async (client) => {
+  await withClient(connection, { isDirect: server.sameVersion }, async (client) => {
     const sent = Date.now()
-    const { rows } = await client.query<{ standby: boolean; now: number; encrypted: boolean; version: string }>(
-      `select pg_is_in_recovery() as standby, extract(epoch from clock_timestamp())::float8 as now, split_part(current_setting('server_version'), ' ', 1) as version,
-         coalesce((select ssl from pg_stat_ssl where pid = pg_backend_pid()), false) as encrypted`,
+    const { rows } = await client.query<{ standby: boolean; now: number; version: string }>(
+      `select pg_is_in_recovery() as standby, extract(epoch from clock_timestamp())::float8 as now, split_part(current_setting('server_version'), ' ', 1) as version`,
     )
     const answered = Date.now()
-    const { standby, now, encrypted, version } = rows[0] as (typeof rows)[number]
+    const { standby, now, version } = rows[0] as (typeof rows)[number]
     const clock = checkClockOffset({ server: now * 1000, sent, answered })
     recorder.record(object, 'clock', { ...clock, next: 'synchronise both clocks with chronyd or systemd-timesyncd' })
     const { host = 'localhost', sslmode = 'prefer' } = resolveParameters(parseConnection(connection))
+    // Behind a pooler, pg_stat_ssl would describe the pooler's connection.
+    const encrypted = client.connection.stream instanceof TLSSocket
     recorder.record(object, 'TLS', checkPostgresTls({ host, sslmode, encrypted }))
     await recorder.guard(object, 'versions', () => checkServerVersion(server, version, recorder))
     for (const check of (await server.state?.()) ?? []) recorder.record(object, check.name, check)

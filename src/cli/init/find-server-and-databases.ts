@@ -15,6 +15,7 @@ import {
   withClient,
 } from '../../postgres/client.ts'
 import { addEnvironmentParameters } from '../../postgres/connection-parameters.ts'
+import { detectProvider, type Provider } from '../../postgres/providers.ts'
 import { isPortOpen } from '../../process/wait.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
 
@@ -127,6 +128,8 @@ export interface DiscoveredServer {
   /** The server address as `user@host:port`, without a password. */
   address: string
   version: string
+  /** The name of the provider, if the server is managed. */
+  provider?: string
   databases: DiscoveredDatabase[]
   /** True if the connected role is a superuser. Only a superuser can back up role passwords. */
   superuser: boolean
@@ -161,6 +164,7 @@ interface ServerFacts {
   role: string
   superuser: boolean
   readsAll: boolean
+  provider?: Provider
 }
 interface DatabaseRow {
   name: string
@@ -181,20 +185,31 @@ async function inspectServer(params: ConnectionParams): Promise<DiscoveredServer
   const { dbname: named, ...server } = params
   const address = describeConnection(formatConnection(server)).replace(/\/$/, '')
   const { facts, rows, contents } = await withReadOnlySession(server, named ?? 'postgres', async (client) => ({
-    facts: await queryRow<ServerFacts>(client, SERVER_FACTS_QUERY),
+    facts: { ...(await queryRow<ServerFacts>(client, SERVER_FACTS_QUERY)), provider: await detectProvider(client) },
     rows: await queryRows<DatabaseRow>(client, DATABASES_QUERY),
     contents: await inspectRelations(client),
   }))
   // The `postgres` database exists on every server and is usually empty.
   const postgresIsEmpty = (named ?? 'postgres') === 'postgres' ? contents.empty : await isPostgresDatabaseEmpty(server)
-  const databases = rows.map((row) => ({
-    name: row.name,
-    bytes: row.bytes === null ? undefined : Number(row.bytes),
-    leftOut: reasonToLeaveOut(row, facts, postgresIsEmpty),
-  }))
+  const databases: DiscoveredDatabase[] = []
+  for (const row of rows) {
+    const leftOut = reasonToLeaveOut(row, facts, postgresIsEmpty) ?? (row.current ? undefined : await findLoginRefusal(server, row.name))
+    databases.push({ name: row.name, bytes: row.bytes === null ? undefined : Number(row.bytes), leftOut })
+  }
   if (databases.every(({ leftOut }) => leftOut !== undefined)) throw noDatabaseError(address, databases, facts)
   const warnings = listServerWarnings(facts, contents.unreadable)
-  return { address, version: facts.version, databases, params: server, superuser: facts.superuser, warnings }
+  const { version, provider, superuser } = facts
+  return { address, version, provider: provider?.name, databases, params: server, superuser, warnings }
+}
+
+/** Returns the reason if a database refuses the login permanently. The CONNECT privilege does not show the rules of pg_hba.conf or a pooler. */
+async function findLoginRefusal(server: ConnectionParams, dbname: string): Promise<string | undefined> {
+  try {
+    return await withReadOnlySession(server, dbname, async () => undefined)
+  } catch (error) {
+    if (!hasErrorCode(error, 'SOURCE_UNREACHABLE', 'SOURCE_UNFIT')) throw error
+    return error.retryable ? undefined : error.message
+  }
 }
 
 async function withReadOnlySession<T>(server: ConnectionParams, dbname: string, use: (client: Client) => Promise<T>): Promise<T> {
@@ -234,8 +249,9 @@ export async function isPostgresDatabaseEmpty(server: ConnectionParams): Promise
   )
 }
 
-function reasonToLeaveOut(database: DatabaseRow, { role, readsAll }: ServerFacts, postgresIsEmpty: boolean): string | undefined {
+function reasonToLeaveOut(database: DatabaseRow, { role, readsAll, provider }: ServerFacts, postgresIsEmpty: boolean): string | undefined {
   const { name, current, own, mayConnect } = database
+  if (provider?.databases.includes(name)) return `it belongs to ${provider.name}`
   if (!mayConnect) return `${role} may not connect to it`
   if (name === 'postgres' && postgresIsEmpty) return 'it is empty'
   // The configuration syntax cannot escape this sequence.
@@ -243,21 +259,23 @@ function reasonToLeaveOut(database: DatabaseRow, { role, readsAll }: ServerFacts
   return readsAll || own || current ? undefined : `${role} may not read everything in it`
 }
 
-const grantReadStatement = (role: string) => `grant pg_read_all_data to ${quoteIdentifier(role)}`
+const grantReadStatement = ({ role, provider }: ServerFacts) =>
+  `${provider ? 'the administrator' : 'a superuser'}: grant pg_read_all_data to ${quoteIdentifier(role)}`
 
-function listServerWarnings({ standby, role }: ServerFacts, unreadable: string[]): string[] {
+function listServerWarnings(facts: ServerFacts, unreadable: string[]): string[] {
+  const { standby, role } = facts
   const warnings = standby ? ['The server is a standby. Its backups have no rows of unlogged tables'] : []
   const tables = `${unreadable.slice(0, 5).join(', ')}${unreadable.length > 5 ? ', …' : ''}`
-  if (unreadable.length > 0) warnings.push(`${role} may not read ${tables}. As a superuser: ${grantReadStatement(role)}`)
+  if (unreadable.length > 0) warnings.push(`${role} may not read ${tables}. As ${grantReadStatement(facts)}`)
   return warnings
 }
 
-function noDatabaseError(address: string, databases: DiscoveredDatabase[], { role, readsAll }: ServerFacts): HoldfastError {
+function noDatabaseError(address: string, databases: DiscoveredDatabase[], facts: ServerFacts): HoldfastError {
   const found = databases.map(({ name, leftOut }) => `${name}: ${leftOut}`).join('; ')
   return errors.notFound(`${address} has no database to back up (${found || 'it has none at all'})`, {
     object: address,
-    next: readsAll
+    next: facts.readsAll
       ? 'create a database, or name another server with --connection'
-      : `as a superuser: ${grantReadStatement(role)}; then run holdfast init again`,
+      : `as ${grantReadStatement(facts)}; then run holdfast init again`,
   })
 }

@@ -10,6 +10,7 @@ import type { Artifact, Inventory } from '../../core/records.ts'
 import { buildRunName, terminateNamedSessions } from '../../postgres/backup-sessions.ts'
 import { type Client, closeSession, describeConnection, withClient } from '../../postgres/client.ts'
 import { EXTENSIONS } from '../../postgres/extensions.ts'
+import { isBehindPooler } from '../../postgres/poolers.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
 import { type RecordedSettings, readServerSettings, storeSettings } from '../../postgres/server-settings.ts'
 import { translateLockTimeout, withReaders } from '../../postgres/snapshot-readers.ts'
@@ -132,7 +133,8 @@ async function backUpSnapshot(
     }
     const selection = await resolveSelection(reader, config)
     const job: DumpJob = { ...backup, signal, binDir, info, snapshot, selection: selection.dump, onWarning }
-    const groups = await planTableGroups(monitor, job, selection.relations)
+    // The free connections of a pool are unknown.
+    const groups = isBehindPooler(connection) ? [] : await planTableGroups(monitor, job, selection.relations)
     const dump = groups.length > 0 ? startParallelDump(job, groups) : startDump(job)
     // Read while pg_dump starts, so that its locks are not delayed.
     const schema = readSchemaSnapshot(reader)
@@ -174,20 +176,15 @@ async function backUpSnapshot(
     const artifacts = [...extras.artifacts, ...dumped.artifacts]
     const { stats } = dumped
     const { candidates, preloads, inventory } = extras
-    const skipped = await recordDumpOmissions(omissions, {
-      reader,
-      config,
-      selection,
-      candidates,
-      archive: stats,
-      isReplica: info.replica,
-    })
+    const dumpedSnapshot = { reader, config, binDir, signal, selection, candidates, archive: stats, isReplica: info.replica }
+    const { skipped, providerOnly, skippedExtensions } = await recordDumpOmissions(omissions, dumpedSnapshot)
     recordMissingParts(omissions, config, info)
     const unrestorable = skipped.length > 0 ? skipped : undefined
     const source: RecordedSource = {
       database: toRecordedDatabase(info),
       selection: selection.dump,
       unrestorable,
+      providerOnly: providerOnly.length > 0 ? providerOnly : undefined,
       columns: digestColumns(extras.columns),
     }
     return {
@@ -197,7 +194,7 @@ async function backUpSnapshot(
       warnings: [...warnings],
       note: standby && `the server is a standby, and had all writes up to ${standby.dataTime}`,
       omissions: omissions.list(),
-      content: toDatabaseContent(stats, unrestorable),
+      content: toDatabaseContent(stats, [...skipped, ...providerOnly]),
       inventory,
       consistency: {
         time,
@@ -205,7 +202,7 @@ async function backUpSnapshot(
         lsn,
         snapshot,
         ...source,
-        preloads,
+        preloads: preloads?.filter((name) => !skippedExtensions.includes(name)),
         systemId: info.systemId ?? undefined,
         timeline: info.timeline ?? undefined,
       },

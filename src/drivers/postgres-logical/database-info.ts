@@ -70,6 +70,11 @@ export interface RecordedSource {
   selection: DumpSelection
   /** The entries that a restore skips, because they depend on an object outside the selection. `describeEntry` gives their names. */
   unrestorable?: string[] | undefined
+  /**
+   * The entries that need an extension which only the source's provider can install, named like `unrestorable`. A restore on the worker
+   * skips them, and no verification compares them.
+   */
+  providerOnly?: string[] | undefined
   /** The result of `digestColumns` for the dumped tables. Missing for an imported dump. */
   columns?: Record<string, string[]> | undefined
 }
@@ -85,10 +90,10 @@ export function toRecordedDatabase(info: DatabaseInfo): RecordedDatabase {
  * @throws INTEGRITY if the manifest lacks them.
  */
 export function readRecordedSource(manifest: Manifest): RecordedSource {
-  const { database, selection, unrestorable, columns } = manifest.consistency as Partial<RecordedSource>
+  const { database, selection, unrestorable, providerOnly, columns } = manifest.consistency as Partial<RecordedSource>
   const object = `${manifest.source}/${manifest.id}`
   if (!database?.name || !selection) throw errors.integrity(`the manifest of ${object} does not describe its database`, { object })
-  return { database, selection, unrestorable, columns }
+  return { database, selection, unrestorable, providerOnly, columns }
 }
 
 /** Returns a CREATE DATABASE statement with the source's encoding and locale, for a server with the given `server_version_num`. */

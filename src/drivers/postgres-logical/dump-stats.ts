@@ -3,6 +3,7 @@ import { json } from 'node:stream/consumers'
 import { fileURLToPath } from 'node:url'
 import type { DatabaseContent } from '../../core/records.ts'
 import { describeEntry } from '../../postgres/dump-toc.ts'
+import { unquoteIdentifier } from '../../postgres/sql.ts'
 import { startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
 import { nodeCommand } from '../../process/compile-cache.ts'
@@ -28,14 +29,22 @@ async function runForJson<T>(programs: Command[], signal: AbortSignal): Promise<
   return (await json(chain.stdout).finally(() => chain.stop())) as T
 }
 
+const unquoteName = (qualified: string): string => qualified.replace(/"(?:[^"]|"")*"/g, unquoteIdentifier)
+
 /**
  * Converts the statistics of a dump to those of a manifest.
  *
- * @param unrestorable - The entries to leave out of the schema hash, as `describeEntry` names them.
+ * @param unrestorable - The entries to leave out of the statistics, as `describeEntry` names them.
  */
 export function toDatabaseContent(stats: DumpStats, unrestorable: readonly string[] = []): DatabaseContent {
-  const { entries, tables, sequences, increments, partitionParents, largeObjects } = stats
+  const { entries, increments, partitionParents, largeObjects } = stats
   const skipped = new Set(unrestorable)
+  const omitSkipped = <T>(kind: string, byName: Record<string, T>) =>
+    Object.fromEntries(
+      Object.entries(byName).filter(([name]) => !skipped.has(describeEntry({ kind, schema: '', name: unquoteName(name) }))),
+    )
+  const tables = omitSkipped('TABLE DATA', stats.tables)
+  const sequences = omitSkipped('SEQUENCE SET', stats.sequences)
   const inheritingTables = new Set(stats.inheritingTables)
   return {
     digestMethod: DIGEST_METHOD,

@@ -1,8 +1,10 @@
 /** Read-only checks that a source can be dumped, and that the dump can be restored in full. */
 import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import { type Client, queryRow, queryValue, withClient } from '../../postgres/client.ts'
+import { type Client, queryColumn, queryRow, queryValue, withClient } from '../../postgres/client.ts'
 import { checkCollations, checkExtensions } from '../../postgres/collations-and-extensions.ts'
+import { mergeDumpSettings } from '../../postgres/extensions.ts'
+import { isBehindPooler } from '../../postgres/poolers.ts'
 import { parseMajorVersion, parseMinorVersion, readProgramVersion, resolveDumpPrograms } from '../../postgres/programs.ts'
 import { checkServerSettings } from '../../postgres/scratch-settings.ts'
 import { listRelations, type Relation, schemaCondition, selectionCondition } from '../../postgres/table-selection.ts'
@@ -11,6 +13,7 @@ import type { Job, PreflightResult, SourcePreflightCheck } from '../job.ts'
 import { noteCheck, requiredCheck, warningCheck } from '../kit/checks.ts'
 import { listParts, type LogicalSourceConfig } from './config.ts'
 import { type DatabaseInfo, readDatabaseInfo } from './database-info.ts'
+import { findProviderExtensions } from './dump/provider-extensions.ts'
 import { isSelected, resolveSelection } from './dump/resolve-selection.ts'
 
 /**
@@ -34,12 +37,16 @@ export async function preflightDatabase({ config, connection, signal, onProgress
       })
     const selection = await checkSelection(client, config)
     const relations = (await listSelectedRelations(client, config, selection?.ok)).filter(({ isExtensionMember }) => !isExtensionMember)
+    const tables = relations.filter(({ kind }) => kind === 'table').map(({ oid }) => oid)
+    const skipped = await findProviderExtensions(client, { config, binDir, tables, signal })
+    const needed = Object.keys(info.extensions).filter((name) => !skipped.names.includes(name))
     const checks = [
       await checkMinorRelease(client, dump, info),
       selection,
       await checkGrants(client, relations),
       await checkLargeObjects(client, info),
-      await checkExtensions(binDir, Object.keys(info.extensions), info.version, signal),
+      await checkExtensions(binDir, needed, info.version, signal),
+      isBehindPooler(connection) ? await checkPooledDefaults(client, info) : undefined,
       ...(await checkServerSettings(client, binDir)),
       await checkCollations(client),
       checkRolePasswords(config, info),
@@ -66,6 +73,29 @@ async function checkMinorRelease(client: Client, dump: string, { version }: Data
   const detail = `pg_dump ${dump} is older than the server, ${version}: its dumps may contain options that other servers reject`
   const next = `apt-get update && apt-get install --only-upgrade postgresql-client-${parseMajorVersion(version)}`
   return noteCheck('minor release', false, detail, next)
+}
+
+/** The settings that change the text of a dump, or make pg_dump run user-defined code, with their safe values. The first is preferred. */
+const POOLED_DEFAULTS = {
+  bytea_output: ['hex'],
+  standard_conforming_strings: ['on'],
+  quote_all_identifiers: ['off'],
+  constraint_exclusion: ['off', 'partition'],
+}
+
+/** Checks the defaults of the backup role, because a pooler does not let pg_dump override them. */
+async function checkPooledDefaults(client: Client, { name, extensions }: DatabaseInfo): Promise<SourcePreflightCheck> {
+  const ofExtensions = Object.entries(mergeDumpSettings(Object.keys(extensions))).map(([setting, value]) => [setting, [value]])
+  const statements = await queryColumn(
+    client,
+    `select format('alter role %I in database %I set %s = %s;', session_user, $2::text, key, value ->> 0) from jsonb_each($1)
+     where not value ? coalesce((select reset_val from pg_settings where name = key), current_setting(key, true), '') order by key`,
+    JSON.stringify({ ...POOLED_DEFAULTS, ...Object.fromEntries(ofExtensions) }),
+    name,
+  )
+  const ok = statements.length === 0
+  const detail = ok ? 'the pooler is in session mode' : 'the role has default settings that pg_dump cannot override through a pooler'
+  return requiredCheck('pooler', ok, detail, `run this, then make the pooler reconnect: ${statements.join(' ')}`)
 }
 
 const collectVersions = (info: DatabaseInfo, dump: string): Record<string, string> => ({

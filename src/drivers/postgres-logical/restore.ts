@@ -5,6 +5,7 @@ import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import { formatConnection, queryRows, queryValue, withClient } from '../../postgres/client.ts'
 import { databaseArgument } from '../../postgres/conninfo.ts'
+import { describeEntry } from '../../postgres/dump-toc.ts'
 import { initScratchCluster, makeScratchFolder, scratchSocketDir, startInstance } from '../../postgres/isolated-instance.ts'
 import { configureScratchInstance, type ScratchSetup } from '../../postgres/scratch-settings.ts'
 import type { ServerSettings } from '../../postgres/server-settings.ts'
@@ -73,6 +74,8 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
     isIsolated: true,
     tables,
   }
+  const providerOnly = new Set(readRecordedSource(manifest).providerOnly)
+  load.shouldSkip = (entry) => providerOnly.has(describeEntry(entry))
   load.indexMemory = setup.settings['maintenance_work_mem']
   await setCustomParameters(connection, setup.remaining)
   await mkdir(load.dir, { mode: 0o700 })

@@ -12,7 +12,7 @@ export function preflight(engine: PhysicalEngine, job: Job<PhysicalSourceConfig>
   const { config, connection, signal } = job
   const rpo = config.objectives?.rpo
   const rpoSeconds = rpo === undefined ? undefined : parseDurationSeconds(rpo)
-  return withClient(connection, {}, async (client) => {
+  return withClient(connection, { isDirect: true }, async (client) => {
     const server = await describeCluster(client)
     const { versions, checks } = await engine.preflight(job, client, server)
     const checksums = server.hasChecksums ? 'data checksums are on' : 'data checksums are off, so damaged pages are not detected'

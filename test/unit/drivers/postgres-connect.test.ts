@@ -59,9 +59,11 @@ const POOLERS = {
   'drops the settings of a session': [WELCOME, done('SELECT 0')],
 } as const
 
-test.each(Object.entries(POOLERS))('rejects a pooler that %s, and advises a direct connection', async (_, [welcome, toStatements]) => {
+test.each(Object.entries(POOLERS))('rejects a pooler that %s if a direct connection is required', async (_, [welcome, toStatements]) => {
   const port = await server(welcome, toStatements)
-  await expect(withClient(`host=127.0.0.1 port=${port} user=postgres sslmode=disable`, {}, async () => {})).rejects.toMatchObject({
+  await expect(
+    withClient(`host=127.0.0.1 port=${port} user=postgres sslmode=disable`, { isDirect: true }, async () => {}),
+  ).rejects.toMatchObject({
     code: 'SOURCE_UNFIT',
     message: expect.stringContaining('PgBouncer'),
     next: expect.stringContaining('connect directly to PostgreSQL'),

@@ -94,16 +94,16 @@ export async function findExtensionOmissions(
   { relations, dumped, rowCounts }: DumpContents,
 ) {
   const members = new Map(relations.filter(({ extension }) => extension !== null).map((relation) => [relation.oid, relation]))
-  const omissions: { reason: OmissionReason; name: string }[] = []
+  const omissions: { reason: OmissionReason; name: string; extension: string }[] = []
   for (const object of objects) {
     const { extensionOid, extension, change, key, filter, name } = object
     const table = members.get(object.member)
     const isRestored = extensionOid < FIRST_USER_OID || dumped.has(toObjectKey(CATALOGS.extension, extensionOid))
     if (!isRestored || name === null || table?.isExcluded || dumped.has(key)) continue
-    if (change) omissions.push({ reason: describeChange(change, extension), name })
+    if (change) omissions.push({ reason: describeChange(change, extension), name, extension })
     else if (table?.kind === 'r' && !table.isUnlogged && filter !== '' && !EXTENSIONS[extension]?.hasDisposableRows) {
       const reason = await checkRows(reader, object, rowCounts.get(name) ?? 0)
-      if (reason) omissions.push({ reason, name })
+      if (reason) omissions.push({ reason, name, extension })
     }
   }
   return omissions

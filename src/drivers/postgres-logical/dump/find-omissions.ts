@@ -8,6 +8,7 @@ import { listUsedSettings } from '../../../postgres/table-selection.ts'
 import type { LogicalSourceConfig } from '../config.ts'
 import { findExtensionOmissions, listExtensionObjects } from './extension-omissions.ts'
 import type { DumpStats, ListedEntry } from './measure-archive.ts'
+import { findProviderEntries, findProviderExtensions } from './provider-extensions.ts'
 import { isSelected, type ResolvedSelection, type SourceRelation } from './resolve-selection.ts'
 
 /** Lists the objects that a dump may lack. Reads only catalogs, so it can run while pg_dump does. */
@@ -27,6 +28,8 @@ export interface DumpedSnapshot {
   config: LogicalSourceConfig
   selection: ResolvedSelection
   candidates: Awaited<ReturnType<typeof listOmissionCandidates>>
+  binDir: string
+  signal: AbortSignal
   archive: DumpStats
   isReplica: boolean
 }
@@ -34,9 +37,10 @@ export interface DumpedSnapshot {
 /**
  * Records the omissions of a dump. Runs no user-defined code, and never waits for a table lock.
  *
- * @returns The entries of the dump that cannot be restored because of the selection, as `describeEntry` names them.
+ * @returns The entries of the dump, as `describeEntry` names them, that cannot be restored because of the selection (`skipped`), and those
+ *   that need an extension of the provider (`providerOnly`). `skippedExtensions` names those extensions.
  */
-export async function recordDumpOmissions(omissions: OmissionCollector, snapshot: DumpedSnapshot): Promise<string[]> {
+export async function recordDumpOmissions(omissions: OmissionCollector, snapshot: DumpedSnapshot) {
   const { reader, config, selection, candidates } = snapshot
   const { entries, tables, largeObjects } = snapshot.archive
   const dumped = new Set(entries.map(({ catalog = 0, oid }) => toObjectKey(catalog, oid)))
@@ -68,14 +72,27 @@ export async function recordDumpOmissions(omissions: OmissionCollector, snapshot
 
   const rowCounts = new Map(Object.entries(tables).map(([name, { rows }]) => [name, rows]))
   const contents = { relations: selection.relations, dumped, rowCounts }
-  for (const { reason, name } of await findExtensionOmissions(reader, candidates.extensionObjects, contents)) add(reason, name)
+  const ownTables = selection.relations.filter((table) => table.kind === 'r' && table.extension === null && isSelected(table))
+  const providerExtensions = await findProviderExtensions(reader, { ...snapshot, tables: ownTables.map(({ oid }) => oid) })
+  const { provider, names: skippedExtensions } = providerExtensions
+  // A customer cannot change the provider's extensions, nor take a physical backup.
+  for (const { reason, name, extension } of await findExtensionOmissions(reader, candidates.extensionObjects, contents))
+    add(provider?.extensions.includes(extension) ? { cause: 'unsupported', reason: reason.reason } : reason, name)
+
+  const providerOnly = findProviderEntries(entries, providerExtensions)
+  const needsExtension: OmissionReason = skippedExtensions.every((name) => provider?.extensions.includes(name))
+    ? { cause: 'unsupported', reason: `${NOT_RESTORED} or verified on the worker: only ${provider?.name} can recreate it` }
+    : { cause: 'configured', reason: `${NOT_RESTORED} or verified on the worker: needs an extension that the worker lacks` }
+  for (const name of listObjectNames(providerOnly.filter(({ oid }) => oid))) add(needsExtension, name)
 
   const unrestorable = findUnrestorableEntries(entries, selection, dumped)
-  const objects = unrestorable.filter(({ catalog }) => catalog).filter(({ kind }) => kind !== 'MATERIALIZED VIEW DATA')
   const reason = `${NOT_RESTORED}: depends on an object that the setting ${settings} leaves out`
-  for (const name of new Set(objects.map(describeEntry))) add({ cause: 'configured', reason }, name)
-  return [...new Set(unrestorable.map(describeEntry))]
+  for (const name of listObjectNames(unrestorable.filter(({ catalog }) => catalog))) add({ cause: 'configured', reason }, name)
+  return { skipped: listEntryNames(unrestorable), providerOnly: listEntryNames(providerOnly), skippedExtensions }
 }
+
+const listEntryNames = (entries: readonly ListedEntry[]): string[] => [...new Set(entries.map(describeEntry))]
+const listObjectNames = (entries: readonly ListedEntry[]) => listEntryNames(entries.filter(({ kind }) => kind !== 'MATERIALIZED VIEW DATA'))
 
 /** The beginning of the omission reason for the entries that a restore skips. */
 export const NOT_RESTORED = 'in the dump, but not restored'

@@ -17,14 +17,14 @@ import { archiveCommand, copyRowsCommand, type PgDumpOptions } from './pg-dump.t
  */
 export async function measureRestored(
   options: PgDumpOptions & { signal: AbortSignal },
-  { selection, unrestorable }: RecordedSource,
+  { selection, unrestorable = [], providerOnly = [] }: RecordedSource,
   expected: DatabaseContent,
 ): Promise<DatabaseContent> {
   const { config, connection, signal } = options
   const { object: minBytes } = getSplitSizes(config)
   const large = (await queryColumn(connection, LARGE_TABLES_SQL, minBytes)).filter((name) => expected.tables[name] !== undefined)
   const excludeRows = [...(selection.excludeRows ?? []), ...large]
-  const dumped = measureDump(archiveCommand(options, { ...selection, excludeRows }), signal, unrestorable)
+  const dumped = measureDump(archiveCommand(options, { ...selection, excludeRows }), signal, [...unrestorable, ...providerOnly])
   const tables: DatabaseContent['tables'] = {}
   const measureTable = async (name: string) => {
     tables[name] = await measureRows(copyRowsCommand(name, expected.tables[name]?.columns, options), signal)

@@ -2,9 +2,10 @@
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import type { Artifact } from '../../../core/records.ts'
-import { databaseArgument } from '../../../postgres/conninfo.ts'
+import { databaseArgument, pgEnvironment } from '../../../postgres/conninfo.ts'
 import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import { mergeDumpSettings } from '../../../postgres/extensions.ts'
+import { isBehindPooler } from '../../../postgres/poolers.ts'
 import { type DumpSelection, selectionArguments } from '../../../postgres/table-selection.ts'
 import { programEnvironment, psqlEnvironment } from '../../../postgres/session-settings.ts'
 import type { Command } from '../../../process/command.ts'
@@ -161,12 +162,20 @@ function dumpProgramCommand({ config, connection, binDir, info, applicationName 
     // Errors are recognized by their English text. Only a superuser may choose the language.
     ...(info.superuser && { lc_messages: 'C' }),
   }
+  // A pooler passes on only the time zone. pg_dump disables the timeouts itself, and the preflight checks the defaults of the other settings.
+  const isPooled = isBehindPooler(connection)
+  const session = isPooled ? { ...pgEnvironment(connection), PGTZ: settings.timezone } : programEnvironment(connection, settings)
   return {
     program: join(binDir, name),
-    args: [...args, `--lock-wait-timeout=${config.lockWaitMs ?? 60_000}`, '--no-password'],
+    args: [
+      ...args,
+      ...(isPooled && info.superuser ? ['--role=none'] : []),
+      `--lock-wait-timeout=${config.lockWaitMs ?? 60_000}`,
+      '--no-password',
+    ],
     // `LC_ALL=C` keeps the warnings in English, because Holdfast parses them. The server encoding is used because the database's default
     // client encoding may be unable to represent all stored characters.
-    env: { PGCLIENTENCODING: info.encoding, ...programEnvironment(connection, settings), PGAPPNAME: applicationName, LC_ALL: 'C' },
+    env: { PGCLIENTENCODING: info.encoding, ...session, PGAPPNAME: applicationName, LC_ALL: 'C' },
   }
 }
 

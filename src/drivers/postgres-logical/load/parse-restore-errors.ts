@@ -11,6 +11,7 @@ import { quoteIdentifier } from '../../../postgres/sql.ts'
 import type { Command } from '../../../process/command.ts'
 import { run } from '../../../process/run.ts'
 import { type LoadTarget, withLoadSession } from './load-job.ts'
+import { OWNER_REFUSED, rebuildOwnerStatement } from './restricted-owners.ts'
 import { deleteLoadedRows, hasNoLoadedRows, type MissingObject, queryByName, type RejectedDefinition } from './retry-failed.ts'
 
 const MESSAGE = /^pg_restore: (?!detail: )/m
@@ -77,14 +78,19 @@ export function matchRejectedDefinitions(
 ): { toRetry: RejectedDefinition[]; unresolved: MissingObject[] } {
   const bySql = new Map(entries.map((entry) => [entry.sql.trim(), entry]))
   const toRetry = new Map<TocEntry, RejectedDefinition>()
+  const owners: RejectedDefinition[] = []
   const unresolved: MissingObject[] = []
   for (const { statement, error } of refused) {
     if (statement === undefined) continue
     const entry = bySql.get(statement)
     if (entry) toRetry.set(entry, { entry, error, statement: statementWithOwner(entry) })
-    else if (!(SETS_OWNER.test(statement) && MISSING_OBJECT.test(error))) unresolved.push({ statement, error })
+    else if (OWNER_REFUSED.test(error)) {
+      const rebuilt = entries.map((candidate) => rebuildOwnerStatement(candidate, statement)).find(Boolean)
+      if (rebuilt) owners.push({ statement: rebuilt, error })
+      else unresolved.push({ statement, error })
+    } else if (!(SETS_OWNER.test(statement) && MISSING_OBJECT.test(error))) unresolved.push({ statement, error })
   }
-  return { toRetry: [...toRetry.values()], unresolved }
+  return { toRetry: [...toRetry.values(), ...owners], unresolved }
 }
 
 const SETS_OWNER = /^ALTER .* OWNER TO /s

@@ -13,7 +13,8 @@ import { quoteIdentifier } from '../../../postgres/sql.ts'
 import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../../../table-restore/run-as-owner.ts'
 import { isInertDefinition, MAY_LOGIN_EXECUTE_SQL } from './admin-statements.ts'
 import { withRequiredMemory } from './index-memory.ts'
-import { type LoadTarget, withLoadSession } from './load-job.ts'
+import { type LoadJob, type LoadTarget, withLoadSession } from './load-job.ts'
+import { OWNER_REFUSED, withSuperuserOwner } from './restricted-owners.ts'
 
 export interface RejectedDefinition extends MissingObject {
   /** The SQL statement to retry. Always taken from the dump, never from an error message. */
@@ -28,7 +29,7 @@ export type ReportMissing<T extends MissingObject> = (objects: readonly T[]) => 
  * the constraints that had to be added as NOT VALID.
  */
 export async function retryDefinitions(
-  target: LoadTarget,
+  target: LoadTarget & Pick<LoadJob, 'isIsolated'>,
   definitions: readonly RejectedDefinition[],
   report: ReportMissing<RejectedDefinition> = formatMissingWarnings,
 ): Promise<string[]> {
@@ -64,7 +65,7 @@ const CONSTRAINT_VIOLATION = /violates (?:foreign key|check) constraint|is viola
 const UNIQUE_INDEX_FAILURE = /could not create unique index/
 
 async function retryDefinition(
-  load: LoadTarget,
+  load: LoadTarget & Pick<LoadJob, 'isIsolated'>,
   client: Client,
   { statement: withOwner, error: first, entry }: RejectedDefinition,
 ): Promise<{ error?: string | undefined; warning?: string }> {
@@ -87,6 +88,8 @@ async function retryDefinition(
     if (UNIQUE_INDEX_FAILURE.test(error) || CONSTRAINT_VIOLATION.test(error)) break
     const failure = await trySql(client, variant)
     if (failure === undefined) return {}
+    const lifted = load.isIsolated && OWNER_REFUSED.test(failure) && withSuperuserOwner(statement)
+    if (lifted) return { error: await trySql(client, lifted) }
     // If the statement needs a superuser, the superuser's error explains the problem.
     if (variant === statement || !PERMISSION_ERROR.test(failure)) error = failure
   }

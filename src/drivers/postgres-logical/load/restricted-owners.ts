@@ -1,0 +1,29 @@
+/**
+ * Restores the owners that stock PostgreSQL refuses. Only a superuser may become the owner of an event trigger or a foreign-data wrapper, but
+ * providers exempt their administrator, and an owner can lose the attribute later.
+ */
+import type { TocEntry } from '../../../postgres/dump-toc.ts'
+import { quoteIdentifier } from '../../../postgres/sql.ts'
+
+/** Matches the server's error for such an owner. */
+export const OWNER_REFUSED = /^permission denied to change owner of (?:event trigger|foreign-data wrapper) /
+
+/**
+ * Returns the statement that assigns the owner of the event trigger or foreign-data wrapper, if `rejected` is pg_restore's version of it.
+ *
+ * @param rejected - A statement from an error message, which is not safe to run.
+ */
+export function rebuildOwnerStatement({ kind, name, owner }: TocEntry, rejected: string): string | undefined {
+  if (kind !== 'EVENT TRIGGER' && kind !== 'FOREIGN DATA WRAPPER') return undefined
+  const statement = `ALTER ${kind} ${quoteIdentifier(name)} OWNER TO ${quoteIdentifier(owner)};`
+  return statement.replaceAll('"', '') === rejected.replaceAll('"', '') ? statement : undefined
+}
+
+/**
+ * Wraps SQL that ends with OWNER TO, so that the new owner is a superuser until its transaction ends. Use it only in a scratch instance.
+ * Returns undefined for other SQL.
+ */
+export function withSuperuserOwner(sql: string): string | undefined {
+  const owner = / OWNER TO ("(?:[^"]|"")+"|\w+);$/.exec(sql)?.[1]
+  return owner && `alter role ${owner} superuser; ${sql} alter role ${owner} nosuperuser`
+}
