@@ -75,7 +75,8 @@ export async function openSamplePage(
   const unreachable = async () => {
     throw new HoldfastError('TEMPORAL_UNREACHABLE', 'the sample page has no Temporal server')
   }
-  const services = { store: unreachable, catalog: catalog ?? unreachable, repositoryDriver: unreachable }
+  const drivers = { driver: unreachable, repositoryDriver: unreachable, liveConnection: unreachable }
+  const services = { ...drivers, store: unreachable, catalog: catalog ?? unreachable, close: async () => {} }
   const server = await createWebServer({
     state,
     config,

@@ -16,6 +16,7 @@ import { runScope, suggestUndeleteOnce } from '../activities/runtime/hidden-obje
 import { ErrorInterceptor } from '../activities/runtime/error-interceptor.ts'
 import { type AuditActivities, createAuditActivities, startAuditCatchUp } from '../activities/runtime/audit-log.ts'
 import { limitRetriesOnSilence } from '../activities/runtime/silent-repository.ts'
+import { createKeptDatabaseActivities } from '../activities/restore/kept-databases.ts'
 import { createKeyActivities } from '../activities/keys/check-and-rotate.ts'
 import { createLockActivities } from '../activities/runtime/lock-client.ts'
 import { ConcurrencyLimitInterceptor } from '../activities/runtime/concurrency-limit.ts'
@@ -279,6 +280,7 @@ function createActivities(services: WiredServices, audit: AuditActivities) {
     ...createApplicationActivities(services),
     ...createCopyBackActivities(services),
     ...createInstanceActivities(services),
+    ...createKeptDatabaseActivities(services),
     ...createMigrateActivities(services),
   }
   const control = {

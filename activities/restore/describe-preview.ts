@@ -53,6 +53,7 @@ export function describeRestorePreview({ manifest, options, safetyBackup, target
     ...preview,
     loss: [...(estimate ? [describeLostChanges(options, age), ...estimate] : [totals]), protection],
     details: [...formatChangeLines(difference).map(printable), ...(unlisted > 0 ? [`and ${unlisted} more`] : [])],
+    changes: { items: changes.map((item) => ({ ...item, name: printable(item.name) })), unlisted },
     atRisk: listItemsAtRisk(difference, isBackedUp),
   }
 }

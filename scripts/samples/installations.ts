@@ -104,9 +104,11 @@ const typical: SampleInstallation = {
     ...dailyPoints('uploads', 40, DAY - 60, 310e9, (day) => (day % 7 === 1 ? {} : UNVERIFIED)),
   ],
   runs: [
-    sampleRun('verifyRestore', 'orders', 8, 312),
     sampleRun('evaluateReadiness', 'shop', 12, 2),
-    sampleRun('backup', 'orders', 14, 655),
+    sampleRun('backup', 'orders', 14, 700),
+    { ...sampleRun('retention', 'orders', 2.5, 4), workflowId: `backup/orders/${ago(14)}/retention` },
+    { ...sampleRun('replicate', 'orders', 2.8, 15), workflowId: `backup/orders/${ago(14)}/replicate` },
+    { ...sampleRun('verifyRestore', 'orders', 8, 312), workflowId: `backup/orders/${ago(14)}/verify` },
     sampleRun('backup', 'uploads', 45, 31, 'failed'),
     sampleRun('backup', 'sessions', 190, 17),
     ...Array.from({ length: 30 }, (_, day) =>

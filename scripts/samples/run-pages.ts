@@ -1,8 +1,11 @@
 /** Renders the views that need a worker or a live database, from sample data. Their times are relative to the clock, as on a real page. */
-import type { PendingDecision } from '../../src/contract/decisions.ts'
+import type { PendingDecision, Preview } from '../../src/contract/decisions.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import type { RunView, StepView } from '../../src/contract/updates-and-signals.ts'
 import { downloadPage } from '../../src/server/download.ts'
+import type { DoctorCheck } from '../../src/cli/doctor/report.ts'
+import { diagnosticsPage } from '../../src/server/pages/diagnostics.ts'
+import { keptDatabasesPage } from '../../src/server/pages/kept-databases.ts'
 import type { FormContext } from '../../src/server/pages/forms.ts'
 import { instancesPage } from '../../src/server/pages/instances.ts'
 import { restorePage } from '../../src/server/pages/restore.ts'
@@ -38,12 +41,39 @@ function decision(kind: PendingDecision['kind'], preview: Omit<PendingDecision['
   return { kind, requestedBy: 'bo', reason: 'INC-4711', ...times, preview: { ...preview, number: 1, computedAt: secondsAgo(0) } }
 }
 
-const RESTORE_PREVIEW = {
-  action: `Replace the database orders on db1 with the recovery point ${POINT}`,
-  loss: ['All changes of the last 14 min.'],
-  notes: ['A safety backup is taken first.'],
-  fingerprint: '7412930571823645101/orders',
+const RESTORE_PREVIEW: Preview = {
+  action: `Restore ${POINT}, taken 14 min ago, over the live database db1:5432/orders`,
+  changes: {
+    items: [
+      { change: 'removed', name: 'public.coupons', reason: 'about 30 rows now, not in the backup' },
+      { change: 'changed', name: 'public.invoices', reason: 'about 18104 rows now, 18204 in the backup' },
+      { change: 'added', name: 'public.refunds', reason: '412 rows in the backup' },
+    ],
+    unlisted: 12,
+  },
+  loss: [
+    'All changes to the live data since the backup, 14 min ago, including those made after this preview.',
+    '1 table that the backup does not contain, with about 30 rows.',
+    'A safety backup of the live data is taken first. It does not contain writes that arrive after it.',
+  ],
+  notes: [
+    'Confirm only if this is the database to replace (it loses all writes since the backup; its clients are disconnected once; the old database is kept under another name).',
+    'Existing roles keep their passwords.',
+  ],
+  fingerprint: '7412930571823645101/orders/16384',
 }
+const KEPT_DATABASE = { name: 'orders_pre_restore_20260308_091800', oid: '16384', owner: 'app', canDrop: true, subscriptions: [] }
+const DOCTOR_CHECKS: DoctorCheck[] = [
+  { area: 'repositories', object: 'main', name: 'reachable', ok: true, detail: 'a test object was written and read' },
+  {
+    area: 'temporal',
+    object: 'default',
+    name: 'schedules',
+    ok: false,
+    detail: 'one differs from the configuration',
+    next: 'holdfast apply',
+  },
+]
 const FAILOVER_PREVIEW = {
   action: 'Unplanned failover of shop from east to west',
   loss: ['At most 0.4 s of writes.'],
@@ -128,5 +158,8 @@ export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
       },
       person,
     ),
+  'kept-databases': (context) => keptDatabasesPage('orders', [{ ...KEPT_DATABASE, bytes: 47e9, keptAt: ago(2890) }], context),
+  diagnostics: ({ person }) =>
+    diagnosticsPage({ channels: { oncall: { type: 'pagerduty' } }, checks: DOCTOR_CHECKS, delivery: { channel: 'oncall' } }, person),
   'instances-empty': (context) => instancesPage({ instances: [], problems: [] }, context),
 }

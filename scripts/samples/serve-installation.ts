@@ -72,11 +72,14 @@ function createClient({ runs }: SampleInstallation): Client {
     typedSearchAttributes: new Map<unknown, unknown>().set(SEARCH_ATTRIBUTES.source, subject).set(SEARCH_ATTRIBUTES.outcome, outcome),
   })
   const failure = new WorkflowFailedError('failed', ApplicationFailure.create({ message: RUN_ERROR }), 'NON_RETRYABLE_FAILURE')
-  const describe = async () => ({ state: { paused: false }, info: { nextActionTimes: [new Date(ago(-1425))] } })
+  const describe = async (id: string) => ({
+    state: { paused: id.endsWith('/verify-read'), note: 'Paused by bo: disk replacement' },
+    info: { nextActionTimes: [new Date(ago(-1425))] },
+  })
   return {
     withDeadline: (_deadline: number, call: () => unknown) => call(),
     workflow: { list: () => runs.map(toInfo), getHandle: () => ({ result: () => Promise.reject(failure) }) },
-    schedule: { getHandle: () => ({ describe }) },
+    schedule: { getHandle: (id: string) => ({ describe: () => describe(id) }) },
   } as unknown as Client
 }
 

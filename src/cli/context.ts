@@ -21,6 +21,8 @@ export interface OpenedServices {
   driver(source: string, host?: string, restore?: undefined, repository?: string): Promise<Source>
   /** Returns the driver methods that read only the repository. These methods work while the source is down. */
   repositoryDriver: WalDrivers['repositoryDriver']
+  /** Resolves the connection string of a PostgreSQL source. Fails if this process lacks the source's secrets. */
+  liveConnection(source: string): Promise<string>
   close(): Promise<void>
 }
 

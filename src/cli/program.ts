@@ -6,6 +6,7 @@ import { addBackupCommands } from './commands/backup-verify-migrate.ts'
 import { addDrillCommands } from './commands/drill.ts'
 import { addFailoverCommands } from './commands/failover.ts'
 import { addInitCommands } from './commands/init.ts'
+import { addKeptDatabaseCommands } from './commands/kept-databases.ts'
 import { addKeyCommands } from './commands/keys.ts'
 import { addNotifyCommand } from './commands/notify.ts'
 import { addPgbackrestCommands } from './commands/pgbackrest.ts'
@@ -27,7 +28,7 @@ const COMMAND_GROUPS: CommandGroups = {
   'Setup:': [addInitCommands, addSetupCommands, addKeyCommands, addAccessCommands],
   'Services:': [addServerCommands, addServiceCommands],
   'Backup:': [addBackupCommands, addPruneCommand, addPointCommands, addSetCommands, addWalCommands, addPgbackrestCommands],
-  'Restore:': [addRestoreCommands],
+  'Restore:': [addRestoreCommands, addKeptDatabaseCommands],
   'Failover:': [addFailoverCommands, addDrillCommands],
   'Monitoring:': [addStatusCommand, addRunCommands, addReportCommand, addAuditCommands, addNotifyCommand],
 }

@@ -24,6 +24,8 @@ export interface Preview {
   notes?: string[]
   /** The affected items or the planned steps, one per line. */
   details?: string[]
+  /** The items of `details` as data, if they are changes of a restore. `unlisted` counts the changes that are not in the list. */
+  changes?: { items: { change: 'added' | 'changed' | 'removed'; name: string; reason?: string }[]; unlisted: number }
   /** Identifies the system that would be changed. A confirmation is valid only while this value stays the same. */
   fingerprint?: string
   /** Absent if the driver cannot list the affected items. */

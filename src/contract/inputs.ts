@@ -293,6 +293,20 @@ export const WORKFLOWS = {
     },
     example: { source: 'orders', instance: 'restore-0a1b2c3d4e5f', requestedBy: 'ana' },
   },
+  dropKeptDatabase: {
+    description: 'Drop the old database that a restore in place has kept',
+    get schema() {
+      return z.strictObject({
+        source,
+        database: z.string().min(1, 'use the name that the restore printed, like orders_pre_restore_20260115_120000'),
+        confirm: z.string().optional().describe('drop without a preview: repeat the name of the database'),
+        ...confirmable,
+        credentials,
+        requestedBy: person,
+      })
+    },
+    example: { source: 'orders', database: 'orders_pre_restore_20260115_120000', requestedBy: 'ana' },
+  },
   failover: {
     description: 'Move a failover group to its other site: checks, approval, fence, promotion, DNS, first successful write',
     get schema() {

@@ -427,6 +427,7 @@ export interface WorkflowResults {
   migrate: MigrationResult & RunCompletion
   discardInstance: DiscardResult
   keepInstance: { source: string; instance: string; host?: string } & RunCompletion
+  dropKeptDatabase: { source: string; database: string } & RunCompletion
   failover: FailoverReport & RunCompletion
   failback: FailbackReport & RunCompletion
   rebuildStandby: StandbyReport & RunCompletion

@@ -24,12 +24,11 @@ import { runApiPath, toKebabCase } from './urls.ts'
 import { toHttpProblem } from './errors.ts'
 import { startEventStream } from './live-updates.ts'
 import type { Config } from '../config/schema.ts'
-import type { CollectorOptions } from '../status/collect.ts'
 import type { Overview } from '../status/health.ts'
 import type { RefreshingCache } from '../status/cache.ts'
 import * as responses from './api-responses.ts'
 import { addDownloadRoutes } from './download.ts'
-import type { RepositoryOpener } from '../repository/audit-replication.ts'
+import type { OpenedServices } from '../cli/context.ts'
 import { addOpenApi, describeStream } from './openapi.ts'
 import { ACTOR_FIELDS, startRunAs } from './start-run.ts'
 import { getUpdateBodySchema, updateRunAs } from './update-run.ts'
@@ -38,8 +37,7 @@ import { getUpdateBodySchema, updateRunAs } from './update-run.ts'
 export interface WebContext {
   state: RefreshingCache<Overview>
   config: Config
-  /** `liveConnection` resolves the connection string of a PostgreSQL source. It fails if this process lacks the source's secrets. */
-  services: CollectorOptions['services'] & RepositoryOpener & { liveConnection?(source: string): Promise<string> }
+  services: OpenedServices
   /** Returns the shared Temporal client. Throws TEMPORAL_UNREACHABLE if the connection fails. */
   client(): Promise<Client>
 }

@@ -20,10 +20,11 @@ export const toActor = ({ name, by }: Principal) => ({ actor: name, authenticati
 
 /**
  * The workflows that require the admin role. They delete recovery points, allow their deletion, change who can decrypt them, sign outside
- * data as a backup, or replace live data without a safety backup.
+ * data as a backup, drop a kept database, or replace live data without a safety backup.
  */
 const ADMIN_WORKFLOWS: readonly WorkflowType[] = [
   'deleteRecoveryPoint',
+  'dropKeptDatabase',
   'holdRecoveryPoint',
   'retention',
   'rotateKeys',

@@ -64,7 +64,7 @@ it('previews the tables and rows that would be lost, while a table is locked', a
   const tables = { ...manifest.content?.tables, 'sales.orders': { rows: orders - 7, digest: '' } }
   const older = { ...manifest, content: manifest.content && { ...manifest.content, tables } }
   const facts = await live.preview(older).finally(() => other.end())
-  const { loss, details, atRisk } = describeRestorePreview({ manifest, options: {}, safetyBackup: true, ...facts })
+  const { loss, details, changes, atRisk } = describeRestorePreview({ manifest, options: {}, safetyBackup: true, ...facts })
   expect(loss.slice(0, 3)).toEqual([
     expect.stringContaining('All changes to the live data'),
     '1 table that the backup does not contain, with about 30 rows.',
@@ -73,6 +73,7 @@ it('previews the tables and rows that would be lost, while a table is locked', a
   expect(details?.[0]).toBe('- public."New, one"  (about 30 rows now, not in the backup)')
   expect(details).toContainEqual(expect.stringMatching(/^~ sales.lines {2}\(about 0 rows now, [1-9]\d* in the backup/))
   expect(details).toContain('+ public.empty  (0 rows in the backup)')
+  expect(changes?.items[0]).toMatchObject({ change: 'removed', name: 'public."New, one"' })
   expect(atRisk).toMatchObject({ removed: 1 })
 })
 

@@ -62,7 +62,7 @@ it('the main pages pass the accessibility checks at phone size, in light and dar
 it('the list of runs filters by outcome, type and source, and the audit log shows the same runs', async () => {
   const read = async (path: string) => (await fetch(`${page.url}${path}`, { headers: { authorization: `Bearer ${tokens.vi}` } })).text()
   const listRuns = async (query: string) =>
-    [...(await read(`/runs?${query}`)).matchAll(/<a href="\/runs\/[^>]+>([^<]+)/g)].map(([, name]) => name)
+    [...(await read(`/runs?${query}`)).matchAll(/"Run"><a href="\/runs\/[^>]+>([^<]+)/g)].map(([, name]) => name)
   await api('/api/v1/admin/verify-restore', { body: { source: 'shop', recoveryPoint: '20200101_000000_manual' } })
   await expect.poll(() => listRuns('outcome=failed'), { timeout: 60_000 }).toEqual(['Verification of shop'])
   expect(await listRuns('outcome=problem&source=shop')).toEqual(['Verification of shop'])

@@ -157,6 +157,12 @@ function recoveries(): Scenario[] {
       input: { ...source, instance: 'pitr-1', tables: ['t'], requestedBy: 'ana' },
       fakes: sourceFakes(),
     },
+    {
+      name: 'dropKeptDatabase',
+      type: 'dropKeptDatabase',
+      input: { ...source, database: 'old', confirm: 'old', requestedBy: 'ana' },
+      fakes: sourceFakes(),
+    },
     { name: 'keepInstance', type: 'keepInstance', input: { ...source, instance: 'pitr-1', requestedBy: 'ana' }, fakes: sourceFakes() },
     { name: 'listInstances', type: 'listInstances', input: { queues: ['holdfast-data'] }, fakes: sourceFakes() },
     {

@@ -14,6 +14,7 @@ import type { ReplicationActivities } from '../../activities/replicas/replicate.
 import type { ApplicationActivities } from '../../activities/restore/applications.ts'
 import type { CopyBackActivities } from '../../activities/restore/copy-back.ts'
 import type { InstanceActivities } from '../../activities/restore/instances.ts'
+import type { KeptDatabaseActivities } from '../../activities/restore/kept-databases.ts'
 import type { MigrateActivities } from '../../activities/restore/migrate.ts'
 import type { PitrActivities } from '../../activities/restore/point-in-time.ts'
 import type { RestoreActivities } from '../../activities/restore/restore.ts'
@@ -41,6 +42,7 @@ type DataActivities = ApplicationActivities &
   CopyBackActivities &
   ImportActivities &
   InstanceActivities &
+  KeptDatabaseActivities &
   KeyActivities &
   MigrateActivities &
   PitrActivities &

@@ -30,12 +30,15 @@ export async function runDoctor(context: CommandContext, only: readonly string[]
   const unknown = only.find((area) => !DOCTOR_AREAS.includes(area as DoctorArea))
   const next = `choose from ${DOCTOR_AREAS.join(', ')}`
   if (unknown) throw errors.inputInvalid(`holdfast doctor has no area "${unknown}"`, { object: unknown, next })
-  return withServices(context, async (services, config) => {
-    const results = DOCTOR_AREAS.filter((area) => only.includes(area)).map(async (area) => {
-      const recorder = createDoctorRecorder(area)
-      await recorder.guard(area, 'checks', () => AREA_CHECKS[area](config, recorder, services))
-      return recorder.all
-    })
-    return (await Promise.all(results)).flat()
+  return withServices(context, (services, config) => runChecks(services, config, only))
+}
+
+/** Like {@link runDoctor}, with services that are already open. */
+export async function runChecks(services: OpenedServices, config: Config, only: readonly string[] = DOCTOR_AREAS): Promise<DoctorCheck[]> {
+  const results = DOCTOR_AREAS.filter((area) => only.includes(area)).map(async (area) => {
+    const recorder = createDoctorRecorder(area)
+    await recorder.guard(area, 'checks', () => AREA_CHECKS[area](config, recorder, services))
+    return recorder.all
   })
+  return (await Promise.all(results)).flat()
 }

@@ -41,6 +41,7 @@ const text = z.string().optional().catch(undefined)
 const reportSchema = z
   .object({
     id: text,
+    database: text,
     recoveryPoint: text,
     held: z.boolean().optional().catch(undefined),
     requestedBy: text,
@@ -62,6 +63,7 @@ function renderRow({ writer, number, record, problem }: AuditEntry): string[] {
   const {
     recoveryPoint,
     id = recoveryPoint,
+    database,
     held,
     requestedBy,
     authentication,
@@ -71,7 +73,7 @@ function renderRow({ writer, number, record, problem }: AuditEntry): string[] {
     actions,
   } = reportSchema.parse(record.report)
   const hold = held !== undefined && (held ? 'held' : 'released')
-  const details = [id, hold, reason, message, problem && `Warning: ${problem}`].filter(Boolean).join(' · ')
+  const details = [id ?? database, hold, reason, message, problem && `Warning: ${problem}`].filter(Boolean).join(' · ')
   const time = new Date(at).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'medium' })
   const requester = requestedBy
     ? html`${formatName(requestedBy, authentication)}`

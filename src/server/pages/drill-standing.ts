@@ -1,8 +1,10 @@
 /** The table of the configured drills on the start page. */
 import { html } from 'ghtml'
+import { type DrillScope, formatDrillName } from '../../contract/drills.ts'
 import { describeDrillState, type DrillState, type DrillStatus } from '../../status/drills.ts'
 import { reportPagePath } from '../urls.ts'
-import { badge, panel, renderTable, type Tone } from './components.ts'
+import { actionBar, badge, panel, renderTable, type Tone } from './components.ts'
+import { type FormContext, formDialog, inputField, startForm } from './forms.ts'
 
 const STATE_BADGES: Record<DrillState, readonly [Tone, label: string]> = {
   passed: ['good', 'Passed'],
@@ -13,8 +15,23 @@ const STATE_BADGES: Record<DrillState, readonly [Tone, label: string]> = {
   unknown: ['neutral', 'Unknown'],
 }
 
+const EFFECTS: Record<DrillScope, string> = {
+  restore: 'Restores a backup to a temporary instance or database, and checks it. Production does not change.',
+  rehearsal: 'Fails a scratch copy over and back. Production does not change.',
+  failover: 'Fails PRODUCTION over to the other site, and back. Clients are disconnected at each switch.',
+  tabletop: 'Asks the participants the questions of the scenario. They reply with holdfast drill answer.',
+}
+
+/** Renders the button that starts a configured drill or, without `drill`, a drill of this scope and target. */
+export function drillDialog({ drill, scope, target }: { drill?: string; scope: DrillScope; target: string }, context: FormContext): string {
+  const isLive = scope === 'failover'
+  const reason = inputField('reason', 'Reason', { required: isLive })
+  const form = startForm(context, 'drill', 'Start the drill', drill ? { drill } : { scope, target }, reason, isLive ? 'danger' : 'primary')
+  return formDialog(`drill-${drill ?? target}`, 'Run a drill', formatDrillName({ drill, scope, target }), EFFECTS[scope], form)
+}
+
 /** Renders nothing if no drill is configured. `now` is in epoch milliseconds. */
-export function drillStandingPanel(drills: readonly DrillStatus[], now: number): string {
+export function drillStandingPanel(drills: readonly DrillStatus[], now: number, context: FormContext): string {
   const rows = drills.map((status) => {
     const { drill, scope, target, state, last } = status
     const description = describeDrillState(status, now)
@@ -22,7 +39,8 @@ export function drillStandingPanel(drills: readonly DrillStatus[], now: number):
       html`<b>${drill}</b><small class="quiet">${scope} of ${target}</small>`,
       badge(...STATE_BADGES[state]),
       last ? html`<a href="${reportPagePath(last.runId)}">${description}</a>` : html`${description}`,
+      actionBar(drillDialog(status, context)),
     ]
   })
-  return rows.length === 0 ? '' : panel('Drills', renderTable('Drills', ['Drill', 'State', 'Last result'], rows))
+  return rows.length === 0 ? '' : panel('Drills', renderTable('Drills', ['Drill', 'State', 'Last result', 'Actions'], rows))
 }

@@ -29,8 +29,17 @@ export function startForm(
   style: ButtonStyle = 'primary',
 ): string {
   if (!hasRole(person, roleToStart(type))) return ''
-  return html`<form method="post" action="/start/${toKebabCase(type)}">!${hiddenInputs({ ...input, once })}!${fields}<button class="${style}">${button}</button></form>`
+  return postForm(`/start/${toKebabCase(type)}`, button, { ...input, once }, fields, style)
 }
+
+/** Renders a form with one button. `input` becomes hidden fields, and `fields` is the HTML of the visible ones. */
+export const postForm = (path: string, button: string, input: Record<string, string>, fields = '', style: ButtonStyle = 'second'): string =>
+  html`<form method="post" action="${path}">!${hiddenInputs(input)}!${fields}<button class="${style}">${button}</button></form>`
+
+/** Renders a button that shows `form` in a popover, which needs no JavaScript. Renders nothing if `form` is empty. */
+export const formDialog = (id: string, button: string, title: string, effect: string, form: string): string =>
+  form &&
+  html`<button class="second" popovertarget="${id}">${button}</button><div class="dialog" id="${id}" popover><h3>${title}</h3><p>${effect}</p>!${form}</div>`
 
 export interface UpdateButton {
   update: UpdateName
@@ -52,7 +61,7 @@ export function updateForm({ person }: Pick<FormContext, 'person'>, run: string,
 }
 
 export interface FieldOptions {
-  type?: 'text' | 'password' | 'datetime-local' | 'search'
+  type?: 'text' | 'password' | 'date' | 'datetime-local' | 'search'
   value?: string
   placeholder?: string
   required?: boolean

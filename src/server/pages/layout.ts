@@ -15,6 +15,7 @@ const SECTIONS = {
   instances: { path: '/instances', label: 'Restored instances', icon: 'M9 9h11v11H9zM5 15H4V4h11v1' },
   repositories: { path: '/repositories', label: 'Repositories', icon: 'M3 4h18v5H3zM5 9v11h14V9M10 13h4' },
   audit: { path: '/audit', label: 'Audit log', icon: 'M5 3h14v18H5zM9 8h6M9 12h6M9 16h3' },
+  diagnostics: { path: '/diagnostics', label: 'Diagnostics', icon: 'M3 12h4l3-8 4 16 3-8h4' },
 }
 
 export interface PageOptions {

@@ -91,7 +91,7 @@ function overviewPage(data: OverviewPageData, context: FormContext): string {
 !${health === 'recoverable' ? '' : steps}!${localBackupAdvisory(data.withoutRemoteCopy)}!${sandboxAdvisory(overview.queues)}
 !${renderSources(data, newSources, context)}!${health === 'recoverable' ? steps : ''}
 !${groups.length === 0 ? '' : html`<h2>Failover groups</h2>!${groups.map(groupCard)}`}
-!${siteLossPanel([...data.cards, ...data.rows])}!${drillStandingPanel(overview.drills, Date.parse(at))}!${renderRuns(overview)}`
+!${siteLossPanel([...data.cards, ...data.rows])}!${drillStandingPanel(overview.drills, Date.parse(at), context)}!${renderRuns(overview)}`
   return renderPage({ section: 'sources', title, at, person: context.person, events: getEventsUrl(overview) }, main)
 }
 

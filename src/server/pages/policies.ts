@@ -1,9 +1,12 @@
-/** Describes the schedules and retention rules of a source in words. */
-import type { Client } from '@temporalio/client'
+/** Describes the schedules and retention rules of a source in words, and pauses and resumes its schedules. */
+import type { Client, ScheduleDescription } from '@temporalio/client'
+import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
+import { z } from 'zod'
 import { listSourceRepositories } from '../../config/lookup.ts'
 import { resolveRetentionRules } from '../../config/merge-retention-settings.ts'
 import type { Config, SourceConfig } from '../../config/schema.ts'
+import { errors } from '../../core/errors.ts'
 import { formatDuration, formatList, parseDurationSeconds, plural } from '../../core/format.ts'
 import type { PointKind } from '../../core/ids.ts'
 import { type KeepRules, SAFETY_BACKUP_DAYS } from '../../core/retention-policy.ts'
@@ -11,34 +14,72 @@ import type { Calendar } from '../../core/schedule-calendar.ts'
 import { listScheduledSources } from '../../status/schedule-health.ts'
 import { runName } from '../../temporal/runs/format.ts'
 import { type DesiredSchedule, ignoreMissingSchedule, planSchedules } from '../../temporal/schedules.ts'
-import { badge, bulletList, emptyState, panel, renderTable, renderTime } from './components.ts'
+import type { WebContext } from '../api.ts'
+import { hasRole, type Principal } from '../roles.ts'
+import { sourcePagePath } from '../urls.ts'
+import { actionBar, badge, bulletList, emptyState, panel, renderTable, renderTime } from './components.ts'
+import { formDialog, inputField, postForm } from './forms.ts'
+import { parseQuery } from './lists.ts'
 import { KIND_LABELS } from './recovery-points.ts'
 
 const TIMEOUT_MS = 3_000
 
-/** Renders the configured schedules of a source. Asks Temporal for their next runs, unless `connect` is undefined. */
-export async function schedulesPanel(config: Config, source: string, connect?: () => Promise<Client>): Promise<string> {
-  const schedules = planSchedules(config).filter((schedule) => listScheduledSources(config, schedule).includes(source))
-  if (schedules.length === 0)
-    return panel('Schedules', emptyState('Nothing is scheduled', html`Add <code>schedules</code> to this source in holdfast.yaml.`))
-  const rows = schedules.map(async (schedule) => [
-    html`<b>${describeTask(schedule)}</b>`,
-    html`${describeCalendar(schedule.calendar, schedule.timezone)}`,
-    // The health of the source already reports an unreachable Temporal server.
-    (await connect?.()
-      .then((client) => renderNextRun(client, schedule.id))
-      .catch(() => undefined)) ?? 'unknown',
-  ])
-  return panel('Schedules', renderTable('Schedules', ['Task', 'When', 'Next run'], await Promise.all(rows)))
+const listSourceSchedules = (config: Config, source: string): DesiredSchedule[] =>
+  planSchedules(config).filter((schedule) => listScheduledSources(config, schedule).includes(source))
+
+/** Registers the forms that pause and resume a schedule of a source. The note of the Temporal schedule records the user and the reason. */
+export function addScheduleRoutes(server: FastifyInstance, { client, config, state }: WebContext): void {
+  const fields = z.object({ schedule: z.string(), reason: z.string().max(500).default('no reason given') })
+  for (const action of ['pause', 'resume'])
+    server.post<{ Params: { source: string } }>(`/sources/:source/${action}`, { config: { role: 'operator' } }, async (request, reply) => {
+      const { params, body, person } = request
+      const { schedule: id, reason } = parseQuery(fields, body ?? {})
+      if (!listSourceSchedules(config, params.source).some((schedule) => schedule.id === id))
+        throw errors.notFound(`${params.source} has no schedule ${id}`, { object: id, next: 'choose one on the page of the source' })
+      const handle = (await client()).schedule.getHandle(id)
+      await (action === 'pause' ? handle.pause(`Paused by ${person.name}: ${reason}`) : handle.unpause(`Resumed by ${person.name}`))
+      state.expire(Date.now())
+      return reply.redirect(sourcePagePath(params.source), 303)
+    })
 }
 
-async function renderNextRun(client: Client, id: string): Promise<string | undefined> {
-  const found = await client.withDeadline(Date.now() + TIMEOUT_MS, () =>
-    client.schedule.getHandle(id).describe().catch(ignoreMissingSchedule),
-  )
-  if (!found) return badge('warn', 'Not applied')
-  const [next] = found.info.nextActionTimes
-  return found.state.paused ? badge('warn', 'Paused') : next && renderTime(next.toISOString())
+/** Renders the configured schedules of a source. Asks Temporal for their next runs, unless `connect` is undefined. */
+export async function schedulesPanel(config: Config, source: string, person: Principal, connect?: () => Promise<Client>): Promise<string> {
+  const schedules = listSourceSchedules(config, source)
+  if (schedules.length === 0)
+    return panel('Schedules', emptyState('Nothing is scheduled', html`Add <code>schedules</code> to this source in holdfast.yaml.`))
+  const rows = schedules.map(async (schedule) => {
+    // The health of the source already reports an unreachable Temporal server.
+    const found = await connect?.()
+      .then((client) => describeSchedule(client, schedule.id))
+      .catch(() => undefined)
+    return [
+      html`<b>${describeTask(schedule)}</b>`,
+      html`${describeCalendar(schedule.calendar, schedule.timezone)}`,
+      renderNextRun(found),
+      actionBar(typeof found === 'object' && hasRole(person, 'operator') ? renderPauseForm(source, schedule, found.state.paused) : ''),
+    ]
+  })
+  return panel('Schedules', renderTable('Schedules', ['Task', 'When', 'Next run', 'Actions'], await Promise.all(rows)))
+}
+
+const describeSchedule = async (client: Client, id: string): Promise<ScheduleDescription | 'missing'> =>
+  (await client.withDeadline(Date.now() + TIMEOUT_MS, () => client.schedule.getHandle(id).describe().catch(ignoreMissingSchedule))) ??
+  'missing'
+
+function renderNextRun(found: ScheduleDescription | 'missing' | undefined): string {
+  if (found === 'missing') return badge('warn', 'Not applied')
+  if (found?.state.paused) return html`!${badge('warn', 'Paused')} <small class="quiet">${found.state.note}</small>`
+  const next = found?.info.nextActionTimes[0]
+  return next ? renderTime(next.toISOString()) : 'unknown'
+}
+
+function renderPauseForm(source: string, schedule: DesiredSchedule, isPaused: boolean): string {
+  const [path, input] = [sourcePagePath(source), { schedule: schedule.id }]
+  if (isPaused) return postForm(`${path}/resume`, 'Resume', input)
+  const form = postForm(`${path}/pause`, 'Pause the schedule', input, inputField('reason', 'Reason', { required: true }), 'primary')
+  const effect = 'The schedule starts no runs until you resume it, and the status reports the pause. A run in progress continues.'
+  return formDialog(schedule.id, 'Pause', `Pause: ${describeTask(schedule)}`, effect, form)
 }
 
 function describeTask({ workflowType: type, input: { kind, depth, to, set } }: DesiredSchedule): string {

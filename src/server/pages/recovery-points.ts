@@ -12,7 +12,7 @@ import { hasRole, roleToStart } from '../roles.ts'
 import { sourcePagePath } from '../urls.ts'
 import { toLocalDay } from './calendar.ts'
 import { actionBar, badge, emptyState, linkButton, panel, renderTable, renderTime } from './components.ts'
-import { type FormContext, inputField, startForm } from './forms.ts'
+import { type FormContext, formDialog, inputField, startForm } from './forms.ts'
 import { pageNumber, paginate, withQuery } from './lists.ts'
 
 const PAGE_SIZE = 10
@@ -107,13 +107,12 @@ const HOLD_ACTIONS = {
   },
 }
 
-/** Renders a button that asks for the reason of a hold or release. A popover needs no JavaScript. */
+/** Renders a button that asks for the reason of a hold or release. */
 function renderHoldDialog({ source, id, held }: LocatedPoint, { shrink }: SourceOverview, context: FormContext): string {
   const { label, input, effect } = HOLD_ACTIONS[shrink?.heldId === id ? 'acceptShrink' : held ? 'release' : 'hold']
   const reason = inputField('reason', 'Reason', { required: true })
   const form = startForm(context, 'holdRecoveryPoint', `${label} the recovery point`, { source, recoveryPoint: id, ...input }, reason)
-  if (form === '') return ''
-  return html`<button popovertarget="hold-${id}">${label}</button><div class="dialog" id="hold-${id}" popover><h3>${label} ${id}</h3><p>${effect}</p>!${form}</div>`
+  return formDialog(`hold-${id}`, label, `${label} ${id}`, effect, form)
 }
 
 /** Renders the size and duration of the newest backups, with one series per kind. assets/plots.js draws the element `holdfast-plot`. */

@@ -23,8 +23,7 @@ const LIVE_TABLES_SQL = `select oid::regclass::text from pg_class where relkind 
 /** Reads the tables of a recovery point from its manifest, and their existence from the live catalog. Locks no table, and never throws. */
 export async function readTableChoices({ services, config }: WebContext, point: { source: string; id: string }): Promise<TableChoices> {
   const listLiveTables = async () => {
-    const connection = await services.liveConnection?.(point.source)
-    if (connection === undefined) return undefined
+    const connection = await services.liveConnection(point.source)
     return withClient(connection, { signal: AbortSignal.timeout(LIVE_TIMEOUT_MS) }, (live) => queryColumn(live, LIVE_TABLES_SQL))
   }
   const [opened, liveTables] = await Promise.all([

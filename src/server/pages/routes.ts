@@ -10,8 +10,11 @@ import { startRunAs } from '../start-run.ts'
 import { updateRunAs } from '../update-run.ts'
 import { addEventsRoute } from '../live-updates.ts'
 import { addAuditPage } from './audit.ts'
+import { addDiagnosticsPage } from './diagnostics.ts'
 import { addGroupPages } from './failover-group.ts'
 import { addInstancesPage } from './instances.ts'
+import { addKeptDatabasesPage } from './kept-databases.ts'
+import { addScheduleRoutes } from './policies.ts'
 import { addOverviewPage } from './overview.ts'
 import { addReportPages } from './reports.ts'
 import { addRepositoriesPage } from './repositories.ts'
@@ -26,6 +29,8 @@ export function addPageRoutes(server: FastifyInstance, context: WebContext): voi
   addOverviewPage(server, context)
   addSourcePage(server, context)
   addRestorePage(server, context)
+  addKeptDatabasesPage(server, context)
+  addScheduleRoutes(server, context)
   addGroupPages(server, context)
   addRunsPage(server, context)
   addRunPage(server, context)
@@ -33,6 +38,7 @@ export function addPageRoutes(server: FastifyInstance, context: WebContext): voi
   addRepositoriesPage(server, context)
   addReportPages(server, context)
   addAuditPage(server, context)
+  addDiagnosticsPage(server, context)
   server.setNotFoundHandler(async ({ url }) => {
     throw errors.notFound(`There is no page ${url}`, { object: url, next: 'choose one on the start page' })
   })
@@ -93,7 +99,7 @@ export function parseFormInput(fields: FormFields): Record<string, unknown> {
 }
 
 /** Free-text fields, which are never parsed as JSON, booleans or times. */
-const FREE_TEXT_FIELDS = ['reason', 'description']
+const FREE_TEXT_FIELDS = ['reason', 'description', 'database']
 const LIST_ITEM = /(?:"[^"]*"|[^,])+/g
 const LOCAL_TIME = /^\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d)?$/
 

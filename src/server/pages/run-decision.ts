@@ -7,14 +7,14 @@ import type { RunDescription } from '../../temporal/runs/describe.ts'
 import { listDecisionFacts } from '../../temporal/runs/format-decision.ts'
 import { hasRole, roleToStart, type UpdateName } from '../roles.ts'
 import { runPagePath } from '../urls.ts'
-import { notice, paragraphs } from './components.ts'
+import { badge, bulletList, figureList, notice, panel, paragraphs, renderTable } from './components.ts'
 import { type FormContext, inputField, type UpdateButton, updateForm } from './forms.ts'
 
 /** Renders the pending decision of a run, or an empty string if there is none. */
 export function renderDecision({ workflowId, type, view }: RunDescription, context: FormContext): string {
   if (view?.decision?.kind === 'confirmation')
     return notice('warn', 'Confirmation required', [
-      renderRequest(view.decision),
+      renderConfirmation(view.decision),
       renderConfirmForm(workflowId, type as WorkflowType, view.decision, context),
     ])
   return view?.decision || view?.awaiting ? renderOperatorDecision(workflowId, view, context) : ''
@@ -25,15 +25,39 @@ function renderRequest(decision: PendingDecision): string {
   const row = (label: string, value: string) => html`<dt>${label}</dt><dd>!${value}</dd>`
   const rows = [
     ...listDecisionFacts(decision).map(([label, lines]) => row(label, paragraphs(lines))),
-    details.length > 0 ? row(decision.kind === 'approval' ? 'Plan' : 'Changes', paragraphs(details)) : '',
+    details.length > 0 ? row('Plan', paragraphs(details)) : '',
     fingerprint ? row('Fingerprint', html`<code>${fingerprint}</code>`) : '',
     notes.length > 0 ? row('Notes', paragraphs(notes)) : '',
   ]
   return html`!${decision.notice && html`<p class="problem">${decision.notice}</p>`}<h3>${action}</h3><dl class="request">!${rows}</dl>`
 }
 
+const CHANGE_BADGES = { removed: badge('bad', 'Removed'), changed: badge('warn', 'Overwritten'), added: badge('good', 'Added') }
+
+/** Renders one sentence, the table of changes, and then the consequences as lists. */
+function renderConfirmation(decision: PendingDecision): string {
+  const { action, changes, details = [], notes = [], loss, fingerprint } = decision.preview
+  const rows = changes?.items.map(({ change, name, reason }) => [html`${name}`, CHANGE_BADGES[change], html`${reason}`]) ?? []
+  if (changes?.unlisted) rows.push([html`<span class="quiet">and ${changes.unlisted} more</span>`, '', ''])
+  const table = rows.length > 0 ? renderTable('Changes', ['Item', 'Change', 'Details'], rows) : details[0] && bulletList(details)
+  const facts = listDecisionFacts(decision)
+  const figures = facts.filter(([, lines]) => lines !== loss).map(([label, lines]) => [label, html`${lines}`] as const)
+  if (fingerprint) figures.push(['Fingerprint', html`<code>${fingerprint}</code>`])
+  const lossSection = html`<div><h3>${facts.find(([, lines]) => lines === loss)?.[0]}</h3>!${bulletList(loss)}</div>`
+  const noteSection = notes[0] && html`<div><h3>Before you confirm</h3><ul>!${notes.map(renderNote)}</ul></div>`
+  return html`!${decision.notice && html`<p class="problem">${decision.notice}</p>`}<p class="action"><b>${action}.</b></p>
+!${table && panel(undefined, table)}<div class="columns">!${lossSection}!${noteSection}</div>!${figureList(figures)}`
+}
+
+/** Renders a note. In `Confirm only if … (effect; effect).`, the effects become a list. An effect may have parentheses of its own. */
+function renderNote(note: string): string {
+  const [, condition, effects] = /^(Confirm only if [^(]+) \((.+)\)\.$/s.exec(note) ?? []
+  return effects ? html`<li>${condition}:!${bulletList(effects.split(/; (?![^()]*\))/))}</li>` : html`<li>${note}</li>`
+}
+
 const CONFIRM_BUTTONS: Partial<Record<WorkflowType, string>> = {
   deleteRecoveryPoint: 'Yes, delete it',
+  dropKeptDatabase: 'Yes, drop it',
   copyBack: 'Yes, copy it back',
   recoverSite: 'Yes, replace them',
 }

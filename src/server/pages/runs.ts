@@ -20,6 +20,7 @@ import { filterForm, nameSchema, pageNumber, pager, parseQuery, withQuery } from
 
 const PAGE_SIZE = 25
 const MAX_RUNS_IN_PANEL = 8
+const MAX_VISIBLE_CHILDREN = 6
 type Outcome = RunListing['outcome']
 const statusIn = (...statuses: string[]) => statuses.map((status) => `ExecutionStatus = '${status}'`).join(' OR ')
 const FAILED = `${statusIn('Failed', 'TimedOut')} OR ${SEARCH_ATTRIBUTES.outcome.name} = 'failed'`
@@ -50,7 +51,7 @@ export function addRunsPage(server: FastifyInstance, { client, config, state }: 
   server.get('/runs', async ({ query, person }, reply) => {
     const { page, ...filter } = parseQuery(filterSchema.extend({ page: pageNumber }), query)
     const start = (page - 1) * PAGE_SIZE
-    const [overview, found] = await Promise.all([state.read(), findRuns(await client(), filter, start + PAGE_SIZE + 1)])
+    const [overview, found] = await Promise.all([state.read(), findRuns(await client(), filter, start + 2 * PAGE_SIZE)])
     const runs = found.slice(start, start + PAGE_SIZE)
     const links = {
       newer: page > 1 && withQuery('/runs', { ...filter, page: page - 1 }),
@@ -63,15 +64,22 @@ export function addRunsPage(server: FastifyInstance, { client, config, state }: 
   })
 }
 
-/** Returns up to `limit` runs in Temporal's order: unfinished runs first. Frequent housekeeping runs appear only if `type` selects them. */
-function findRuns(client: Client, { outcome, type, source }: RunFilter, limit: number): Promise<RunListing[]> {
+/**
+ * Returns at least `count` groups, if they exist, in Temporal's order: unfinished runs first. Children end before their parent and follow
+ * it, so the last groups may be incomplete. Frequent housekeeping runs appear only if `type` selects them.
+ */
+async function findRuns(client: Client, { outcome, type, source }: RunFilter, count: number): Promise<RunGroup[]> {
   const conditions = [
     typesQuery(type ? [type] : VISIBLE_TYPES.filter((name) => !FREQUENT_TYPES.includes(name))),
     source && `(${SEARCH_ATTRIBUTES.source.name} = '${source}' OR ${SEARCH_ATTRIBUTES.group.name} = '${source}')`,
     outcome && `(${OUTCOME_QUERIES[outcome]})`,
   ]
   const outcomes = outcome === 'problem' ? ['failed', 'degraded'] : outcome && [outcome]
-  return listRuns(client, conditions.filter(Boolean).join(' AND '), limit, outcomes)
+  for (let limit = count * 4; ; limit *= 2) {
+    const runs = await listRuns(client, conditions.filter(Boolean).join(' AND '), limit, outcomes)
+    const groups = groupRuns(runs)
+    if (runs.length < limit || groups.length >= count) return groups
+  }
 }
 
 function renderFilter(filter: RunFilter, { sources, sets, failoverGroups }: Config): string {
@@ -93,7 +101,7 @@ function renderFilter(filter: RunFilter, { sources, sets, failoverGroups }: Conf
 export function runsPanel(title: string, runs: readonly RunListing[], now: number, filter: RunFilter = {}): string {
   if (runs.length === 0) return panel(title, emptyState('No recent runs'))
   const showAll = html`<a href="${withQuery('/runs', filter)}">Show all</a>`
-  return html`<div class="runs">!${panel(title, runTable(title, runs.slice(0, MAX_RUNS_IN_PANEL), now), showAll)}</div>`
+  return html`<div class="runs">!${panel(title, runTable(title, groupRuns(runs).slice(0, MAX_RUNS_IN_PANEL), now), showAll)}</div>`
 }
 
 /** Renders the latest runs of a source or failover group. */
@@ -102,12 +110,42 @@ export function latestRunsPanel({ runs, at }: Overview, name: string): string {
   return runsPanel('Latest runs', own, Date.parse(at), { source: name })
 }
 
-function runTable(label: string, runs: readonly RunListing[], now: number): string {
-  const rows = runs.map(({ workflowId, type, subject, isInPlace, startedAt, endedAt, outcome }) => [
-    html`<a href="${runPagePath(workflowId)}">${runName({ type, subject, isInPlace, workflowId })}</a>`,
-    badge(...OUTCOME_BADGES[outcome]),
-    renderTime(startedAt),
-    formatTimeSpan(startedAt, endedAt ?? now),
+/** A run with the runs that it started, directly or indirectly, oldest first. */
+type RunGroup = RunListing & { children: RunListing[] }
+
+/**
+ * Moves each run under its outermost ancestor in the list. The ID of a child starts with that of its parent. The times tell runs with the
+ * same ID apart, such as the failovers of a group. A frequent check does not hide the backup that it starts.
+ */
+export function groupRuns(runs: readonly RunListing[]): RunGroup[] {
+  const groups = runs.map((run): RunGroup => ({ ...run, children: [] }))
+  const byId = Map.groupBy(groups, ({ workflowId }) => workflowId)
+  for (const run of groups.toSorted((a, b) => a.startedAt.localeCompare(b.startedAt))) {
+    const ancestors = [...run.workflowId.matchAll(/\//g)].flatMap(({ index }) => byId.get(run.workflowId.slice(0, index)) ?? [])
+    const isParent = ({ type, startedAt, endedAt = run.startedAt }: RunListing) =>
+      !FREQUENT_TYPES.includes(type) && startedAt <= run.startedAt && run.startedAt <= endedAt
+    ancestors.find(isParent)?.children.push(run)
+  }
+  const children = new Set(groups.flatMap(({ children }) => children))
+  return groups.filter((run) => !children.has(run))
+}
+
+/** Renders the children of a run as links. If there are many, those that succeeded are collapsed. */
+function renderChildren({ subject, children }: RunGroup): string {
+  const toLink = ({ workflowId, outcome, ...run }: RunListing) =>
+    html`<span><a href="${runPagePath(workflowId)}">${runName({ ...run, subject: run.subject === subject ? undefined : run.subject })}</a> !${outcome === 'success' ? '' : badge(...OUTCOME_BADGES[outcome])}</span>`
+  const list = (runs: RunListing[]) => (runs.length === 0 ? '' : html`<div class="children">!${runs.map(toLink)}</div>`)
+  if (children.length <= MAX_VISIBLE_CHILDREN) return list(children)
+  const { done = [], other = [] } = Object.groupBy(children, ({ outcome }) => (outcome === 'success' ? 'done' : 'other'))
+  return html`!${list(other)}!${done[0] && html`<details><summary>${done.length} succeeded</summary>!${list(done)}</details>`}`
+}
+
+function runTable(label: string, runs: readonly RunGroup[], now: number): string {
+  const rows = runs.map((run) => [
+    html`<a href="${runPagePath(run.workflowId)}">${runName(run)}</a>!${renderChildren(run)}`,
+    badge(...OUTCOME_BADGES[run.outcome]),
+    renderTime(run.startedAt),
+    formatTimeSpan(run.startedAt, run.endedAt ?? now),
   ])
   return renderTable(label, ['Run', 'Outcome', 'Started', 'Duration'], rows)
 }

@@ -18,6 +18,7 @@ import { getEventsUrl } from '../live-updates.ts'
 import { sourcePagePath } from '../urls.ts'
 import { dayCalendar, toLocalDay } from './calendar.ts'
 import { commandSnippet, emptyState, figureList, getHealthTone, healthBadge, linkButton, notice, pageHeading, panel } from './components.ts'
+import { drillDialog } from './drill-standing.ts'
 import { findNewSources, newSourceBadge } from './first-steps.ts'
 import { type FormContext, startForm } from './forms.ts'
 import { listSourceFigures, localBackupAdvisory, renderReasons } from './health.ts'
@@ -67,7 +68,7 @@ export function addSourcePage(server: FastifyInstance, context: WebContext): voi
       addCauses([found], overview),
       readPoints(found),
       findSourcesWithoutRemoteCopy(config),
-      schedulesPanel(config, name, overview.temporal === undefined ? client : undefined),
+      schedulesPanel(config, name, person, overview.temporal === undefined ? client : undefined),
     ])
     const data = { overview, source, config, query, ...listing, hasNoRemoteCopy: withoutRemoteCopy.includes(name), schedules }
     return sendHtml(reply, sourcePage(data, { person, once: overview.at }))
@@ -87,10 +88,11 @@ function sourcePage(data: SourcePageData, context: FormContext): string {
     description: html`${driver}${problem ? '' : `, ${plural(points.length, 'recovery point')}`}`,
     actions: renderActions(source, context),
   })
+  const keptDatabases = html`<p class="quiet"><a href="${sourcePagePath(name)}/kept-databases">Databases that restores in place have kept</a></p>`
   const unreadable = problem && panel('Recovery points', emptyState('The recovery points cannot be read', html`${problem}`))
   const main = html`!${heading}!${reasons.length === 0 ? '' : notice(tone, undefined, renderReasons(reasons, context))}
 !${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
-!${panel(undefined, [figureList(listSourceFigures(source, now)), renderLocations(source, config)])}
+!${panel(undefined, [figureList(listSourceFigures(source, now)), renderLocations(source, config), driver === 'postgres-logical' ? keptDatabases : ''])}
 !${unreadable ?? pointsPanel(source, points, data.query, context)}!${omissionsPanel(data.omissions)}
 !${pointPlots(points)}!${points.length === 0 ? '' : calendarPanel(source, points, now)}
 <div class="columns">!${data.schedules}!${settings && retentionPanel(settings)}</div>
@@ -105,7 +107,11 @@ function renderActions({ source, newest, reasons }: SourceOverview, context: For
   if (backUp === '') return [`holdfast backup ${source}`, `holdfast restore ${source}`].map(commandSnippet)
   const restore = newest === undefined ? '' : linkButton('Restore', `${sourcePagePath(source)}/restore`, 'primary')
   // Omit the backup button if the first reason already shows it.
-  return [reasons[0]?.remedy?.type === 'backup' ? '' : backUp, restore]
+  return [
+    restore && drillDialog({ scope: 'restore', target: source }, context),
+    reasons[0]?.remedy?.type === 'backup' ? '' : backUp,
+    restore,
+  ]
 }
 
 function renderLocations({ source, repositories = [] }: SourceOverview, config: Config): string {

@@ -53,6 +53,7 @@ const SETS = [
 export const EXEMPT_WORKFLOWS: Readonly<Record<string, string>> = {
   backupWhenDue: 'only decides whether to start the backup workflow',
   drill: 'changes data only through its child workflows, or on scratch servers',
+  dropKeptDatabase: 'runs one DROP DATABASE, and a retry accepts that the database is gone',
   keepInstance: 'replaces one file atomically',
   listInstances: 'changes nothing',
   readWindows: 'changes nothing',

@@ -127,8 +127,8 @@ describe('the page of a source', () => {
 
 it('pages through the runs, and refuses a filter that could change the Temporal query', async () => {
   const get = await open(typical)
-  const countRuns = async (url: string) => findAll(await get(url), /href="(\/runs\/)/g).length
-  expect([await countRuns('/runs'), await countRuns('/runs?page=2')]).toEqual([25, typical.runs.length - 25])
+  const countRuns = async (url: string) => findAll(await get(url), /"Run"><a href="(\/runs\/)/g).length
+  expect([await countRuns('/runs'), await countRuns('/runs?page=2')]).toEqual([25, typical.runs.length - 3 - 25])
   expect(await get('/runs?outcome=success')).toContain('href="/runs?outcome=success&page=2">Older')
   expect(await get("/runs?source=a'b")).toContain('invalid parameter: source')
 })
