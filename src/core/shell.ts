@@ -63,6 +63,9 @@ export function formatInPlaceCommand(request: InPlaceCommandOptions): string {
 export const formatCopyBackCommand = (source: string, instance: string, tables: readonly string[], ...flags: string[]): string =>
   ['holdfast instance copy-back', source, instance, ...tables.map((name) => `--table ${quoteShellArg(name)}`), ...flags].join(' ')
 
+/** Describes the roles that can restore a PostgreSQL database in place. */
+export const RESTORE_ROLE = 'a superuser, or an owner of the database with CREATEDB'
+
 /** Returns the advice for a restore whose PostgreSQL role lacks privileges. `role` describes a sufficient role, like `a superuser`. */
 export const formatRestoreLoginHint = (role: string, source = 'SOURCE'): string =>
   `set sources.${source}.restore.connection in holdfast.yaml to the login of ${role}, like "user=NAME password='\${file:/path}'". ` +

@@ -4,7 +4,7 @@ import { startPgBouncer } from '../../scripts/toolbox/pgbouncer.ts'
 import { queryRow, withClient } from '../../src/postgres/client.ts'
 import { psqlEnvironment } from '../../src/postgres/session-settings.ts'
 import { contextFor } from '../conformance/driver.ts'
-import { closeLogicalCases, cluster, createDatabase, driverOf, openLogicalCases, roundTrip } from '../support/logical-cases.ts'
+import { closeLogicalCases, cluster, createDatabase, driverOf, inPlaceOf, openLogicalCases, roundTrip } from '../support/logical-cases.ts'
 
 beforeAll(async () => {
   await openLogicalCases()
@@ -46,6 +46,14 @@ it.each(OPTIONS)('backs up through a pool of four in session mode that %s the st
   expect(checks).toContainEqual(expect.objectContaining({ name: 'table public.orders', expected: expect.stringContaining('100 rows') }))
   expect([...warnings, ...checks.filter(({ ok }) => !ok)]).toEqual([])
   expect(await pooler.query(SETTINGS_SQL)).toEqual([DEFAULTS])
+})
+
+it('refuses a restore through a pooler before it changes anything, and names the way around it', async () => {
+  const pooler = await startPooler({ pool_mode: 'session' })
+  await expect(inPlaceOf(driverOf({}, pooler.connection())).fingerprint()).rejects.toMatchObject({
+    code: 'SOURCE_UNFIT',
+    next: expect.stringContaining('--server NAME --into shop'),
+  })
 })
 
 const SHARING: [string, Record<string, string>][] = [

@@ -20,7 +20,10 @@ async function createOwnDatabase(name: string, sql: string): Promise<void> {
   await cluster.query(sql, name)
 }
 
-describe.each([['15', undefined], ['18', 18]] as const)('on PostgreSQL %s', (_, version) => {
+describe.each([
+  ['15', undefined],
+  ['18', 18],
+] as const)('on PostgreSQL %s', (_, version) => {
   beforeAll(async () => {
     await openLogicalCases({ version })
     await cluster.query(`${OWNED_ROLES_SQL}; create role admin login createdb createrole in role app, "Étl";

@@ -91,7 +91,7 @@ describe('holdfast init', () => {
     expect(await refusal(init('user=app host=elsewhere'))).toMatchObject({ message: expect.stringContaining('its host differs') })
     expect(await isWritten()).toBe(false)
     const done = await answer<{ server: object; restorePasswordFile: string }>(init(url('app', 'secret', 'postgres')))
-    expect(done.server).toMatchObject({ warnings: [expect.stringContaining('app is not a superuser')] })
+    expect(done.server).toMatchObject({ warnings: [expect.stringContaining('app lacks CREATEDB')] })
     await writeFile(done.restorePasswordFile, 'wrong')
     const { checks } = await answer<{ checks: DoctorCheck[] }>(['doctor', '--only', 'servers', '--config', config], 3)
     expect(checks.filter(({ ok }) => !ok).map(({ name }) => name)).toEqual(['restore login', 'restore login'])

@@ -25,7 +25,7 @@ export function addInitCommands(program: CliCommand): void {
     .command('init')
     .description('write a configuration for the databases of a PostgreSQL server')
     .option('--connection <string>', 'server to inspect, as postgres://… (default: PGHOST or a local server)')
-    .option('--restore-connection <string>', "superuser for restores in place and copy-backs, as 'user=… password=…'")
+    .option('--restore-connection <string>', "login for restores in place and copy-backs, as 'user=… password=…'")
     .option('--no-connection', 'write a template, without looking for a server')
     .option('--keys <folder>', 'new folder for the keys (default: "keys" next to the configuration)')
     .handle(runInit)
@@ -82,9 +82,10 @@ async function runInit(context: CommandContext, { keys, connection, restoreConne
 /** Resolves an option that consists of one secret reference, which keeps a password out of the process list and the shell history. */
 const readConnectionOption = async (text: string): Promise<string> => (/^\$\{[^}]*\}$/.test(text) ? resolveSecret(text) : text)
 
-function describeRestoreLogin({ params, restoreLogin, superuser }: DiscoveredServer): string {
+function describeRestoreLogin({ params, restoreLogin, superuser, canCreateDatabases }: DiscoveredServer): string {
   if (restoreLogin) return `Backups log in as ${params['user']}, and restores as ${restoreLogin['user']}`
   if (superuser) return `Backups and restores log in as ${params['user']}, a superuser. Backups need less: see docs/sources.md`
+  if (canCreateDatabases) return `Backups and restores log in as ${params['user']}, which can restore the databases that it owns`
   return `${params['user']} can back up, but not restore in place or copy tables back. For that, fill in restore.connection in the configuration`
 }
 

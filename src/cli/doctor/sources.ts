@@ -13,7 +13,7 @@ import {
 import { applyRestoreLogin } from '../../config/restore-credentials.ts'
 import { resolveSecret } from '../../config/secrets.ts'
 import { createSilentContext } from '../../core/progress.ts'
-import { formatRestoreLoginHint } from '../../core/shell.ts'
+import { formatRestoreLoginHint, RESTORE_ROLE } from '../../core/shell.ts'
 import type { HealthCheckResult } from '../../drivers/job.ts'
 import { type Client, type ConnectionParams, formatConnection, parseConnection, queryRow, withClient } from '../../postgres/client.ts'
 import { resolveParameters } from '../../postgres/connection-parameters.ts'
@@ -186,13 +186,16 @@ export async function checkServers(config: Config, recorder: DoctorRecorder): Pr
   }
 }
 
-/** Tests `restore.connection` before an emergency needs it. A missing superuser is only a hint, because a run can bring its own login. */
+/** Tests `restore.connection` before an emergency needs it. A missing right is only a hint, because a run can bring its own login. */
 async function checkRestoreLogin({ access }: Config, name: string, source: PostgresSourceConfig, recorder: DoctorRecorder): Promise<void> {
   const { config, secret } = await applyRestoreLogin(access, source, { source: name })
-  const sql = `select current_user::text as role, current_setting('is_superuser') = 'on' as ok`
+  const sql = `select current_user::text as role, rolsuper or rolcreatedb and pg_has_role(datdba, 'usage') as ok
+    from pg_roles, pg_database where rolname = current_user and datname = current_database()`
   const { role, ok } = await queryRow<{ role: string; ok: boolean }>(await secret(config.connection), sql)
-  const detail = ok ? `restores log in as the superuser ${role}` : `${role} is not a superuser, so it cannot restore a database in place`
-  recorder.record(name, 'restore login', { ok, detail, next: formatRestoreLoginHint('a superuser', name), isAdvice: true })
+  const detail = ok
+    ? `restores log in as ${role}`
+    : `${role} lacks CREATEDB or the owner's rights, so it cannot restore the database in place`
+  recorder.record(name, 'restore login', { ok, detail, next: formatRestoreLoginHint(RESTORE_ROLE, name), isAdvice: true })
 }
 
 /** Returns the server of a source, or one server per site if the source belongs to a failover group. */

@@ -185,7 +185,7 @@ function renderSourceEntry(source: string, connection: string, { sizeNote = '', 
   return `  ${/^(?!null$)[a-z]/.test(source) ? source : `"${source}"`}:
     driver: postgres-logical     # pg_dump of one database${sizeNote}
     connection: ${connection}
-${off}    restore:                     # a superuser, only for restores in place and for copying tables back
+${off}    restore:                     # a superuser or an owner with CREATEDB, only for restores into the live database
 ${off}      connection: ${restore || `"user=postgres password='\${file:/path}'"`}
 ${superuser ? '' : '    rolePasswords: false         # only a superuser may read them\n'}    repository: hot
     schedules:

@@ -131,6 +131,7 @@ export interface DiscoveredServer {
   /** The name of the provider, if the server is managed. */
   provider?: string
   databases: DiscoveredDatabase[]
+  canCreateDatabases?: boolean
   /** True if the connected role is a superuser. Only a superuser can back up role passwords. */
   superuser: boolean
   /** Warnings about data that backups will not contain, with the remedy if one exists. */
@@ -142,7 +143,7 @@ export interface DiscoveredServer {
 }
 
 /**
- * Tests a login for restores, and returns the server with that login. Adds a warning if the role is not a superuser.
+ * Tests a login for restores, and returns the server with that login. Adds a warning if the role cannot create databases.
  *
  * @throws CONFIG_INVALID if the connection string is invalid or names another server.
  * @throws SOURCE_UNREACHABLE if the login fails.
@@ -152,9 +153,13 @@ export async function addRestoreLogin(server: DiscoveredServer, connection: stri
   // One login serves all databases, so a database name in it is ignored.
   const login = formatConnection(parseConnection(connection), { dbname })
   const { dbname: _, ...params } = mergePostgresLogin({ ...server.params, dbname }, login, '--restore-connection')
-  const { role, superuser } = await withReadOnlySession(params, dbname, (client) => queryRow<ServerFacts>(client, SERVER_FACTS_QUERY))
+  const { role, canCreateDatabases } = await withReadOnlySession(params, dbname, (client) =>
+    queryRow<ServerFacts>(client, SERVER_FACTS_QUERY),
+  )
   const own = Object.entries(params).filter(([key, value]) => key === 'user' || key === 'password' || server.params[key] !== value)
-  const warnings = superuser ? [] : [`${role} is not a superuser: it can copy back its own tables, but cannot restore a database in place`]
+  const warnings = canCreateDatabases
+    ? []
+    : [`${role} lacks CREATEDB: it can copy back its own tables, but cannot restore a database in place`]
   return { ...server, restoreLogin: Object.fromEntries(own), warnings: [...server.warnings, ...warnings] }
 }
 
@@ -163,6 +168,7 @@ interface ServerFacts {
   standby: boolean
   role: string
   superuser: boolean
+  canCreateDatabases: boolean
   readsAll: boolean
   provider?: Provider
 }
@@ -198,8 +204,8 @@ async function inspectServer(params: ConnectionParams): Promise<DiscoveredServer
   }
   if (databases.every(({ leftOut }) => leftOut !== undefined)) throw noDatabaseError(address, databases, facts)
   const warnings = listServerWarnings(facts, contents.unreadable)
-  const { version, provider, superuser } = facts
-  return { address, version, provider: provider?.name, databases, params: server, superuser, warnings }
+  const { version, provider, superuser, canCreateDatabases } = facts
+  return { address, version, provider: provider?.name, databases, params: server, superuser, canCreateDatabases, warnings }
 }
 
 /** Returns the reason if a database refuses the login permanently. The CONNECT privilege does not show the rules of pg_hba.conf or a pooler. */
@@ -222,6 +228,7 @@ async function withReadOnlySession<T>(server: ConnectionParams, dbname: string, 
 const SERVER_FACTS_QUERY = `
     select split_part(current_setting('server_version'), ' ', 1) as version, pg_is_in_recovery() as standby, current_user::text as role,
       current_setting('is_superuser') = 'on' as superuser,
+      (select rolsuper or rolcreatedb from pg_roles where rolname = current_user) as "canCreateDatabases",
       exists (select from pg_roles where rolname = current_user and rolsuper)
         or exists (select from pg_roles where rolname = 'pg_read_all_data' and pg_has_role(oid, 'usage')) as "readsAll"`
 

@@ -84,7 +84,8 @@ export async function selectSessionSettings(job: LiveJob, recorded: RecordedSett
       const problem = await findProblem([...accepted, setting])
       if (problem === undefined) accepted.push(setting)
       // Only a superuser may choose some settings, even if the value stays the same.
-      else if ((await queryRows(job.connection, HAS_VALUE_SQL, ...setting)).length === 0) warnings.push(`the restore ran without the source's value of ${setting[0]}: ${problem}`)
+      else if ((await queryRows(job.connection, HAS_VALUE_SQL, ...setting)).length === 0)
+        warnings.push(`the restore ran without the source's value of ${setting[0]}: ${problem}`)
     }
   }
   return {

@@ -1,9 +1,10 @@
 /** Locates the database that a restore creates or replaces on a live server, and checks that the login can do so. */
 import { errors } from '../../core/errors.ts'
-import { formatRestoreLoginHint } from '../../core/shell.ts'
+import { formatRestoreLoginHint, quoteShellArg, RESTORE_ROLE } from '../../core/shell.ts'
 import { queryColumn, queryRow, queryValue } from '../../postgres/client.ts'
 import { describeConnection, withDatabase } from '../../postgres/conninfo.ts'
 import { formatAddress, type LoginRights, readSystemId } from '../../postgres/login-rights.ts'
+import { isBehindPooler } from '../../postgres/poolers.ts'
 import { appendIdentifierSuffix, quoteIdentifier } from '../../postgres/sql.ts'
 import { formatLoginName } from '../../postgres/temporary-login.ts'
 import type { LiveTarget } from '../driver.ts'
@@ -28,6 +29,14 @@ export interface DatabaseTarget {
 
 async function locateDatabase({ connection, options }: TargetRequest) {
   const current = await queryValue(connection, 'select current_database()::text')
+  if (isBehindPooler(connection))
+    throw errors.sourceUnfit(
+      `Cannot restore through the connection pooler ${describeConnection(connection)}: a restore creates and renames databases`,
+      {
+        object: describeConnection(connection),
+        next: `add a direct connection to servers in holdfast.yaml, then restore with --server NAME --into ${quoteShellArg(options.server?.database ?? current)}`,
+      },
+    )
   const live = options.server?.database ?? current
   return { live, server: live === current ? withDatabase(connection, live === 'postgres' ? 'template1' : 'postgres') : connection }
 }
@@ -88,9 +97,7 @@ export async function requireReplaceable(job: TargetJob, { server, live }: Datab
       : `as an administrator, run: ${lacking.map(({ sql }) => sql).join('; ')}`
     throw refuse(
       `the role ${rights.user} lacks ${lacking.map(({ right }) => right).join(' and ')}`,
-      job.options.server
-        ? grant
-        : `${formatRestoreLoginHint('a superuser, or of an owner of the database who has CREATEDB', job.manifest.source)}`,
+      job.options.server ? grant : formatRestoreLoginHint(RESTORE_ROLE, job.manifest.source),
     )
   }
   if (subscriptions)

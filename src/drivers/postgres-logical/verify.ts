@@ -138,9 +138,9 @@ export async function checkDefinitions(check: ContentCheck): Promise<Verificatio
   const { manifest, signal } = check
   const options = { ...check, info: await readDatabaseInfo(check.connection), applicationName: 'holdfast verify' }
   if (!manifest.content?.schema || (await findOtherVersion(check, options.info.version))) return undefined
-  const { selection, unrestorable } = readRecordedSource(manifest)
+  const { selection, unrestorable = [], providerOnly = [] } = readRecordedSource(manifest)
   const dump = archiveCommand(options, selection)
-  const { schema } = await measureDump({ ...dump, args: [...dump.args, '--schema-only'] }, signal, unrestorable)
+  const { schema } = await measureDump({ ...dump, args: [...dump.args, '--schema-only'] }, signal, [...unrestorable, ...providerOnly])
   return equalCheck('definitions', manifest.content.schema, schema)
 }
 

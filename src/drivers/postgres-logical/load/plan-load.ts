@@ -93,7 +93,11 @@ async function planObjects({ job, target, rights }: PlanRequest, plan: LoadPlan)
   const { entries, leftOut, optional } = plan
   const rows = await queryRows<{ name: string; isPrivileged: boolean }>(target.server, EXTENSIONS_SQL)
   const extensions = new Map(rows.map(({ name, isPrivileged }) => [name, isPrivileged]))
-  const providerExtensions = findProvider(readRecordedSource(job.manifest).database.roles)?.extensions ?? []
+  const { database, providerOnly = [] } = readRecordedSource(job.manifest)
+  const providerExtensions = findProvider(database.roles)?.extensions ?? []
+  // Providers let their administrator own an event trigger. Elsewhere, it would run that role's code for every superuser.
+  const hasSuperuserOwner = ({ owner }: TocEntry) =>
+    rights.superusers.includes(job.options.roles?.[owner] ?? (target.isCopy && owner !== database.bootstrapRole ? '' : owner))
   const isManaged = findProvider(rights.roles) !== undefined
   const dependents = Map.groupBy(
     entries.flatMap((entry) => entry.needs.map((id) => ({ id, entry }))),
@@ -106,22 +110,34 @@ async function planObjects({ job, target, rights }: PlanRequest, plan: LoadPlan)
     const isUnavailable = kind === 'EXTENSION' && !extensions.has(name)
     const isPrivileged = kind === 'EXTENSION' ? extensions.get(name) : PRIVILEGED_KINDS.test(kind) || PRIVILEGED_SQL.test(sql)
     const isProduction = target.isCopy && PRODUCTION_KINDS.test(kind)
-    if (leftOut.has(entry) || optional.has(entry) || !(isUnavailable || isProduction || (isPrivileged && !rights.isSuperuser))) continue
+    const isDisowned = kind === 'EVENT TRIGGER' && rights.isSuperuser && !job.manifest.imported && !hasSuperuserOwner(entry)
+    const isForbidden = isDisowned || (isPrivileged && !rights.isSuperuser)
+    if (leftOut.has(entry) || optional.has(entry) || !(isUnavailable || isProduction || isForbidden)) continue
     const affected = [...collectReachable([entry], ({ id }) => dependents.get(id)?.map((item) => item.entry) ?? [])]
     const names = affected.filter((other) => other !== entry && !METADATA_KINDS.test(other.kind)).map(describeEntry)
     const subject = `${describeEntry(entry)}${names.length > 0 ? ` (needed by ${formatShortList(names)})` : ''}`
     const hasTables = affected.some((other) => other.kind === 'TABLE')
-    const problem = isUnavailable ? `the server lacks the ${subject}` : `only a superuser can create the ${subject}`
-    const isTried = !isUnavailable && !isProduction && isManaged
+    const problem = isUnavailable
+      ? `the server lacks the ${subject}`
+      : `only a superuser can ${isDisowned ? 'own' : 'create'} the ${subject}`
+    const isTried = !isUnavailable && !isProduction && !isDisowned && isManaged
     if (isProduction) plan.notes.push(describeProductionObject(entry, job))
     else if (isTried)
       plan.risks.push(`${problem}, unless the provider allows it. Otherwise ${hasTables ? 'the restore fails' : 'it is left out'}`)
     else if (hasTables || (isUnavailable && !target.isCopy && !providerExtensions.includes(name)))
       obstacles.push({ problem, next: isUnavailable ? `install ${name} on the server` : 'restore with the login of a superuser' })
-    else plan.warnings.push(`${problem}, so it is left out`)
+    else (target.isCopy && providerExtensions.includes(name) ? plan.notes : plan.warnings).push(`${problem}, so it is left out`)
     if (!hasTables) for (const other of affected) (isTried ? optional : leftOut).add(other)
     lacksExtension ||= kind === 'EXTENSION'
   }
+  const lostRows = providerOnly.filter((name) => name.startsWith('rows of '))
+  if (
+    lostRows.length > 0 &&
+    entries.some((entry) => entry.kind === 'EXTENSION' && leftOut.has(entry) && providerOnly.includes(describeEntry(entry)))
+  )
+    plan.warnings.push(`left out with their extension: ${lostRows.join(', ')}`)
+  // Only a superuser may own a wrapper, so it may stay with the login.
+  for (const entry of entries) if (entry.kind === 'FOREIGN DATA WRAPPER' && !hasSuperuserOwner(entry)) optional.add(entry)
   // The dump does not link the members of an extension to it. The comparison shows whether their rows have arrived.
   if (lacksExtension || !rights.isSuperuser) for (const entry of listForeignEntries(entries)) optional.add(entry)
   await planPlacement(job, target, plan)

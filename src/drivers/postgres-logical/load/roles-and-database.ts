@@ -86,7 +86,10 @@ export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>)
       ...warnings,
       ...(await applyCorrections(load)),
       ...(await restoreContents({ ...rest, shouldSkip: (entry) => isRemapped(entry) || rest.shouldSkip(entry) }, archive)),
-      ...(await retryDefinitions(load, policies.map((entry) => ({ entry, statement: entry.sql, error: '' })))),
+      ...(await retryDefinitions(
+        load,
+        policies.map((entry) => ({ entry, statement: entry.sql, error: '' })),
+      )),
       // The query of a materialized view may use an extension.
       ...(await runExtensionSteps(load, 'afterLoad')),
       ...(load.tables ? [] : await refreshViews(load, archive.views)),
