@@ -1,7 +1,7 @@
 /**
  * Lists what the providers of managed PostgreSQL reserve for themselves, and recognises a provider by its roles.
  *
- * The names come from the providers' documentation and tools. No real provider was tested: see docs/managed.md.
+ * The names may be incomplete, and not all were checked against the linked documentation. No real provider was tested: see docs/managed.md.
  */
 import { type Client, queryColumn } from './client.ts'
 
