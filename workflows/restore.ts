@@ -5,7 +5,8 @@ import type { ResolvedSource } from '../activities/backup/backup.ts'
 import type { SourceDependents } from '../activities/restore/applications.ts'
 import type { ResolvedPoint } from '../activities/restore/resolve-point.ts'
 import { findGreaterLoss, type ItemsAtRisk, type Preview } from '../src/contract/decisions.ts'
-import type { ParsedInput, RestoreInputOptions, ServerDestination } from '../src/contract/inputs.ts'
+import type { ParsedInput, RestoreInputOptions } from '../src/contract/inputs.ts'
+import type { ServerDestination } from '../src/contract/instances.ts'
 import { isDataWorker } from '../src/contract/queues-and-roles.ts'
 import type { RestoreReport } from '../src/contract/results.ts'
 import { formatBytes } from '../src/core/format.ts'
@@ -28,8 +29,6 @@ type RestoreInput = ParsedInput<'restore'> & { destination?: ServerDestination; 
 
 const isCopy = ({ destination }: RestoreInput): boolean => destination?.isSource === false
 const takesSafetyBackup = (input: RestoreInput): boolean => input.safetyBackup && !isCopy(input) && !input.isMissing
-
-const COMMIT_STEP = 'replace the live data'
 
 interface RestoreJob extends ResolvedSource {
   run: Run
@@ -185,10 +184,11 @@ async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
     // The rollback actions stay registered, because they undo a commit that fails part-way.
     run.view.isIrreversible = true
     const commit = { source, id: point.id, repository: report.repository, instance, options, credentials, confirm, staged }
-    const replace = () => commitOnHost(run, placement.host, (stagedOn) => stagedOn.commitRestore(commit, fingerprint))
+    const step = isCopy(input) ? 'give the copy its name' : 'replace the live data'
+    const replace = () => commitOnHost(run, step, placement.host, (stagedOn) => stagedOn.commitRestore(commit, fingerprint))
     // A cancelled commit could leave the data replaced, but the server only half set up.
     const allowPreemption = deferPreemption()
-    const { needsCleanup, ...committed } = await run.step(COMMIT_STEP, replace).catch((error: unknown) => {
+    const { needsCleanup, ...committed } = await run.step(step, replace).catch((error: unknown) => {
       allowPreemption()
       throw error
     })
@@ -217,13 +217,13 @@ async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
  * Runs the commit where the data was staged. The restore can start again elsewhere only if the commit has provably not begun, so the first
  * attempt on a data worker is an activity of its own. Later attempts wait for that worker, whose disk records the commit's progress.
  */
-async function commitOnHost<T>(run: Run, host: string | undefined, commit: (worker: DataWorker) => Promise<T>): Promise<T> {
+async function commitOnHost<T>(run: Run, step: string, host: string | undefined, commit: (worker: DataWorker) => Promise<T>): Promise<T> {
   if (!isDataWorker(host)) return commit(dataWorker(host, 'restore'))
   try {
     return await commit(dataWorker(host, 'restore', { retry: { maximumAttempts: 1 } }))
   } catch (error) {
     if (!(error instanceof ActivityFailure) || error.retryState === RetryState.NON_RETRYABLE_FAILURE || isCancellation(error)) throw error
-    run.setStep(COMMIT_STEP, 'running', `interrupted; only the data worker ${host} can continue`)
+    run.setStep(step, 'running', `interrupted; only the data worker ${host} can continue`)
     return commit(dataWorker(host, 'restore', { scheduleToStartTimeout: '30d' }))
   }
 }

@@ -2,7 +2,7 @@
 import { getConfigEntry } from '../../src/config/lookup.ts'
 import { resolveSecret } from '../../src/config/secrets.ts'
 import type { CheckOutcome } from '../../src/contract/drills.ts'
-import type { ServerDestination } from '../../src/contract/inputs.ts'
+import type { ServerDestination } from '../../src/contract/instances.ts'
 import { errors } from '../../src/core/errors.ts'
 import { dropDatabase } from '../../src/drivers/postgres-logical/database-swap.ts'
 import { parseConnection, withDatabase } from '../../src/postgres/conninfo.ts'

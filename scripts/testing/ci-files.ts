@@ -28,6 +28,7 @@ const RESTORES_IN_PLACE = [
   'drivers/files-in-place',
   'drivers/postgres-logical-in-place',
   'drivers/postgres-physical-swap',
+  'drivers/postgres-server-copy',
   'workflows/restore-cases',
   'workflows/restore-commit',
 ]

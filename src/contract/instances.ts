@@ -31,3 +31,13 @@ export const instanceListingSchema = z
   .describe('The restored instances of all hosts, newest first')
 /** The result of listing the restored instances of all hosts. */
 export type InstanceListing = z.infer<typeof instanceListingSchema>
+
+/** A database on a named server. */
+export interface ServerDestination {
+  name: string
+  database: string
+  /** True if it is the source's own database, so that the restore is a restore in place and not a copy. */
+  isSource: boolean
+  /** The path of an SQL file that runs in a copy before it gets its name. */
+  script?: string
+}

@@ -1,5 +1,5 @@
 /** The arguments that Holdfast passes to a driver, and the results that a driver returns. */
-import type { ServerDestination } from '../contract/inputs.ts'
+import type { ServerDestination } from '../contract/instances.ts'
 import type { PointKind } from '../core/ids.ts'
 import type { DriverContext } from '../core/progress.ts'
 import type { Artifact, DatabaseContent, EngineBackupReference, Inventory, Manifest, Omission } from '../core/records.ts'

@@ -120,6 +120,12 @@ it('leaves no copy if the SQL file fails, and quotes no row', async () => {
   expect(await list(`select datname from pg_database where datname ~ 'unmasked'`)).toEqual([])
 })
 
+it.each(['begin;', '\\set AUTOCOMMIT off'])('leaves no copy if the SQL file starts with %s and does not commit', async (start) => {
+  const options = into('unmasked', {}, await writeScript(`${start}\nupdate sales.customers set email = 'masked';`))
+  await expect(runInPlace(stepsAs('tester'), manifest, options)).rejects.toThrow('ends inside a transaction')
+  expect(await list(`select datname from pg_database where datname ~ 'unmasked'`)).toEqual([])
+})
+
 it('leaves subscriptions and user mappings out, and says how to turn them on', async () => {
   await cluster.query('create database linked strategy file_copy')
   await cluster.query(

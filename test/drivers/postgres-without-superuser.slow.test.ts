@@ -81,6 +81,22 @@ describe.each([
     expect(new Set((await cluster.query(OWNERS_SQL, 'mapped')).map(({ owner }) => owner))).toEqual(new Set(['app']))
   })
 
+  it("keeps the owner as a grantor if another of the login's roles has the grant option, and announces a grantor that it cannot keep", async () => {
+    const grants = (owner: string, other: string, table: string) => `set role ${owner}; create table ${table} (id int);
+      grant select on ${table} to ${other} with grant option; grant select (id) on ${table} to web;`
+    await createOwnDatabase(
+      'granted',
+      `grant create on schema public to "Étl"; ${grants('app', '"Étl"', 'a')} ${grants('"Étl"', 'app', 'b')}
+       set role app; grant select on a to reader with grant option; set role reader; grant select on a to outsider`,
+    )
+    const read = () =>
+      cluster.query(`select attacl::text from pg_attribute where attname = 'id' and attacl is not null order by 1`, 'granted')
+    const before = await read()
+    const { limits, warnings } = await runInPlace(restoreAs('admin', 'granted'), await backUp('granted'))
+    expect([await read(), warnings]).toEqual([before, [expect.stringContaining('that reader granted get another grantor')]])
+    expect(limits).toContain(warnings[0])
+  })
+
   it('lists the objects that need a superuser beforehand, and restores the rest', async () => {
     await createOwnDatabase(
       'privileged',

@@ -85,7 +85,8 @@ const readConnectionOption = async (text: string): Promise<string> => (/^\$\{[^}
 function describeRestoreLogin({ params, restoreLogin, superuser, canCreateDatabases }: DiscoveredServer): string {
   if (restoreLogin) return `Backups log in as ${params['user']}, and restores as ${restoreLogin['user']}`
   if (superuser) return `Backups and restores log in as ${params['user']}, a superuser. Backups need less: see docs/sources.md`
-  if (canCreateDatabases) return `Backups and restores log in as ${params['user']}, which can restore the databases that it owns`
+  if (canCreateDatabases)
+    return `Backups and restores log in as ${params['user']}, which can restore a database if it has the rights of its owners`
   return `${params['user']} can back up, but not restore in place or copy tables back. For that, fill in restore.connection in the configuration`
 }
 

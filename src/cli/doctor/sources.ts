@@ -112,7 +112,7 @@ interface SourceCoverage {
 /** Leaves out the old databases that restores in place keep, because they need no source. */
 const DATABASES_QUERY = `select system_identifier::text as server, current_database()::text as own,
   array(select datname::text from pg_database where datallowconn and not datistemplate and datconnlimit <> -2
-    and datname !~ '_pre_restore_[0-9_]+$' order by 1) as databases
+    and datname !~ '_pre_restore_[0-9_]+$|_restore_[0-9]{8}_[0-9]{6}_|^holdfast_drill_' order by 1) as databases
   from pg_control_system()`
 
 /**

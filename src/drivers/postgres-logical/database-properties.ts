@@ -57,7 +57,7 @@ export function applyDatabaseSettings(target: LoadTarget, settings: DatabaseProp
       await client.query(`alter ${scope} set ${quoteIdentifier(name)} to ${values}`).catch((error: unknown) => {
         if (!(error instanceof pg.DatabaseError)) throw error
         warnings.push(
-          `the restored database lacks the setting ${name}${role === null ? '' : ` of the role ${role}`}, because this server rejects it (SQLSTATE ${error.code}). To get its value, read the file "settings" after: holdfast restore --offline`,
+          `the restored database lacks the setting ${name}${role === null ? '' : ` of the role ${role}`}, because ${error.code === '42501' ? `the login may not ${role === null ? 'set it' : 'alter that role'}` : `this server rejects it (SQLSTATE ${error.code})`}. To get its value, read the file "settings" after: holdfast restore --offline`,
         )
       })
     }

@@ -61,7 +61,7 @@ async function checkTarget(job: CheckJob): Promise<string[]> {
   const { config, connection, manifest } = job
   const { server } = job.options
   if (!server || !(await identifyDatabase(job)).isMissing) requireFullBackup(manifest)
-  const { target, rights, plan, ownLoginReason } = await prepareStaging(job)
+  const { target, rights, plan, exists, ownLoginReason } = await prepareStaging(job)
   const { bytes, name } = readRecordedSource(manifest).database
   const [from, to] = [parseMajorVersion(manifest.versions['postgresql'] ?? '0'), Math.floor(rights.versionNumber / 10_000)]
   if (server && to < from)
@@ -77,12 +77,13 @@ async function checkTarget(job: CheckJob): Promise<string[]> {
   if (server?.script !== undefined) await readCopyScript(server.script)
   await requireFreeSpace(config.scratchDir ?? tmpdir(), manifest.sizeBytes, 'download the dump to the worker')
   const sessions = await describeForeignSessions(target.server, target.live)
-  const isRelated = target.isCopy && target.live === name && (await readSystemId(connection)) === (manifest.consistency.systemId ?? '')
+  const isRelated =
+    target.isCopy && (exists || target.live === name) && (await readSystemId(connection)) === (manifest.consistency.systemId ?? '')
   // Check the confirmation last. Its error prints the command to run, which must not then fail another check.
   await requireConfirmedReplacement(job, target)
   return [
     isRelated &&
-      `${server?.name} has the system identifier of ${manifest.source}, so it is a clone or MAY BE PRODUCTION. It is treated as a copy`,
+      `${server?.name} has the system identifier of ${manifest.source}, so it is that server or a clone. ${target.live} is treated as a copy: MAKE SURE THAT IT IS NOT PRODUCTION`,
     ...[...plan.warnings, ...plan.risks, ...plan.notes],
     sessions && `${sessions}. Close them before the swap, or grant pg_signal_backend to ${rights.user}`,
     ownLoginReason && `functions in the backup can run with the rights of ${rights.user} during the load, because ${ownLoginReason}`,

@@ -117,14 +117,17 @@ export async function stageDatabase(
     const loadWarnings = await loadDatabase(load, onCreated)
     const owner = plan.roles.get(source.properties.owner) ?? properties.owner
     const checked = await checkAndHandOver({ job, load: { ...load, login }, plan, owner, loadWarnings, isCopy })
-    warnings.push(...checked.warnings, ...(await applyDatabaseProperties(load, properties)))
+    warnings.push(...checked.warnings)
+    const notes = [...checked.notes, ...plan.notes]
+    // A copy is expected to differ from production in its settings.
+    const differences = isCopy ? notes : warnings
+    differences.push(...(await applyDatabaseProperties(load, properties)))
     if (!recorded.database && !manifest.imported && exists)
       warnings.push(`${LIVE_PROPERTIES}, because those of the backup are not available`)
     const connection = withDatabase(load.connection, staging)
     await finish?.(connection, role)
     if (oid === undefined || oid !== (await findDatabaseOid(server, staging))) throw stagingReplacedError(staging)
 
-    const notes = [...checked.notes, ...plan.notes]
     if (isCopy) notes.push(...omitted.map(({ copyNote }) => copyNote), ...describeOmittedData(manifest))
     else warnings.push(...omitted.map(({ warning }) => warning), ...(exists ? await describeLosses(job, target, connection) : []))
     warnings.push(...(await settings.describeDifferences(withDatabase(server, staging))))

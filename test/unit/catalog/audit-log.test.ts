@@ -41,7 +41,7 @@ describe('the audit log chain', () => {
 
   it('continues a long chain in a new folder, and lists only its newest folders', async () => {
     const prefixes: string[] = []
-    const witness = { read: async () => ({ [WRITER]: '29998 digest' }), change: async () => {} }
+    const witness = { read: async () => ({ [WRITER]: `29998 ${'0'.repeat(64)}` }), change: async () => {} }
     const list = (prefix: string) => {
       prefixes.push(prefix)
       return store.list(prefix)

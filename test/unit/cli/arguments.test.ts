@@ -128,10 +128,12 @@ describe('invalid arguments', () => {
     [['--public-key', 'a=YQ=='], '--public-key needs --offline'],
     [['--engine-setting', 'a=b'], '--engine-setting needs --offline'],
     [['--offline', '--mode', 'upsert'], '--mode cannot be combined with --offline, which restores the whole recovery point'],
-    [['--confirm', 'abc'], '--confirm needs --in-place'],
-    [['--no-safety-backup'], '--no-safety-backup needs --in-place'],
+    [['--server', 'staging'], '--server needs --into'],
+    [['--server', 'staging', '--into', 'copy', '--sql-file', 'mask.sql'], '--sql-file needs --offline'],
+    [['--confirm', 'abc'], '--confirm needs --in-place or --server'],
+    [['--no-safety-backup'], '--no-safety-backup needs --in-place or --server'],
     [['--credentials', '${file:orders}'], '--credentials needs --in-place, or --table with --into'],
-    [['--offline', '--confirm', 'abc'], '--confirm needs --in-place'],
+    [['--offline', '--confirm', 'abc'], '--confirm needs --in-place or --server'],
     [['--offline', '--in-place'], '--in-place and --offline cannot be combined'],
   ])('restore with %j is refused instead of ignoring the option', async (args, message) => {
     const { code, stderr } = await holdfast('--json', ...NOWHERE, 'restore', 'orders', ...args)

@@ -202,7 +202,10 @@ async function planRoles(request: PlanRequest, plan: LoadPlan): Promise<Obstacle
       problem: `${rights.user} may not create the roles ${formatShortList(plan.newRoles)}`,
       next: 'leave --create-roles out',
     })
-  if (plan.newRoles.length > 0) plan.notes.push(`these roles of the source are created: ${plan.newRoles.join(', ')}`)
+  if (plan.newRoles.length > 0)
+    plan.notes.push(
+      `these roles are created with their attributes${rights.isSuperuser ? '' : `, and granted to ${rights.user}`}: ${plan.newRoles.join(', ')}`,
+    )
 
   // At a provider, `postgres` is an ordinary role. Its functions must not become those of a superuser with the same name.
   const isPromoted = (role: string) => target.isCopy && rights.superusers.includes(role) && role !== database.bootstrapRole
@@ -226,6 +229,10 @@ async function planRoles(request: PlanRequest, plan: LoadPlan): Promise<Obstacle
   for (const entry of defaults) plan.leftOut.add(entry)
   const names = [...new Set(defaults.map(({ owner }) => owner))].join(', ')
   if (names) (target.isCopy ? plan.notes : plan.warnings).push(`the default privileges for new objects of ${names} are left out`)
+  const grantors = plan.entries.flatMap(({ sql }) => sql.match(/^SET SESSION AUTHORIZATION .*/gm) ?? []).flatMap(listRoles)
+  const lost = [...new Set(grantors.filter(isForeign))].join(', ')
+  if (lost)
+    plan.warnings.push(`the privileges that ${lost} granted get another grantor, because ${rights.user} lacks the rights of that role`)
   return obstacles
 }
 
@@ -253,7 +260,7 @@ async function selectFallbackOwner({ target, rights }: PlanRequest, databaseOwne
 
 function describeUnmatchedRole(role: string, { user, roles, superusers }: LoginRights): Obstacle {
   const [name, login] = [role, user].map(quoteIdentifier)
-  const map = `give its objects to another role with --role ${quoteShellArg(`${role}=${user}`)}`
+  const map = `choose a role whose rights its functions may have, like --role ${quoteShellArg(`${role}=${user}`)}`
   if (!roles.includes(role)) return { problem: `the role ${role} is missing`, next: `run "create role ${name} role ${login}", or ${map}` }
   const isGrantable = !superusers.includes(role) && !findProvider(roles)?.roles.includes(role)
   return {

@@ -20,7 +20,7 @@ export const readCopyScript = (path: string): Promise<Buffer> =>
  * Runs an SQL file as the login that loaded the dump and still owns all objects. Then refreshes the materialized views, which have rows from
  * before the file ran. Returns a warning for each view that stays empty.
  *
- * @throws PROCESS_FAILED at the first statement that fails.
+ * @throws PROCESS_FAILED at the first statement that fails, or if the file leaves a transaction open.
  */
 export async function runCopyScript(load: LoadJob & { login: LoadLogin }, path: string): Promise<string[]> {
   const { login, signal } = load
@@ -29,18 +29,19 @@ export async function runCopyScript(load: LoadJob & { login: LoadLogin }, path: 
   if (load.isSuperuser) await queryRows(load.connection, `alter role ${quoteIdentifier(login.role)} reset session_replication_role`)
   // The detail of an error can quote a row that is not masked yet.
   const args = ['-Xqw', '--set=ON_ERROR_STOP=1', '--set=VERBOSITY=terse', '--output=/dev/null', '--file=-']
+  // psql silently rolls back a transaction that the file leaves open. This statement fails inside a transaction.
+  args.push('--command=discard all')
   const env = { ...loadEnvironment(load, {}), PGCLIENTENCODING: 'UTF8' }
   const command = { program: join(load.binDir, 'psql'), args, env, stdin: await readCopyScript(path) }
-  const { exitCode, stderr } = await run(command, { signal, accept: [0, 3] })
+  const { exitCode, stderr } = await run(command, { signal, accept: [0, 1, 3] })
+  const error = stderr.trim().split('\n').at(-1) ?? ''
+  const reason = error.includes('DISCARD ALL') ? `${path} ends inside a transaction, without COMMIT` : error.replace('psql:<stdin>', path)
   if (exitCode !== 0)
-    throw errors.processFailed(
-      `The SQL file failed, so the copy was removed: ${stderr.trim().split('\n').at(-1)?.replace('psql:<stdin>', path)}`,
-      {
-        object: path,
-        retryable: false,
-        next: 'correct the file, and restore again',
-      },
-    )
+    throw errors.processFailed(`The SQL file failed, so the copy was removed: ${reason}`, {
+      object: path,
+      retryable: false,
+      next: 'correct the file, and restore again',
+    })
   const views = await withLoadSession(load, async (client) => {
     const names = await queryColumn(client, `select oid::regclass::text from pg_class where relkind = 'm' and relispopulated order by oid`)
     for (const name of names) await client.query(`refresh materialized view ${name} with no data`)

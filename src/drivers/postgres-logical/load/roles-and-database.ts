@@ -217,7 +217,7 @@ async function restoreGlobals(load: LoadJob, chosen?: NewRoles & { existing: str
   const retried = await runAll(toRetry.map(({ statement }) => statement.replace(GRANTED_BY, ';')))
   return [...final, ...retried].map(
     ({ statement, error }) =>
-      `${/^(?:\S+ ){2}(?:"(?:[^"]|"")+"|[^\s;]+)/.exec(statement)?.[0] ?? 'a statement about roles'} failed: ${error}`,
+      `${(MEMBERSHIP_STATEMENT.exec(statement) ?? /^(?:\S+ ){2}(?:"(?:[^"]|"")+"|[^\s;]+)/.exec(statement))?.[0] ?? 'a statement about roles'} failed: ${error}`,
   )
 }
 

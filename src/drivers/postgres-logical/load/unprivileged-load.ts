@@ -129,15 +129,32 @@ const LACKING_CREATE_SQL = `select distinct format('create on schema %I', nspnam
   union select format('create on database %I', current_database()), quote_ident(rolname) from pg_roles
     where rolname = any($2) and not has_database_privilege(oid, current_database(), 'create')`
 
+const encodeName = (name: string | undefined) => name && Buffer.from(name).toString('latin1')
 const decodeName = (name: string): string => Buffer.from(name, 'latin1').toString()
 
 /** Replaces the roles in a statement. Only a superuser may change the session's user, but any member of a grantor may take its role. */
 function adaptStatement({ login, isSuperuser }: LoadJob & { login: LoadLogin }, { statement, entry }: AdminStatement): AdminStatement {
-  const mapped = replaceRoles(statement, (role) => {
-    const name = login.roles.get(decodeName(role))
-    return name && Buffer.from(name).toString('latin1')
-  })
+  const mapped = replaceRoles(statement, (role) => encodeName(login.roles.get(decodeName(role))))
   return { statement: isSuperuser ? mapped : mapped.replace(/^((?:RE)?SET) SESSION AUTHORIZATION\b/, '$1 ROLE'), entry }
+}
+
+/**
+ * Makes each object's owner the grantor of its privileges. For a member of several roles, the server would otherwise choose any of them that
+ * has the grant option.
+ */
+function grantAsOwners(statements: AdminStatement[], { roles }: LoadLogin): AdminStatement[] {
+  if (!statements.some(({ statement }) => statement.includes(' WITH GRANT OPTION'))) return statements
+  let hasGrantor = false
+  return statements.flatMap((item) => {
+    const { statement, entry } = item
+    if (/^(?:RE)?SET ROLE\b/.test(statement)) hasGrantor = statement.startsWith('SET')
+    if (hasGrantor || entry?.kind !== 'ACL' || !/^(?:GRANT|REVOKE) /.test(statement)) return item
+    const owner = quoteLiteral(encodeName(roles.get(decodeName(entry.owner))) ?? entry.owner)
+    // The owner must be able to name the object.
+    const setRole = `select set_config('role', rolname, false) from pg_roles r where rolname = ${owner} and pg_has_role(r.oid, 'member')
+      and not exists (select from pg_namespace n where nspname = ${quoteLiteral(entry.schema)} and not has_schema_privilege(r.oid, n.oid, 'usage'));`
+    return [{ statement: setRole, entry }, item, { statement: 'RESET ROLE;', entry }]
+  })
 }
 
 /**
@@ -188,7 +205,7 @@ export async function handOver(job: LoadJob & { login: LoadLogin }, owner: strin
   // For the administrator's own login, REASSIGN OWNED would also give away its other databases.
   if (login.isTemporary) await query(`reassign owned by ${role} to ${quoteIdentifier(owner)}; drop owned by ${role}`)
   await query(lent.map((grant) => `revoke ${grant['privilege']} from ${grant['role']};`).join(''))
-  rejected.push(...(await runAll(rest)))
+  rejected.push(...(await runAll(job.isSuperuser ? rest : grantAsOwners(rest, login))))
 
   const { missing, warnings } = await refreshAsOwners(load, login)
   rejected.push(
