@@ -142,7 +142,7 @@ export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
       { status: 'COMPLETED', endedAt: secondsAgo(150), result: RESTORED_TABLES },
       { steps: [step('restore the data', 'done', 0, 50)] },
     ),
-  restore: (context) => restorePage(RESTORE_FORM, atSampleTime(context)),
+  restore: (context) => restorePage({ ...RESTORE_FORM, servers: ['staging'] }, atSampleTime(context)),
   'restore-time': (context) =>
     restorePage({ ...RESTORE_FORM, isPointInTime: true, windows: { windows: [WINDOW], gaps: [] } }, atSampleTime(context)),
   instances(context) {
