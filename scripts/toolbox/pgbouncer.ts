@@ -20,6 +20,8 @@ export interface PgBouncerOptions {
   port?: number
   /** Password of the user `postgres`, for clients and the admin console. By default PgBouncer requires no authentication. */
   password?: string
+  /** Further users without a password. If there are any, PgBouncer also routes all other databases of the server. */
+  users?: string[]
   /** Settings for the section `[pgbouncer]` that override the defaults, like `{ dns_max_ttl: '15' }`. */
   settings?: Record<string, string>
 }
@@ -69,9 +71,13 @@ export async function startPgBouncer(options: PgBouncerOptions): Promise<PgBounc
   }
 }
 
-async function writeConfigFiles(dir: string, port: number, { database, dns, password, settings }: PgBouncerOptions): Promise<string> {
+async function writeConfigFiles(
+  dir: string,
+  port: number,
+  { database, dns, password, users = [], settings }: PgBouncerOptions,
+): Promise<string> {
   const [usersFile, resolverFile, configFile] = [join(dir, 'users.txt'), join(dir, 'resolv.conf'), join(dir, 'pgbouncer.ini')]
-  await writeFile(usersFile, `"${USER}" "${password ?? ''}"\n`)
+  await writeFile(usersFile, `"${USER}" "${password ?? ''}"\n${users.map((user) => `"${user}" ""\n`).join('')}`)
   if (dns) await writeFile(resolverFile, `nameserver ${dns}\n`)
   const values = {
     listen_addr: ADDRESS,
@@ -91,6 +97,7 @@ async function writeConfigFiles(dir: string, port: number, { database, dns, pass
   const lines = [
     '[databases]',
     `${database.dbname} = host=${database.host} port=${database.port}`,
+    ...(users.length > 0 ? [`* = host=${database.host} port=${database.port}`] : []),
     '[pgbouncer]',
     ...Object.entries(values).map(([name, value]) => `${name} = ${value}`),
   ]

@@ -110,10 +110,15 @@ export async function beginSession(client: Client, timeoutMs: number): Promise<b
   return (await client.query(first)).rowCount === 1
 }
 
+/** Returns the statements that replace the connection options. The values are Holdfast's own, and have no quotes. */
+const formatSetStatements = (more: Readonly<Record<string, string>> = {}): string =>
+  Object.entries({ ...STARTUP_SETTINGS, ...more })
+    .map(([name, value]) => `set ${name} = '${value.replaceAll('\\', '')}';`)
+    .join(' ')
+
 /** Like {@link beginSession}, behind a pooler in session mode. Also applies the settings that other sessions send when they connect. */
 export async function beginPooledSession(client: Client, timeoutMs: number): Promise<void> {
-  const settings = Object.entries(STARTUP_SETTINGS).map(([name, value]) => `set ${name} = '${value.replaceAll('\\', '')}';`)
-  const first = { text: `${settings.join(' ')} ${BEGIN_SESSION_SQL}`, query_timeout: timeoutMs }
+  const first = { text: `${formatSetStatements()} ${BEGIN_SESSION_SQL}`, query_timeout: timeoutMs }
   await client.query(first)
 }
 
@@ -153,6 +158,18 @@ export function programEnvironment(connection: string, more: Readonly<Record<str
 /** Returns the environment variables for psql: the connection, Holdfast's session settings and the safe search path. */
 export const psqlEnvironment = (connection: string, more: Readonly<Record<string, string>> = {}): Environment =>
   programEnvironment(connection, { search_path: SEARCH_PATH, ...more })
+
+/**
+ * Like `psqlEnvironment`, but also works behind a pooler in session mode. There, `args` has a first command that applies the settings, so it
+ * must precede psql's other commands and files.
+ */
+export function psqlSession(connection: string, more: Readonly<Record<string, string>> = {}): { env: Environment; args: string[] } {
+  if (!isBehindPooler(connection)) return { env: psqlEnvironment(connection, more), args: [] }
+  return { env: pooledEnvironment(connection), args: [`--command=${formatSetStatements(more)} set search_path = ${SEARCH_PATH}`] }
+}
+
+/** Returns the environment variables for a program behind a pooler, which runs with the default settings of its role. */
+export const pooledEnvironment = (connection: string): Environment => ({ ...pgEnvironment(connection), PGAPPNAME: sessionName(connection) })
 
 /**
  * Returns the environment variables for a long-running PostgreSQL program such as psql or pg_amcheck. Sets the safe search path, and

@@ -3,8 +3,18 @@ import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import { startPgBouncer } from '../../scripts/toolbox/pgbouncer.ts'
 import { queryRow, withClient } from '../../src/postgres/client.ts'
 import { psqlEnvironment } from '../../src/postgres/session-settings.ts'
-import { contextFor } from '../conformance/driver.ts'
-import { closeLogicalCases, cluster, createDatabase, driverOf, inPlaceOf, openLogicalCases, roundTrip } from '../support/logical-cases.ts'
+import { contextFor, nextRequest, takePoint } from '../conformance/driver.ts'
+import {
+  closeLogicalCases,
+  cluster,
+  createDatabase,
+  driverOf,
+  inPlaceOf,
+  openLogicalCases,
+  repository,
+  roundTrip,
+  runInPlace,
+} from '../support/logical-cases.ts'
 
 beforeAll(async () => {
   await openLogicalCases()
@@ -18,8 +28,8 @@ beforeAll(async () => {
 })
 afterAll(closeLogicalCases)
 
-async function startPooler(settings: Record<string, string>) {
-  const pooler = await startPgBouncer({ database: { host: cluster.address, port: cluster.port, dbname: 'shop' }, settings })
+async function startPooler(settings: Record<string, string>, users?: string[]) {
+  const pooler = await startPgBouncer({ database: { host: cluster.address, port: cluster.port, dbname: 'shop' }, settings, users })
   onTestFinished(() => pooler.stop())
   return pooler
 }
@@ -48,12 +58,30 @@ it.each(OPTIONS)('backs up through a pool of four in session mode that %s the st
   expect(await pooler.query(SETTINGS_SQL)).toEqual([DEFAULTS])
 })
 
-it('refuses a restore through a pooler before it changes anything, and names the way around it', async () => {
-  const pooler = await startPooler({ pool_mode: 'session' })
-  await expect(inPlaceOf(driverOf({}, pooler.connection())).fingerprint()).rejects.toMatchObject({
+it('refuses the restore of a superuser through a pooler, and names the way around it', async () => {
+  const pooler = await startPooler({ pool_mode: 'session' }, ['visitor'])
+  const source = driverOf({}, pooler.connection())
+  await expect(inPlaceOf(source).preview(await takePoint(source, repository, nextRequest()))).rejects.toMatchObject({
     code: 'SOURCE_UNFIT',
     next: expect.stringContaining('--server NAME --into shop'),
   })
+})
+
+it.each(OPTIONS)('restores in place as an owner through a pooler that %s the startup options', async (kind, settings) => {
+  const [owner, database] = [`owner_${kind}`, `owned_${kind}`]
+  await cluster.query(`create role ${owner} login createdb createrole`)
+  await cluster.query(`create database ${database} owner ${owner} strategy file_copy`)
+  const fill = 'create table t as select n, now() as at from generate_series(1, 1000) n; grant select on t to visitor'
+  await cluster.query(`set role ${owner}; ${fill}`, database)
+  const pooler = await startPooler({ pool_mode: 'session', ...settings }, [owner])
+  const connection = pooler.connection(database).replace('user=postgres', `user=${owner}`)
+  // Such sizes make the restore stream the table, and compare it in its own session.
+  const source = driverOf({ rolePasswords: false }, connection, { splitSizes: { own: 1000, object: 4000 } })
+  const manifest = await takePoint(source, repository, nextRequest())
+  await cluster.query('delete from t', database)
+  expect((await runInPlace(inPlaceOf(source), manifest)).warnings).toEqual([])
+  const sql = `select count(*)::int as n, has_table_privilege('visitor', 'public.t', 'select') as granted from public.t`
+  expect(await queryRow(connection, sql)).toEqual({ n: 1000, granted: true })
 })
 
 const SHARING: [string, Record<string, string>][] = [

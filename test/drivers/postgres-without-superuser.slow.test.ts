@@ -1,4 +1,4 @@
-/** Restores in place with a login that is no superuser. */
+/** Restores in place with a login that is not a superuser. */
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
 import { formatConnection, parseConnection } from '../../src/postgres/conninfo.ts'

@@ -149,7 +149,7 @@ describe('a kept database', () => {
     expect(await listDatabases()).toContain(database)
   })
 
-  it('is dropped from the page by an owner who is no superuser, after a confirmation that names it', async () => {
+  it('is dropped from the page by an owner who is not a superuser, after a confirmation that names it', async () => {
     await tab.goto('/sources/shop')
     await tab.getByRole('link', { name: 'Databases that restores in place have kept' }).click()
     await click('Drop…')

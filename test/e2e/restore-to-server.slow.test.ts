@@ -1,4 +1,4 @@
-/** Follows an administrator who is no superuser: `init`, a verified backup, a restore in place, and restores to a newer server. */
+/** Follows an administrator who is not a superuser: `init`, a verified backup, a restore in place, and restores to a newer server. */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { readFile, rm, writeFile } from 'node:fs/promises'
@@ -58,7 +58,7 @@ afterAll(async () => {
   await rm(home, { recursive: true, force: true })
 })
 
-describe('an administrator who is no superuser', { timeout: 400_000 }, () => {
+describe('an administrator who is not a superuser', { timeout: 400_000 }, () => {
   it('gets a verified backup', async () => {
     expect(await holdfast(withConfig('init', '--connection', connectionOf(production, 'admin')))).toMatchObject({ code: 0 })
     await writeFile(join(home, 'mask.sql'), `update sales.customers set email = 'masked'`)

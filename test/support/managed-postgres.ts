@@ -2,7 +2,7 @@
  * IMITATIONS of Amazon RDS and Supabase on stock PostgreSQL. They have the providers' roles, databases and schemas, and none of their
  * patches. For example, the administrator owns an event trigger, but cannot create one.
  *
- * As at the providers, the bootstrap superuser gets the provider's name and `postgres` becomes an administrator who is no superuser. So
+ * As at the providers, the bootstrap superuser gets the provider's name and `postgres` becomes an administrator who is not a superuser. So
  * `cluster.query` and `cluster.connection` act as that administrator afterwards.
  */
 import { copyFile, writeFile } from 'node:fs/promises'

@@ -4,6 +4,7 @@ import type { Manifest } from '../../core/records.ts'
 import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/client.ts'
 import { describeConnection, formatConnection, parseConnection } from '../../postgres/conninfo.ts'
 import { EXTENSIONS } from '../../postgres/extensions.ts'
+import { isBehindPooler } from '../../postgres/poolers.ts'
 import { listRequiredLibraries, type RecordedSettings, splitLibraryList, toLibraryName } from '../../postgres/server-settings.ts'
 import { quoteLiteral } from '../../postgres/sql.ts'
 import type { RestoreJob } from '../job.ts'
@@ -66,6 +67,7 @@ export async function selectSessionSettings(job: LiveJob, recorded: RecordedSett
     return formatConnection(params, { options: [params['options'] ?? '', ...chosen.map(formatOption)].join(' ').trim() || undefined })
   }
   const findProblem = async (chosen: [string, string][]): Promise<string | undefined> => {
+    if (isBehindPooler(job.connection)) return 'a connection pooler does not pass it on'
     if (Buffer.byteLength(chosen.map(formatOption).join(' ')) > MAX_OPTIONS_BYTES) return 'the value is too long for a connection option'
     return queryRows(withOptions(job.connection, chosen), 'select').then(
       () => undefined,

@@ -29,14 +29,6 @@ export interface DatabaseTarget {
 
 async function locateDatabase({ connection, options }: TargetRequest) {
   const current = await queryValue(connection, 'select current_database()::text')
-  if (isBehindPooler(connection))
-    throw errors.sourceUnfit(
-      `Cannot restore through the connection pooler ${describeConnection(connection)}: a restore creates and renames databases`,
-      {
-        object: describeConnection(connection),
-        next: `add a direct connection to servers in holdfast.yaml, then restore with --server NAME --into ${quoteShellArg(options.server?.database ?? current)}`,
-      },
-    )
   const live = options.server?.database ?? current
   return { live, server: live === current ? withDatabase(connection, live === 'postgres' ? 'template1' : 'postgres') : connection }
 }
@@ -82,6 +74,11 @@ export async function requireReplaceable(job: TargetJob, { server, live }: Datab
     live,
   )
   if (isStandby) throw refuse('it is a standby', `connect the ${job.options.server ? 'server' : 'source'} to the primary`)
+  if (rights.isSuperuser && isBehindPooler(server))
+    throw refuse(
+      'a superuser needs a temporary login for the load, which a connection pooler does not know',
+      `restore as an owner with CREATEDB, or add a direct connection to servers in holdfast.yaml and use --server NAME --into ${quoteShellArg(live)}`,
+    )
   if (rights.isSuperuser) return
   const user = quoteIdentifier(rights.user)
   const owner = (await findDatabaseOwner(server, live)) ?? rights.user

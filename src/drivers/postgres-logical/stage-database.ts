@@ -9,6 +9,7 @@ import { queryColumn, queryValue } from '../../postgres/client.ts'
 import { formatConnection, parseConnection, withDatabase } from '../../postgres/conninfo.ts'
 import { describeEntry, type TocEntry } from '../../postgres/dump-toc.ts'
 import { type LoginRights, readLoginRights } from '../../postgres/login-rights.ts'
+import { isBehindPooler } from '../../postgres/poolers.ts'
 import { readRecordedSettings } from '../../postgres/server-settings.ts'
 import { createLogin, requireLoginAllowed, useOwnLogin } from '../../postgres/temporary-login.ts'
 import type { StageResult } from '../driver.ts'
@@ -58,6 +59,7 @@ async function findOwnLoginReason({ manifest }: TargetJob, target: DatabaseTarge
   const requireAllowed = () => requireLoginAllowed(withDatabase(target.server, target.staging), target.role)
   if (rights.isSuperuser) return requireAllowed().then(() => undefined)
   if (!rights.canCreateRoles) return 'it may not create a temporary role'
+  if (isBehindPooler(target.server)) return 'a connection pooler does not know a temporary role'
   // The login may be unable to pass on its privileges for these.
   const hasRows = (entry: TocEntry) => (manifest.content?.tables[entry.copy.split(' ')[1] ?? '']?.rows ?? 1) > 0
   if (listExtensionData(plan.entries).some(hasRows)) return 'the backup has rows of extensions'
@@ -146,6 +148,7 @@ export async function stageDatabase(
 
 /** Overrides a default role of the login, because the plan is based on the login's own rights. */
 function withLoginRole(connection: string): string {
+  if (isBehindPooler(connection)) return connection
   const params = parseConnection(connection)
   return formatConnection(params, { options: `${params['options'] ?? ''} -c role=none`.trim() })
 }

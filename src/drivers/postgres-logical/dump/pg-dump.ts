@@ -7,7 +7,7 @@ import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import { mergeDumpSettings } from '../../../postgres/extensions.ts'
 import { isBehindPooler } from '../../../postgres/poolers.ts'
 import { type DumpSelection, selectionArguments } from '../../../postgres/table-selection.ts'
-import { programEnvironment, psqlEnvironment } from '../../../postgres/session-settings.ts'
+import { programEnvironment, psqlSession } from '../../../postgres/session-settings.ts'
 import type { Command } from '../../../process/command.ts'
 import { startChain } from '../../../process/pipeline.ts'
 import { withProgramOutput } from '../../../process/read-output.ts'
@@ -183,9 +183,8 @@ function dumpProgramCommand({ config, connection, binDir, info, applicationName 
 export function copyRowsCommand(table: string, columns: string | undefined, { binDir, connection, info }: PgDumpOptions): Command {
   const settings = { timezone: 'UTC', bytea_output: 'hex', extra_float_digits: '3', IntervalStyle: 'postgres', role: 'none' }
   const copy = `copy ${table} ${columns ? `(${columns})` : ''} to stdout (encoding '${info.encoding}')`
-  const args = ['-X', '-q', '-w', '-v', 'ON_ERROR_STOP=1', '-c', copy]
-  const env = psqlEnvironment(connection, { ...settings, ...mergeDumpSettings(Object.keys(info.extensions)) })
-  return { program: join(binDir, 'psql'), args, env }
+  const { env, args } = psqlSession(connection, { ...settings, ...mergeDumpSettings(Object.keys(info.extensions)) })
+  return { program: join(binDir, 'psql'), args: ['-X', '-q', '-w', '-v', 'ON_ERROR_STOP=1', ...args, '-c', copy], env }
 }
 
 const MAX_WARNINGS = 20

@@ -5,9 +5,10 @@ import { type Client, withClient } from '../../../postgres/client.ts'
 import { parseConnection, withDatabase } from '../../../postgres/conninfo.ts'
 import { describeEntry, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { giveTreeToPostgres, sandboxPostgres } from '../../../postgres/isolated-instance.ts'
+import { isBehindPooler } from '../../../postgres/poolers.ts'
 import { parseMajorVersion } from '../../../postgres/programs.ts'
 import type { RoleMap } from '../../../postgres/role-mapping.ts'
-import { NO_TRIGGERS_FOR_SUPERUSER, programEnvironment, psqlEnvironment } from '../../../postgres/session-settings.ts'
+import { NO_TRIGGERS_FOR_SUPERUSER, pooledEnvironment, programEnvironment, psqlSession } from '../../../postgres/session-settings.ts'
 import type { TemporaryLogin } from '../../../postgres/temporary-login.ts'
 import { run } from '../../../process/run.ts'
 import type { Command } from '../../../process/command.ts'
@@ -80,7 +81,10 @@ export interface LocalArchive {
  * settings that could break the restore, such as a lock timeout or a read-only default.
  */
 export function loadEnvironment(load: LoadJob, { withoutTriggers = false }) {
-  const environment = programEnvironment(withDatabase((load.login ?? load).connection, load.database), {
+  const connection = withDatabase((load.login ?? load).connection, load.database)
+  // A dump disables the timeouts itself, and the comparison finds the effects of other settings.
+  if (isBehindPooler(connection)) return { ...pooledEnvironment(connection), LC_ALL: 'C' }
+  const environment = programEnvironment(connection, {
     // A job may be idle while another builds an index. Servers before PostgreSQL 14 reject this setting.
     ...(parseMajorVersion(load.manifest.versions['postgresql'] ?? '') >= 14 && { idle_session_timeout: '0' }),
     default_transaction_read_only: 'off',
@@ -146,12 +150,12 @@ export async function runStatements(load: LoadJob, statements: readonly AdminSta
     default_transaction_read_only: 'off',
     ...(load.isSuperuser ? { lc_messages: 'C', client_min_messages: 'error' } : { client_min_messages: 'warning' }),
   }
-  const args = ['-Xqw', '--set=VERBOSITY=verbose', '--file=-']
+  const session = psqlSession(load.connection, settings)
+  const args = ['-Xqw', '--set=VERBOSITY=verbose', ...session.args, '--file=-']
   const stdin = Buffer.from(statements.map(({ statement }) => encode(statement)).join('\n'))
-  const { stderr } = await run(
-    await sandboxLoader(load, { program: join(load.binDir, 'psql'), args, env: psqlEnvironment(load.connection, settings), stdin }),
-    { signal: load.signal },
-  )
+  const { stderr } = await run(await sandboxLoader(load, { program: join(load.binDir, 'psql'), args, env: session.env, stdin }), {
+    signal: load.signal,
+  })
   const byLine = statements.flatMap((item) =>
     encode(item.statement)
       .split('\n')

@@ -30,21 +30,22 @@ interface NewRoles {
 
 /**
  * Creates the backup's roles on the target server, and returns a warning for each failure. On a live server, existing roles keep their
- * passwords and privileges, and an administrator who is no superuser becomes a member of the new ones. Without `chosen`, the server is a
+ * passwords and privileges, and an administrator who is not a superuser becomes a member of the new ones. Without `chosen`, the server is a
  * scratch instance, which gets all roles and also the tablespaces that the database may refer to.
  */
 export async function loadRoles(load: LoadJob, chosen?: NewRoles): Promise<string[]> {
   const { manifest, connection } = load
   if (chosen?.names.length === 0) return []
   const existing = await queryColumn(connection, 'select rolname::text from pg_roles')
-  const missing = chosen?.names ?? readRecordedSource(manifest).database.roles.filter((role) => !existing.includes(role))
-  const hasGlobals = findArtifact(manifest, 'globals') !== undefined
-  const warnings = hasGlobals ? await restoreGlobals(load, chosen && { ...chosen, existing }) : []
-  for (const role of missing.map(quoteIdentifier)) {
+  const warnings: string[] = []
+  if (findArtifact(manifest, 'globals')) warnings.push(...(await restoreGlobals(load, chosen && { ...chosen, existing })))
+  else {
     // Without a globals artifact, only the role names are known.
-    if (!hasGlobals) await queryRows(connection, `create role ${role} nologin`)
-    if (!load.isSuperuser) await queryRows(connection, `grant ${role} to current_user`)
+    const missing = (chosen?.names ?? readRecordedSource(manifest).database.roles).filter((role) => !existing.includes(role))
+    for (const role of missing) await queryRows(connection, `create role ${quoteIdentifier(role)} nologin`)
   }
+  if (!load.isSuperuser)
+    for (const role of chosen?.names ?? []) await queryRows(connection, `grant ${quoteIdentifier(role)} to current_user`)
   return warnings
 }
 

@@ -2,7 +2,7 @@
  * Keeps a source's code away from the administrator while a dump is loaded into a live server.
  *
  * A temporary login without memberships creates and fills all objects, and so owns them. The administrator creates the extensions
- * beforehand, and assigns the real owners and privileges afterwards. An administrator who is no superuser may be that login itself.
+ * beforehand, and assigns the real owners and privileges afterwards. An administrator who is not a superuser may be that login itself.
  */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
