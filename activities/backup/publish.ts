@@ -13,6 +13,7 @@ import { VERSION } from '../../src/core/version.ts'
 import { isRetentionDue } from '../retention/prune-and-hold-points.ts'
 import { openSourceRepository, type RecoveryPointRef, type Services, getSourceConfig } from '../runtime/services.ts'
 import { isActivityAbandoned, requireCurrentAttempt } from '../runtime/stale-attempt.ts'
+import { recordPageViolation } from '../verify/record-result.ts'
 
 /**
  * Identifies a staging record, which describes an uploaded but unpublished backup. `digest` is the record's hash, and reveals if another
@@ -120,6 +121,10 @@ export function createPublishActivities(services: Services) {
         workflowId: input.workflowId,
         runId: input.runId,
       }
+      // The marks come first, because an attempt that finds the manifest does nothing more.
+      const violation = staged.consistency.pages?.violation
+      if (violation?.foundBy === id)
+        await recordPageViolation(catalog, violation, points, { workflowId: input.workflowId, runId: input.runId })
       const options = { requireCurrent: () => requireCurrentAttempt(), isAbandoned: () => isActivityAbandoned() }
       const all = await catalog.publishBackup(manifest, options)
       return { id, parents, shrink: guard.shrink, isRetentionDue: isRetentionDue(config, source, all), lockWarning }

@@ -4,7 +4,8 @@ import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { writeIfPossible } from '../../src/repository/catalog/signed-records.ts'
 import { listOwnerIds } from '../../src/repository/catalog/layout.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
-import { listStoredObjects, type VerificationRecord } from '../../src/core/records.ts'
+import { describeViolation, type PageViolation, SKIPPED_PAGES_CHECK } from '../../src/core/page-report.ts'
+import { listStoredObjects, type PointSummary, type VerificationRecord } from '../../src/core/records.ts'
 import { getDepthRank } from '../../src/core/verification-failures.ts'
 import { mapConcurrently } from '../../src/process/concurrency.ts'
 
@@ -66,4 +67,26 @@ export async function recordDamage(
   const outcomes = await mapConcurrently(candidates, ({ id }) => writeIfPossible(() => mark(id)))
   // NOT_FOUND means that the recovery point was deleted in the meantime.
   return outcomes.map(({ written, error }) => error ?? written).find((error) => error && error.code !== 'NOT_FOUND')
+}
+
+/** Adds a failed verification to every delta among `points` that may have skipped changed pages. Idempotent within a run. */
+export async function recordPageViolation(
+  catalog: Catalog,
+  violation: PageViolation,
+  points: readonly PointSummary[],
+  run: Pick<VerificationRecord, 'workflowId' | 'runId'>,
+): Promise<void> {
+  const checks = [{ name: SKIPPED_PAGES_CHECK, ok: false, expected: 'unchanged rows', actual: describeViolation(violation) }]
+  const deltas = points.filter(({ parents, pages }) => parents.includes(violation.base) && pages?.skippedPages)
+  await mapConcurrently(deltas, async ({ source, id }) => {
+    const { digest: manifestDigest } = await catalog.readManifest(source, id)
+    const error = await recordVerification(catalog, { ...run, source, id, depth: 'full', manifestDigest, checks, seconds: 0 })
+    if (error) throw error
+  })
+}
+
+/** Returns the failed check with which `recordPageViolation` has marked a delta, if any. A restore of that delta would show no fault. */
+export async function findPageViolation(catalog: Catalog, source: string, id: string): Promise<VerificationRecord['checks']> {
+  const checks = (await catalog.listVerifications(source, id)).flatMap((record) => record.checks)
+  return checks.filter(({ name }) => name === SKIPPED_PAGES_CHECK).slice(0, 1)
 }

@@ -15,7 +15,7 @@ import { createPointSelectionActivities } from '../restore/resolve-point.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { suggestUndeleteOnce } from '../runtime/hidden-objects.ts'
 import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
-import { getObjectDamage, type ObjectDamage, recordDamage, recordVerification } from './record-result.ts'
+import { findPageViolation, getObjectDamage, type ObjectDamage, recordDamage, recordVerification } from './record-result.ts'
 
 interface VerifyPointInput extends RecoveryPointRef {
   depth: VerificationDepth
@@ -64,7 +64,8 @@ export function createVerifyActivities(services: Services) {
       const started = Date.now()
       const job = { ...input, ...(await openRecoveryPoint(services, input, context.signal)), services, context, damage: new Map() }
       const results = depth === 'list' || depth === 'read' ? await checkIntegrity(job) : await restoreAndCompare(job, depth)
-      const checks = requireAnyCheck(results.checks)
+      const marks = job.manifest.consistency.pages?.skippedPages ? await findPageViolation(job.catalog, source, id) : []
+      const checks = [...marks, ...requireAnyCheck(results.checks)]
       const seconds = (Date.now() - started) / 1000
       await context.requireCurrent()
       const verification = { source, id, depth, seconds, manifestDigest: job.digest, checks, workflowId, runId }

@@ -15,7 +15,7 @@ export const INCIDENT_KINDS = {
   switch: 'P1',
   /** The incident kind for a run that is waiting for an operator's decision. */
   waiting: 'P1',
-  /** The incident kind for a repository that has lost records without a signed deletion. */
+  /** The incident kind for a repository that has lost records without a signed deletion, and for deltas that may lack changes. */
   loss: 'P1',
   /** The incident kind for a source whose last backup or verification failed. */
   failing: 'P2',

@@ -33,6 +33,11 @@ export interface BasePlan {
 /** A backup that is due at the end of the interval may start slightly earlier than its base did. 0.1% of 7 days is 10 minutes. */
 const INTERVAL_TOLERANCE = 0.999
 
+/** A full backup renews an outdated page index after this many deltas in a row, which would otherwise read all data until `fullEvery`. */
+const OUTDATED_DELTAS = 4
+/** Limits these full backups if a large table is rewritten all the time. */
+const MIN_INDEX_AGE_MS = 6 * 3_600_000
+
 /**
  * Selects the base of a delta: the newest full backup, unless a new one is due.
  *
@@ -57,6 +62,9 @@ export function planDelta(all: readonly PointSummary[], settings: DeltaSettings,
   if (isExpired(base)) return { note: `${base.id} has reached the age of ${settings.fullEvery} (deltas.fullEvery)` }
   if (deltas[0] && deltas[0].storedBytes * 100 > base.storedBytes * Number.parseInt(settings.maxSize, 10))
     return { note: `the delta ${deltas[0].id} exceeded ${settings.maxSize} of its base (deltas.maxSize)` }
+  const isSettled = now - Date.parse(base.createdAt) >= MIN_INDEX_AGE_MS
+  if (isSettled && deltas.slice(0, OUTDATED_DELTAS).filter(({ pages }) => pages?.isOutdated).length === OUTDATED_DELTAS)
+    return { note: `the page index of ${base.id} is outdated, and its deltas have to read most of the data` }
   return { base }
 }
 

@@ -4,6 +4,7 @@
  * Records keep unknown top-level fields when they are parsed, so that an older Holdfast can read a newer record.
  */
 import { z } from 'zod'
+import { type PageReport, pageReportSchema } from './page-report.ts'
 import { POINT_KINDS } from './ids.ts'
 import { VERIFICATION_DEPTHS, type VerificationDepth } from './verification-depths.ts'
 
@@ -204,6 +205,7 @@ export const manifestSchema = defineRecord('manifest', {
     systemId: z.string().optional(),
     restorePoint: z.string().optional(),
     snapshot: z.string().optional(),
+    pages: pageReportSchema.optional(),
   }),
   content: contentSchema.optional(),
   inventory: inventorySchema.optional(),
@@ -325,6 +327,8 @@ export interface PointSummary
   isScheduled?: true
   /** The ID of the key that signed the manifest. Absent if the recovery point has no chunk index. */
   indexKeyId?: string
+  /** As in the manifest's `consistency`. */
+  pages?: Pick<PageReport, 'skippedPages' | 'isOutdated' | 'violation'>
   /** The pgBackRest label, if any. */
   label?: string
   /** True if the recovery point is protected from deletion, either by a person or automatically because the source shrank. */

@@ -114,6 +114,7 @@ const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
   repositoryUnreachable: 'Backups to this repository and restores from it fail.',
   recordsMissing:
     'Someone may have the storage key, and a restore may return older data. Replace the key first. If the loss is permanent: holdfast audit accept-loss --help',
+  pagesViolated: 'Those deltas are marked as failed. Full backups and later deltas are not affected, because they read every row.',
   recordsUntrusted: 'The records are damaged, or were written without the signing key. Holdfast does not use them.',
   primaryUnprotected: 'It has no standby. If its host failed now, the writes since the failover could be lost.',
   groupNotReady: 'If the primary site failed now, a failover could fail or lose data.',

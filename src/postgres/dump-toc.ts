@@ -256,6 +256,14 @@ export function addDataEntries(archives: readonly Buffer[]): { contents: Buffer;
   return { contents: Buffer.concat([main.header, encodeNumber(entries.length), ...entries]), ids: [new Map(), ...ids] }
 }
 
+/** Returns, for each of the IDs, a table of contents that has only the entry with that ID. */
+export function isolateEntries(contents: Buffer, ids: readonly number[]): Map<number, Buffer> {
+  if (ids.length === 0) return new Map()
+  const { header, entries } = splitToc(contents)
+  const wanted = new Set(ids)
+  return new Map(entries.filter(({ id }) => wanted.has(id)).map(({ id, bytes }) => [id, Buffer.concat([header, encodeNumber(1), bytes])]))
+}
+
 /** Splits a complete table of contents into the header, without the number of entries, and the entries with their encoded bytes. */
 function splitToc(contents: Buffer) {
   const cursor = createCursor(contents, 0)

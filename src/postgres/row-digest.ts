@@ -23,6 +23,15 @@ export class RowDigest {
   #filled = 0
   #ended = false
 
+  /** The two halves of the digest so far, as signed 32-bit integers. */
+  get sumOne(): number {
+    return this.#sumOne
+  }
+
+  get sumTwo(): number {
+    return this.#sumTwo
+  }
+
   /** Adds the bytes of `view` from `from` up to but excluding `to`. Chunks may split rows at any byte. */
   update(view: DataView, from: number, to: number): void {
     for (let at = from; at < to && !this.#ended; ) {

@@ -30,27 +30,41 @@ export async function withReaders<T>(
 ): Promise<T> {
   const clients: Client[] = []
   try {
-    const open = async (): Promise<Client> => {
-      options.signal?.throwIfAborted()
-      const client = await connect(connection, options)
+    const open = async (snapshot?: string): Promise<Client> => {
+      const client = await openReader(connection, { ...options, snapshot })
       clients.push(client)
-      // A snapshot can be imported only before the first query, and SHOW does not count as a query.
-      const settings = readerSettings(Number(await queryValue(client, 'show server_version_num')), options.lockWaitMs ?? 60_000)
-      await client.query([BEGIN, ...settings.map((setting) => `set local ${setting}`)].join('; '))
       return client
     }
-    const first = await open()
+    const first = await open(options.snapshot)
     const snapshot = options.snapshot ?? (await queryValue<string>(first, 'select pg_catalog.pg_export_snapshot()'))
-    if (options.snapshot) await importSnapshot(first, snapshot)
     const { time, lsn } = await queryRow<{ time: string; lsn: string | null }>(
       first,
       `select pg_catalog.to_char(pg_catalog.timezone('UTC', pg_catalog.clock_timestamp()), 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as time,
          (case when pg_catalog.pg_is_in_recovery() then pg_catalog.pg_last_wal_replay_lsn() else pg_catalog.pg_current_wal_insert_lsn() end)::text as lsn`,
     )
-    while (clients.length < (options.count ?? 1)) await importSnapshot(await open(), snapshot)
+    while (clients.length < (options.count ?? 1)) await open(snapshot)
     return await use({ clients: clients as [Client, ...Client[]], snapshot, time, lsn: lsn ?? '' })
   } finally {
     await Promise.all(clients.map(closeSession))
+  }
+}
+
+/** Opens one read-only session, in the exported `snapshot` or else in a new one. The caller closes it. */
+export async function openReader(
+  connection: string,
+  options: ConnectOptions & { snapshot?: string; lockWaitMs?: number },
+): Promise<Client> {
+  options.signal?.throwIfAborted()
+  const client = await connect(connection, options)
+  try {
+    // A snapshot can be imported only before the first query, and SHOW does not count as a query.
+    const settings = readerSettings(Number(await queryValue(client, 'show server_version_num')), options.lockWaitMs ?? 60_000)
+    await client.query([BEGIN, ...settings.map((setting) => `set local ${setting}`)].join('; '))
+    if (options.snapshot) await importSnapshot(client, options.snapshot)
+    return client
+  } catch (error) {
+    await closeSession(client)
+    throw error
   }
 }
 

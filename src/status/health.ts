@@ -7,6 +7,7 @@
 import { formatUndeleteCommand, listMissingKeys } from '../contract/expected-records.ts'
 import type { IncidentKind } from '../contract/notify.ts'
 import { formatDuration, formatTimeSpan, parseDurationSeconds, plural } from '../core/format.ts'
+import { describeViolation } from '../core/page-report.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { acceptShrinkCommand, describeShrink } from '../core/shrink.ts'
 import { describeSites } from '../failover/watch/observe.ts'
@@ -40,6 +41,7 @@ export const REASONS = {
   primaryUnreachable: { health: 'failing', kind: 'primary', topic: 'primary' },
   fenceUnverified: { health: 'failing', kind: 'primary', topic: 'fence' },
   recordsMissing: { health: 'failing', kind: 'loss', topic: 'loss' },
+  pagesViolated: { health: 'failing', kind: 'loss', topic: 'pages' },
   sourceShrank: { health: 'failing', kind: 'failing', topic: 'source' },
   backupFailed: { health: 'failing', kind: 'failing', topic: 'source' },
   verificationFailed: { health: 'failing', kind: 'failing', topic: 'source' },
@@ -274,7 +276,17 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
   else yield { ...missed, ...(verified.id === newest ? backUpAndVerify : verify) }
 }
 
-function* contentReasons({ source, newest, unavailable, futureDated = [], isUnscheduled }: SourceFacts): Generator<SourceReason> {
+function* contentReasons(facts: SourceFacts): Generator<SourceReason> {
+  const { source, newest, unavailable, futureDated = [], isUnscheduled, pageViolation } = facts
+  if (pageViolation) {
+    const detail = `${describeViolation(pageViolation)}. Check the server's storage, and set sources.${source}.skipPages to false`
+    yield {
+      code: 'pagesViolated',
+      text: 'Earlier deltas may have skipped changed rows',
+      detail,
+      command: `holdfast backup ${source} --verify full`,
+    }
+  }
   if (isUnscheduled) {
     const detail = `add sources.${source}.schedules to holdfast.yaml. If you start its backups yourself, set freshness to their maximum age, or to off`
     yield { code: 'backupUnscheduled', text: 'No schedule takes backups', detail, command: 'holdfast apply' }

@@ -4,6 +4,8 @@
  */
 import type { ObservedWindows } from '../contract/recovery-windows.ts'
 import { formatDuration, parseDurationSeconds } from '../core/format.ts'
+import { canBeBase } from '../core/delta-policy.ts'
+import type { PageViolation } from '../core/page-report.ts'
 import { getWindowEnd, type RecoveryWindows } from '../core/pitr-plan.ts'
 import { newestFirst } from '../core/select-point.ts'
 import { findUnclearedFailures } from '../core/verification-failures.ts'
@@ -24,6 +26,8 @@ export interface SourceStatus extends ObjectiveStatus {
   failed?: string[]
   /** A sudden drop in the size of the source, if an operator has not yet accepted it as intended. */
   shrink?: Shrink
+  /** Set while skipping pages is turned off because a full backup found it unsafe. */
+  pageViolation?: PageViolation
   /** True if the newest recovery point is within the maximum age that the `freshness` setting allows. Absent without that setting. */
   fresh?: boolean
   window?: RecoveryWindows
@@ -43,6 +47,7 @@ export function computeSourceStatus(source: string, all: readonly PointSummary[]
     newestVerified: points.find(({ verified }) => verified)?.id,
     failed: failed.length > 0 ? failed : undefined,
     shrink: findUnacceptedShrink(points),
+    pageViolation: points.find(({ kind }) => canBeBase(kind))?.pages?.violation,
     fresh: freshness === undefined ? undefined : age !== undefined && age <= parseDurationSeconds(freshness),
   }
 }

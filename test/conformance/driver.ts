@@ -91,7 +91,7 @@ export function contextFor(abortAt?: (progress: Progress, count: number) => bool
 export async function takePoint(
   driver: Source,
   { store, identity }: { store: Store; identity: Identity },
-  request: BackupRequest,
+  { previous, ...request }: BackupRequest & { previous?: Manifest },
   context: DriverContext = contextFor(),
 ): Promise<Manifest> {
   const { versions } = await driver.preflight(context)
@@ -103,7 +103,7 @@ export async function takePoint(
     signal: context.signal,
     onProgress: (progress) => context.onProgress(progress),
     firstPartBytes: 256 * 1024,
-    deltas: driver.usesDeltas ? await openDeltas(store, request.base) : undefined,
+    deltas: driver.usesDeltas ? await openDeltas(store, request.base, previous) : undefined,
   })
   const capture = async (): Promise<BackupOutput> => {
     const snapshot = await driver.snapshots?.create(context, request)

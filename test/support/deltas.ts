@@ -9,8 +9,13 @@ import type { ArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 export const INDEX_SECRET = Buffer.alloc(32, 7)
 
 /** Returns the sink option `deltas` for a delta of `base`. Without a base that has a chunk index, the backup is a full backup. */
-export async function openDeltas(store: StoreReader, base?: Pick<Manifest, 'artifacts' | 'chunkIndex'>): Promise<Deltas> {
-  if (!base?.chunkIndex) return new IndexBuilder(INDEX_SECRET, chooseChunkBytes(0))
+export async function openDeltas(
+  store: StoreReader,
+  base?: Pick<Manifest, 'artifacts' | 'chunkIndex'>,
+  previous?: Manifest,
+): Promise<Deltas> {
+  const readPreviousAttachment = async () => previous && (await openDeltas(store, previous)).attachment
+  if (!base?.chunkIndex) return Object.assign(new IndexBuilder(INDEX_SECRET, chooseChunkBytes(0)), { readPreviousAttachment })
   return loadChunkIndex(store, { ...base, chunkIndex: base.chunkIndex }, INDEX_SECRET)
 }
 

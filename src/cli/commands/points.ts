@@ -2,6 +2,7 @@
 import type { OptionValues } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import type { ImportResult, ReplicationReport } from '../../contract/results.ts'
+import { describePages } from '../../core/page-report.ts'
 import { describeParents } from '../../core/delta-policy.ts'
 import { abbreviateRecipient, formatBytes, formatShortList } from '../../core/format.ts'
 import { errors, EXIT } from '../../core/errors.ts'
@@ -216,6 +217,7 @@ function formatManifest(manifest: Manifest): Lines {
     manifest.description && `description: ${manifest.description}`,
     `${formatBytes(manifest.sizeBytes)} in ${manifest.fileCount} files, ${formatBytes(manifest.storedBytes)} compressed and encrypted`,
     delta && `${delta}; a restore reads ${formatBytes(listStoredObjects(manifest).reduce((sum, { storedBytes }) => sum + storedBytes, 0))}`,
+    ...describePages(manifest.sizeBytes, consistency.pages),
     `consistent at ${[consistency.lsn, consistency.restorePoint, consistency.time].filter(Boolean).join(', ')}`,
     ...(consistency.dataTime ? [`read from a replica that had all writes up to ${consistency.dataTime}`] : []),
     reference && `engine ${reference.engine}: ${reference.label}, WAL ${reference.walStart} to ${reference.walStop}`,

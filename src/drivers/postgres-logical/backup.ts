@@ -27,7 +27,8 @@ import { listOmissionCandidates, recordDumpOmissions } from './dump/find-omissio
 import { type DumpJob, type DumpPart, type RunningDump, startDump, startScriptDump, storeGlobals } from './dump/pg-dump.ts'
 import { ParallelStartError, planTableGroups, startParallelDump } from './dump/parallel-dump.ts'
 import { translateDumpError } from './dump/pg-dump-errors.ts'
-import { addDescendants, isSelected, resolveSelection } from './dump/resolve-selection.ts'
+import { planPages } from './pages/plan-pages.ts'
+import { addDescendants, isSelected, resolveSelection, type SourceRelation } from './dump/resolve-selection.ts'
 import {
   asSchemaChange,
   readLockedColumns,
@@ -75,11 +76,11 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
   const folder = join(root, `holdfast-dump-${job.source}-${runName}`)
   const stopKeepAlive = keepDirAlive(folder)
   try {
-    for (let snapshots = 1, jobs = config.jobs; ; snapshots += 1) {
+    for (let snapshots = 1, { jobs, skipPages } = config; ; snapshots += 1) {
       try {
         await rm(folder, { recursive: true, force: true })
         await mkdir(folder, { recursive: true, mode: 0o700 })
-        const backup = { ...job, config: { ...config, jobs }, applicationName, folder }
+        const backup = { ...job, config: { ...config, jobs, skipPages }, applicationName, folder }
         return await withClient(connection, { applicationName }, (monitor) => backUpSnapshot(backup, monitor, extend))
       } catch (error) {
         // A session that waits for a lock does not notice that its client has exited, so terminate it. Ignore a failure here, because the
@@ -87,6 +88,8 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
         await terminateNamedSessions(connection, [applicationName]).catch(() => {})
         if (error instanceof ParallelStartError) {
           // A single pg_dump needs fewer sessions and can safely wait for a lock. It repeats the error if the cause is permanent.
+          // It is tried with the session for pages first, and then alone.
+          skipPages &&= jobs > 1
           jobs = 1
           job.onProgress({ phase: 'snapshot' })
           continue
@@ -133,9 +136,7 @@ async function backUpSnapshot(
     }
     const selection = await resolveSelection(reader, config)
     const job: DumpJob = { ...backup, signal, binDir, info, snapshot, selection: selection.dump, onWarning }
-    // The free connections of a pool are unknown.
-    const groups = isBehindPooler(connection) ? [] : await planTableGroups(monitor, job, selection.relations)
-    const dump = groups.length > 0 ? startParallelDump(job, groups) : startDump(job)
+    const { dump, pages, isParallel } = await startReading(monitor, job, selection.relations)
     // Read while pg_dump starts, so that its locks are not delayed.
     const schema = readSchemaSnapshot(reader)
     const schemaRead = Promise.allSettled([schema])
@@ -164,13 +165,15 @@ async function backUpSnapshot(
     const stop = () => schemaRead.then(() => stopDump(job, failed, dump))
     const [extras, dumped] = await runAllOrStop(tasks, stop).catch(async (cause: unknown) => {
       if (isReleased || backup.signal.aborted) throw cause
-      if (groups.length > 0) throw new ParallelStartError('the parallel dump did not start', { cause })
+      if (isParallel || (pages.hasLocks && !asSchemaChange(cause)))
+        throw new ParallelStartError('the parallel dump did not start', { cause })
       if (translateError(cause, connection) !== cause) throw cause
       // A change can also make pg_dump fail, for example because a column is missing.
       const selected = selection.relations.filter(isSelected).map(({ oid }) => oid)
       const diagnose = async () => requireUnchangedSchema(connection, await schema, selected)
       throw (await diagnose().catch(asSchemaChange)) ?? cause
     })
+    const pageReport = await pages.finish()
     await requireUnchangedSchema(connection, await schema, extras.tables, { hasDumpEnded: true }).catch(failAttempt)
 
     const artifacts = [...extras.artifacts, ...dumped.artifacts]
@@ -202,12 +205,28 @@ async function backUpSnapshot(
         lsn,
         snapshot,
         ...source,
+        pages: pageReport,
         preloads: preloads?.filter((name) => !skippedExtensions.includes(name)),
         systemId: info.systemId ?? undefined,
         timeline: info.timeline ?? undefined,
       },
     }
   })
+}
+
+/** Divides the tables between the pg_dump processes and the session for pages, and starts them. */
+async function startReading(monitor: Client, job: DumpJob, relations: readonly SourceRelation[]) {
+  const pages = await planPages(monitor, job, relations).catch((cause: unknown) => {
+    throw job.signal.aborted ? cause : new ParallelStartError('the session for pages did not start', { cause })
+  })
+  const skipped = new Set(pages.skipper?.tables.map(({ relation }) => relation))
+  const dumped = relations.filter((table) => !skipped.has(table))
+  // The free connections of a pool are unknown.
+  const groups = isBehindPooler(job.connection) ? [] : await planTableGroups(monitor, job, dumped)
+  const started = groups.length > 0 || pages.skipper ? startParallelDump(job, groups, pages) : startDump(job, pages.recorder)
+  // The session for pages has its locks already, so pg_dump must not queue behind a statement that waits for them.
+  const dump = pages.hasLocks ? { ...started, locked: () => [...started.locked(), Promise.resolve([])] } : started
+  return { dump, pages, isParallel: groups.length > 0 }
 }
 
 const translateError = (error: unknown, connection: string) =>

@@ -126,6 +126,7 @@ export const logicalSource = z
       .max(32)
       .default(2)
       .describe('number of tables to read or load at once in a dump, restore or verification'),
+    skipPages: z.boolean().default(true).describe('false: a delta reads all rows, instead of only the pages that have changed'),
     compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),
     events: eventsSchema
       .optional()

@@ -1,6 +1,7 @@
 /** Summarizes the records of a recovery point, and decides whether it counts as verified. See also `SUMMARY_VERSION` in list.ts. */
 import { clearsFailure, getDepthRank, type VerificationOutcome } from '../../core/verification-failures.ts'
 import { type Hold, isRestoreDepth, type Manifest, type Omission, type PointSummary, type VerificationRecord } from '../../core/records.ts'
+import { SKIPPED_PAGES_CHECK } from '../../core/page-report.ts'
 import { hasManualHold } from './annotations.ts'
 
 /** Matches the ID of a run that a schedule started, and of its children. Temporal appends the due time. The API cannot choose such an ID. */
@@ -9,6 +10,7 @@ const SCHEDULED_RUN_ID = /^\w+\/[^/]+\/\w+-\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ(\/|$)
 /** Builds the listing entry of a recovery point. `verifications` and `holds` must be sorted oldest first. */
 export function summarizePoint(manifest: Manifest, verifications: VerificationRecord[], holds: Hold[]): PointSummary {
   const { omissions = [] } = manifest
+  const { pages } = manifest.consistency
   const verification = combineVerifications(verifications)
   return {
     source: manifest.source,
@@ -25,6 +27,7 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     parents: manifest.parents,
     isScheduled: SCHEDULED_RUN_ID.test(manifest.workflowId) || undefined,
     indexKeyId: manifest.chunkIndex && manifest.signature?.keyId,
+    pages: pages && { skippedPages: pages.skippedPages, isOutdated: pages.isOutdated, violation: pages.violation },
     description: manifest.description,
     schemaVersion: manifest.schemaVersion,
     label: manifest.reference?.label,
@@ -51,6 +54,8 @@ const countOmitted = (omissions: Omission[]) => (omissions.length > 0 ? omission
  * unresolved failure, dated at the latest one. Without unresolved failures, the result is the deepest success since the last failure.
  */
 function combineVerifications(verifications: VerificationRecord[]): PointSummary['verification'] {
+  const mark = verifications.find(({ checks }) => checks.some(({ name, ok }) => name === SKIPPED_PAGES_CHECK && !ok))
+  if (mark) return { depth: mark.depth, at: mark.completedAt, ok: false }
   const all = verifications
     .filter(({ checks }) => checks.length > 0)
     .map(({ depth, completedAt, ok }) => ({ depth, at: completedAt, ok }))

@@ -1,6 +1,6 @@
 /** Selects the earlier recovery point whose objects a new backup may reuse, and checks that they are intact and stay locked. */
 import { type BasePlan, canBeBase, canUseBase, type DeltaSettings, planDelta } from '../../core/delta-policy.ts'
-import { hasErrorCode } from '../../core/errors.ts'
+import { hasErrorCode, ignoreErrorCodes } from '../../core/errors.ts'
 import type { PointKind } from '../../core/ids.ts'
 import { listStoredObjects, type Manifest, type PointSummary } from '../../core/records.ts'
 import { newestFirst } from '../../core/select-point.ts'
@@ -55,8 +55,15 @@ export async function selectBasePoint(catalog: Catalog, store: Store, backup: Ne
   if (chosen.base) return chosen
   const isIndexed = driver.usesDeltas && settings.enabled && canBeBase(kind) && keyId !== undefined
   const explain = (reason?: string) => reason && `this is a full backup, because ${reason}`
+  const readPreviousAttachment = async () => {
+    const [previous] = (await catalog.listEarlierPoints(source, id)).filter(({ indexKeyId }) => indexKeyId === keyId).sort(newestFirst)
+    const { chunkIndex, artifacts = [] } = (previous && (await catalog.findManifest(source, previous.id))) ?? {}
+    const load = chunkIndex && loadChunkIndex(store, { chunkIndex, artifacts }, catalog.getIndexSecret(), backup.signal)
+    return (await load?.catch(ignoreErrorCodes('INTEGRITY', 'KEY_WRONG', 'NOT_FOUND', 'POINT_ARCHIVED')))?.attachment
+  }
+  const createBuilder = () => new IndexBuilder(catalog.getIndexSecret(), chooseChunkBytes(backup.estimateBytes))
   return {
-    deltas: isIndexed ? new IndexBuilder(catalog.getIndexSecret(), chooseChunkBytes(backup.estimateBytes)) : undefined,
+    deltas: isIndexed ? Object.assign(createBuilder(), { readPreviousAttachment }) : undefined,
     note: explain(chosen.note),
     warning: explain(chosen.warning),
   }

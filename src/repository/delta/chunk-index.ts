@@ -76,6 +76,8 @@ export class StreamEntries {
 interface IndexHeader {
   averageChunkBytes: number
   objects: StreamEntries['objects']
+  /** The length of the driver's attachment, which precedes the entries. */
+  attachmentBytes?: number
 }
 
 const IV_BYTES = 16
@@ -86,6 +88,10 @@ const MAGIC = 'holdfast/index 1'
 export class IndexBuilder {
   readonly secret: Buffer
   readonly averageChunkBytes: number
+  /** Data that the driver needs for later backups. It is encrypted like the index. */
+  attachment: Buffer | undefined
+  /** Reads the attachment of the previous full backup, if any. */
+  readPreviousAttachment: () => Promise<Buffer | undefined> = async () => undefined
   readonly #streams: StreamEntries[] = []
   readonly #total = { entries: 0 }
 
@@ -118,12 +124,18 @@ export class IndexBuilder {
     const keys = new Set(artifacts.map(({ key }) => key))
     const streams = this.#streams.filter(({ objects }) => objects.length > 0 && objects.every(({ key }) => keys.has(key)))
     if (streams.length === 0) return undefined
-    const header: IndexHeader = { averageChunkBytes: this.averageChunkBytes, objects: streams.flatMap(({ objects }) => objects) }
+    const { averageChunkBytes, attachment } = this
+    const header: IndexHeader = {
+      averageChunkBytes,
+      objects: streams.flatMap(({ objects }) => objects),
+      attachmentBytes: attachment?.length,
+    }
     const iv = randomBytes(IV_BYTES)
     // The signed manifest has the digest of the index, so the cipher needs no authentication.
     const cipher = createCipheriv('aes-256-ctr', deriveKey(this.secret, 'encryption'), iv)
     return (function* () {
       yield Buffer.concat([iv, cipher.update(`${MAGIC}${JSON.stringify(header)}\n`)])
+      if (attachment) yield cipher.update(attachment)
       for (const { pages, free } of streams)
         for (const page of pages) yield cipher.update(page === pages.at(-1) ? page.subarray(0, page.length - free) : page)
     })()
@@ -146,6 +158,7 @@ const LOOKAHEAD = 16
 export class ChunkIndex {
   readonly secret: Buffer
   readonly averageChunkBytes: number
+  attachment: Buffer | undefined
   readonly #entries: Buffer
   readonly #count: number
   readonly #objects: { object: StoredObject; firstEntry: number }[]
@@ -171,6 +184,10 @@ export class ChunkIndex {
   /** The key of one object of the full backup, which identifies that backup. */
   get baseKey(): string | undefined {
     return this.#objects[0]?.object.key
+  }
+
+  findObject(key: string): StoredObject | undefined {
+    return this.#objects.find(({ object }) => object.key === key)?.object
   }
 
   /** Returns the entry with this digest, preferably one at or shortly after `near`. */
@@ -243,7 +260,7 @@ export async function loadChunkIndex(
   signal?: AbortSignal,
 ): Promise<ChunkIndex> {
   const context = { object: chunkIndex.key }
-  const { header, entries } = await downloadIndex(store, chunkIndex, secret, signal)
+  const { header, entries, attachment } = await downloadIndex(store, chunkIndex, secret, signal)
   const byKey = new Map(artifacts.map((artifact) => [artifact.key, artifact]))
   let count = 0
   const objects = header.objects.map(({ key, entries }) => {
@@ -251,7 +268,7 @@ export async function loadChunkIndex(
     count += entries
     return { object: storedObjectSchema.parse(byKey.get(key)), firstEntry: count - entries }
   })
-  return new ChunkIndex(secret, header.averageChunkBytes, objects, entries)
+  return Object.assign(new ChunkIndex(secret, header.averageChunkBytes, objects, entries), { attachment })
 }
 
 async function downloadIndex(store: StoreReader, chunkIndex: Artifact, secret: Buffer, signal?: AbortSignal) {
@@ -268,5 +285,10 @@ async function downloadIndex(store: StoreReader, chunkIndex: Artifact, secret: B
 
   const headerEnd = plain.indexOf('\n')
   const header = JSON.parse(plain.toString('utf8', MAGIC.length, headerEnd)) as IndexHeader
-  return { header, entries: plain.subarray(headerEnd + 1) }
+  const entriesStart = headerEnd + 1 + (header.attachmentBytes ?? 0)
+  return {
+    header,
+    entries: plain.subarray(entriesStart),
+    attachment: header.attachmentBytes ? plain.subarray(headerEnd + 1, entriesStart) : undefined,
+  }
 }

@@ -164,6 +164,19 @@ export class ChunkWriter {
     return this.position - start
   }
 
+  /** Appends `length` bytes at `offset` in the content of an object of the full backup, without reading them. */
+  reuseRange(key: string, offset: number, length: number): void {
+    const object = this.#base?.findObject(key)
+    if (!object) throw new Error(`the full backup has no object ${key}`)
+    this.cut()
+    this.#content = undefined
+    this.position += length
+    const range = { object, offset, length }
+    if (this.#isReread(range)) this.#rereadCredit -= getRereadCost(range)
+    this.#copy(range, this.#cursor.entry - 1)
+    this.#flushIfFull()
+  }
+
   /** Resolves when the upload can accept more data. Rejects with the upload's error if it failed. */
   drain(): Promise<void> {
     noteProgress()

@@ -38,6 +38,11 @@ export interface ArtifactSink {
   resumeChunkIndex(partial: Artifact): Promise<void>
   /** Identifies the full backup if this backup is a delta. A retry may keep artifacts of an earlier attempt only if it has the same value. */
   readonly baseKey?: string
+  /**
+   * Data that a driver keeps in the chunk index. `read` returns that of the newest full backup. Only a full backup has `write`. Absent if the
+   * backup neither builds nor uses an index.
+   */
+  readonly attachment?: { read(): Promise<Buffer | undefined>; write?(bytes: Buffer): void }
 }
 
 export interface SinkOptions {
@@ -104,6 +109,7 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
       }
     },
     baseKey: options.deltas instanceof ChunkIndex ? options.deltas.baseKey : undefined,
+    attachment: options.deltas && openAttachment(options.deltas),
     async resumeChunkIndex(partial) {
       if (options.deltas instanceof IndexBuilder) await options.deltas.resume(options.store, partial, options.signal)
     },
@@ -150,6 +156,11 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
     },
   }
 }
+
+const openAttachment = (deltas: Deltas): ArtifactSink['attachment'] =>
+  deltas instanceof ChunkIndex
+    ? { read: async () => deltas.attachment }
+    : { read: deltas.readPreviousAttachment, write: (attachment) => void Object.assign(deltas, { attachment }) }
 
 async function storeObject(options: SinkOptions, request: StoreRequest): Promise<Artifact> {
   const { part, role, required, stages, stdin, file, isDelta, onStderr, onInputWritten } = request

@@ -42,8 +42,9 @@ type ParserState = 'block' | 'entry' | 'rows' | 'object' | 'content'
 
 /** Receives the data of an archive. The visitor may overwrite input that it has received, and must copy the bytes that it keeps. */
 export interface ArchiveVisitor {
-  /** Called when the data of an archive entry, such as a table, begins. `kind` is pg_dump's block type, and `id` is the entry's dump ID. */
-  begin(kind: number, id: number): void
+  /** Called when the data of an archive entry, such as a table, begins. `kind` is pg_dump's block type, and `id` is the entry's dump ID.
+   * For a table, `digest` has the rows that the visitor has received. */
+  begin(kind: number, id: number, digest: RowDigest): void
   /**
    * Receives a row of COPY text, or the part of it that is in this input chunk, from `from` up to but excluding `to`.
    *
@@ -171,7 +172,7 @@ function createBlockParser({ tables, objects }: DataDigests, visitor?: ArchiveVi
       readNumber(value)
       if (before === 'entry') {
         if (kind === BLOCK_LARGE_OBJECTS) from = at
-        visitor?.begin(kind, value)
+        visitor?.begin(kind, value, table)
       } else if (state === 'block') {
         if (from >= 0) visitor?.objects(chunk.subarray(from, at))
         visitor?.end()

@@ -13,7 +13,8 @@ import { listRelations } from '../../../postgres/table-selection.ts'
 import { runAllOrStop } from '../../../process/concurrency.ts'
 import { getSplitSizes } from '../config.ts'
 import type { DumpStats } from './measure-archive.ts'
-import { archiveCommand, type DumpJob, listTableOids, rowsCommand, type RunningDump, startArchiveDump } from './pg-dump.ts'
+import type { PagePlan } from '../pages/plan-pages.ts'
+import { archiveCommand, createRelease, type DumpJob, listTableOids, rowsCommand, type RunningDump, startArchiveDump } from './pg-dump.ts'
 import { hasExactPattern, isSelected, type SourceRelation } from './resolve-selection.ts'
 import { storeArchive } from './store-archive.ts'
 
@@ -70,35 +71,46 @@ export async function planTableGroups(monitor: Client, { config, info }: DumpJob
 }
 
 /** Starts the pg_dump processes of the part `database`. Its `locked` rejects if a process has selected other tables than planned. */
-export function startParallelDump(job: DumpJob, groups: readonly TableGroup[]): RunningDump {
+export function startParallelDump(job: DumpJob, groups: readonly TableGroup[], { recorder, skipper }: Partial<PagePlan> = {}): RunningDump {
+  const skipped = skipper?.tables.map(({ relation }) => relation) ?? []
   const failed = new AbortController()
   const signal = AbortSignal.any([job.signal, failed.signal])
   const toPatterns = (tables: TableGroup) => tables.map(({ pattern }) => pattern)
-  const excludeRows = [...(job.selection?.excludeRows ?? []), ...toPatterns(groups.flat())]
+  const excludeRows = [...(job.selection?.excludeRows ?? []), ...toPatterns([...groups.flat(), ...skipped])]
   const commands = [archiveCommand(job, { ...job.selection, excludeRows }), ...groups.map((tables) => rowsCommand(job, toPatterns(tables)))]
   const dumps = commands.map((command, number) =>
     startArchiveDump({ ...job, signal }, command, async (archive): Promise<Artifact[]> => {
       const { contents, ids } = await merged
       const stream = { number, mapId: (id: number) => ids[number]?.get(id) ?? id }
-      return storeArchive({ ...archive, contents }, { sink: job.sink, sizes: getSplitSizes(job.config), stream })
+      return storeArchive(
+        { ...archive, contents },
+        { sink: job.sink, sizes: getSplitSizes(job.config), stream, recorder: recorder?.forArchive(archive, stream.mapId) },
+      )
     }),
   )
   const archives = dumps.map(({ archive }) => archive)
-  const merged = Promise.all(archives).then((all) => addDataEntries(all.map(({ contents }) => contents)))
+  const merged = Promise.all(archives).then((all) => addDataEntries([...all.map(({ contents }) => contents), ...(skipper?.contents ?? [])]))
   merged.catch(() => {})
 
-  const release = async (shouldStore: boolean) => void (await Promise.all(dumps.map((dump) => dump.release(shouldStore))))
+  const skipping = createRelease()
+  const release = async (shouldStore: boolean) => void (await Promise.all([...dumps, skipping].map((dump) => dump.release(shouldStore))))
   const stop = () => {
     failed.abort()
     return release(false)
   }
-  const tasks = dumps.map((dump) => () => dump.finished)
+  const tasks = dumps.map((dump) => () => dump.finished.then(({ artifacts, stats }) => ({ artifacts, stats: [stats] })))
+  if (skipper)
+    tasks.push(async () => {
+      await skipping.released
+      const ids = (await merged).ids.slice(dumps.length).flatMap((added) => [...added.values()])
+      return skipper.store({ ...job, signal }, ids)
+    })
   return {
     release,
-    locked: () => archives.map(async (archive, number) => requirePlannedTables((await archive).entries, groups, number)),
+    locked: () => archives.map(async (archive, number) => requirePlannedTables((await archive).entries, [...groups, skipped], number)),
     finished: runAllOrStop(tasks, stop).then((results) => ({
       artifacts: results.flatMap(({ artifacts }) => artifacts),
-      stats: results.map(({ stats }) => stats).reduce(addTableStats),
+      stats: results.flatMap(({ stats }) => stats).reduce(addTableStats),
     })),
   }
 }

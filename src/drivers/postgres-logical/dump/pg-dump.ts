@@ -57,8 +57,10 @@ export interface DumpPart {
 }
 
 /** Starts one pg_dump for the whole selection of the backup. */
-export const startDump = (job: DumpJob): RunningDump =>
-  startArchiveDump(job, archiveCommand(job), (archive) => storeArchive(archive, { sink: job.sink, sizes: getSplitSizes(job.config) }))
+export const startDump = (job: DumpJob, pages?: PageRecorder): RunningDump =>
+  startArchiveDump(job, archiveCommand(job), (archive) =>
+    storeArchive(archive, { sink: job.sink, sizes: getSplitSizes(job.config), recorder: pages?.forArchive(archive) }),
+  )
 
 /** Starts a dump of the rows of some tables, which is stored as an SQL script. */
 export function startScriptDump(job: DumpJob, { tables, ...part }: DumpPart): RunningDump {
@@ -108,7 +110,7 @@ export function startArchiveDump(job: DumpJob, dump: Command, store: (archive: A
 export const listTableOids = (entries: readonly TocEntry[], kinds = ['TABLE', 'TABLE DATA']): number[] =>
   entries.filter(({ kind }) => kinds.includes(kind)).map(({ oid }) => oid)
 
-function createRelease(): Pick<RunningDump, 'release'> & { released: Promise<void> } {
+export function createRelease(): Pick<RunningDump, 'release'> & { released: Promise<void> } {
   const { promise, resolve, reject } = Promise.withResolvers<void>()
   promise.catch(() => {})
   return { released: promise, release: async (shouldStore) => (shouldStore ? resolve() : reject(new Error('the dump was stopped'))) }

@@ -9,12 +9,23 @@ import type { Artifact, DumpBlock } from '../../../core/records.ts'
 import type { ChunkWriter } from '../../../repository/delta/chunk-writer.ts'
 import type { ArtifactSink } from '../../../repository/stream/artifact-sink.ts'
 import type { SplitSizes } from '../config.ts'
+import type { RowDigest } from '../../../postgres/row-digest.ts'
 import type { ArchiveReader, ArchiveVisitor } from './measure-archive.ts'
 import { DATA_ROLE, encodeBlocks, locateBlocks, TOC_ROLE } from './split-archive.ts'
+
+/** Receives the rows of one pg_dump process, for the page index. */
+export interface ArchiveRecorder {
+  begin(id: number, digest: RowDigest): void
+  /** Called after each piece of COPY text, which is a row or the end marker. */
+  endPiece(bytes: number): void
+  /** Assigns the rows so far to their ranges. Call it after each input chunk. */
+  drain(): Promise<void>
+}
 
 export interface StoreArchiveOptions {
   sink: ArtifactSink
   sizes: SplitSizes
+  recorder?: ArchiveRecorder | undefined
   /**
    * Set if several pg_dump processes share one backup. Each has a different `number`. The archive with number 0 provides the table of
    * contents, and `mapId` translates the dump IDs of another archive to the IDs in that table of contents.
@@ -28,15 +39,32 @@ export interface StoreArchiveOptions {
  *
  * @returns The artifacts, which must stay in this order in the manifest. The results of several streams can be concatenated in any order.
  */
-export async function storeArchive(archive: ArchiveReader, { sink, sizes, stream }: StoreArchiveOptions): Promise<Artifact[]> {
+export async function storeArchive(archive: ArchiveReader, { sink, sizes, stream, recorder }: StoreArchiveOptions): Promise<Artifact[]> {
   const { number = 0, mapId = (id: number) => id } = stream ?? {}
   const part = `database/data${number === 0 ? '' : `-${number}`}`
   const writer = sink.openChunked({ part, role: DATA_ROLE, required: true, segmentBytes: sizes.object })
   const splitter = createSplitter(writer, sizes, stream ? 0 : sizes.own - archive.contents.length)
+  const chunker = createRowChunker(writer, splitter.add)
+  const visitor: ArchiveVisitor = {
+    ...chunker,
+    begin(kind, id, digest) {
+      splitter.begin(kind, id)
+      recorder?.begin(id, digest)
+    },
+    row(chunk, from, to, rowBytes, hash) {
+      chunker.row(chunk, from, to, rowBytes, hash)
+      if (hash >= 0) recorder?.endPiece(rowBytes)
+    },
+    objects: (bytes) => splitter.add({ bytes, isOpaque: true, endsChunk: false }),
+    end() {
+      chunker.pause()
+      splitter.end()
+    },
+  }
   const store = (name: string, role: string, chunks: Buffer[]) =>
     sink.storeChunked({ part: name, role, required: true, stream: Readable.from(chunks) })
   try {
-    for await (const _ of archive.read(createRowChunker(splitter, writer.averageChunkBytes))) await writer.drain()
+    for await (const _ of archive.read(visitor)) await Promise.all([writer.drain(), recorder?.drain()])
   } catch (error) {
     await writer.abort(error)
     throw error
@@ -61,7 +89,11 @@ interface Piece {
   endsChunk: boolean
 }
 
-type Splitter = ReturnType<typeof createSplitter>
+function writePiece(writer: ChunkWriter, { bytes, isOpaque, endsChunk }: Piece): void {
+  if (isOpaque) writer.write(bytes)
+  else writer.append(bytes)
+  if (endsChunk) writer.cut()
+}
 
 /**
  * Passes pieces to the writer, and puts large tables into their own chunks and segments. The size of a table is not known in advance, so
@@ -78,11 +110,7 @@ function createSplitter(writer: ChunkWriter, sizes: SplitSizes, minBytes: number
   const earlier: Piece[] = []
   const current: Piece[] = []
 
-  const write = ({ bytes, isOpaque, endsChunk }: Piece): void => {
-    if (isOpaque) writer.write(bytes)
-    else writer.append(bytes)
-    if (endsChunk) writer.cut()
-  }
+  const write = (piece: Piece): void => writePiece(writer, piece)
   const flush = (pieces: Piece[]): void => pieces.splice(0).forEach(write)
   const endSegment = (): void => {
     writer.endSegment()
@@ -120,7 +148,11 @@ function createSplitter(writer: ChunkWriter, sizes: SplitSizes, minBytes: number
  * Groups rows into chunks of about `averageBytes`. Whether a chunk ends after a row depends on the row's hash, so an inserted or deleted
  * row changes only the chunks next to it. Removes the length prefixes by moving the rows within the input buffer.
  */
-function createRowChunker(splitter: Splitter, averageBytes: number): ArchiveVisitor {
+export function createRowChunker(
+  writer: ChunkWriter,
+  add = (piece: Piece) => writePiece(writer, piece),
+): Pick<ArchiveVisitor, 'row' | 'pause'> {
+  const averageBytes = writer.averageChunkBytes
   const minBytes = averageBytes / 2
   const maxBytes = averageBytes * 4
   /** Beyond the minimum size, a chunk ends after a row if its hash is below this value times the row's length. */
@@ -132,16 +164,15 @@ function createRowChunker(splitter: Splitter, averageBytes: number): ArchiveVisi
   let end = 0
 
   const flush = (endsChunk: boolean): void => {
-    if (end > start || endsChunk) splitter.add({ bytes: input.subarray(start, end), isOpaque: false, endsChunk })
+    if (end > start || endsChunk) add({ bytes: input.subarray(start, end), isOpaque: false, endsChunk })
     start = end
     if (endsChunk) chunkBytes = 0
   }
   return {
-    begin: splitter.begin,
     row(chunk, from, to, rowBytes, hash) {
       if (rowBytes > maxBytes) {
         flush(chunkBytes > 0)
-        splitter.add({ bytes: chunk.subarray(from, to), isOpaque: true, endsChunk: hash >= 0 })
+        add({ bytes: chunk.subarray(from, to), isOpaque: true, endsChunk: hash >= 0 })
         return
       }
       if (start === end) {
@@ -153,11 +184,6 @@ function createRowChunker(splitter: Splitter, averageBytes: number): ArchiveVisi
       chunkBytes += to - from
       if (hash >= 0 && chunkBytes >= minBytes && (hash < rowBytes * hashesPerByte || chunkBytes >= maxBytes)) flush(true)
     },
-    objects: (bytes) => splitter.add({ bytes, isOpaque: true, endsChunk: false }),
     pause: () => flush(false),
-    end() {
-      flush(false)
-      splitter.end()
-    },
   }
 }

@@ -103,7 +103,8 @@ export async function* readRowBatches(text: AsyncIterable<Buffer>, batchBytes = 
   if (!hasEnded) throw errors.integrity('The dump ends in the middle of table data')
 }
 
-async function* batchWholeLines(stream: AsyncIterable<Buffer>, batchBytes: number): AsyncGenerator<Buffer> {
+/** Yields batches of at least `batchBytes` that end with a newline, and finally the rest. */
+export async function* batchWholeLines(stream: AsyncIterable<Buffer>, batchBytes: number): AsyncGenerator<Buffer> {
   let chunks: Buffer[] = []
   let bytes = 0
   for await (const chunk of stream) {

@@ -1,0 +1,40 @@
+/** Records which pages of its tables a PostgreSQL dump has read, and describes that record. */
+import { z } from 'zod'
+import { formatBytes, formatShortList } from './format.ts'
+
+/** The full backup `foundBy` found changed rows in pages of `tables` that the deltas of `base` may have skipped. */
+const pageViolationSchema = z.object({ base: z.string(), foundBy: z.string(), tables: z.array(z.string()) })
+export type PageViolation = z.infer<typeof pageViolationSchema>
+
+/** The field `pages` of a manifest's `consistency`. */
+export const pageReportSchema = z.object({
+  readPages: z.number().optional(),
+  skippedPages: z.number().optional(),
+  /** The COPY text that was not read, in bytes. */
+  skippedBytes: z.number().optional(),
+  /** The reason why a large table was read whole, by its name. */
+  readWhole: z.record(z.string(), z.string()).optional(),
+  /** True if most pages were read only because the page index is outdated, for example after a restart of the server. */
+  isOutdated: z.boolean().optional(),
+  /** Every later backup repeats the violation and skips nothing, until a full backup is taken with `skipPages: false`. */
+  violation: pageViolationSchema.optional(),
+})
+export type PageReport = z.infer<typeof pageReportSchema>
+
+/** The name of the failed check that marks a delta after a violation. No later verification clears it, because a restore cannot see it. */
+export const SKIPPED_PAGES_CHECK = 'skipped pages'
+
+export const describeViolation = ({ base, foundBy, tables }: PageViolation): string =>
+  `${foundBy} found changes to ${formatShortList(tables)} in pages that looked unchanged, so the deltas of ${base} may lack them`
+
+/** Returns the lines for `point show`. `sizeBytes` is the size of the whole dump. */
+export function describePages(sizeBytes: number, { skippedPages, skippedBytes = 0, readWhole = {}, violation }: PageReport = {}): string[] {
+  const byReason = Map.groupBy(Object.keys(readWhole), (table) => readWhole[table])
+  return [
+    ...(skippedPages === undefined
+      ? []
+      : [`read ${formatBytes(sizeBytes - skippedBytes)} from the server, and skipped ${skippedPages} unchanged pages`]),
+    ...[...byReason].map(([reason, tables]) => `read whole: ${formatShortList(tables)} (${reason})`),
+    ...(violation ? [`skipping pages is turned off: ${describeViolation(violation)}`] : []),
+  ]
+}

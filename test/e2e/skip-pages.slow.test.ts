@@ -1,0 +1,54 @@
+/** Takes deltas that skip pages with a real worker, and checks what happens when a full backup finds that they were wrong. */
+import { afterAll, beforeAll, expect, it } from 'vitest'
+import type { SampleSource } from '../../scripts/sources/sample.ts'
+import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
+import { loadConfig } from '../../src/config/load.ts'
+import { INCIDENT_KINDS } from '../../src/contract/notify.ts'
+import { healthIncidents } from '../../src/notify/incidents.ts'
+import type { Overview } from '../../src/status/health.ts'
+import { holdfast, refusal } from '../support/cli.ts'
+import { updateInvisibly } from '../support/differential-dump.ts'
+import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
+
+let cluster: Cluster
+let stack: SourceStack
+const cli = async (...args: string[]) => (await holdfast(['--config', stack.configFile, ...args])).stdout
+
+beforeAll(async () => {
+  cluster = await createCluster()
+  await cluster.query(`create extension pg_surgery;
+    create table t with (fillfactor = 50) as select n, md5(n::text) as note from generate_series(1, 150000) n`)
+  const config = { connection: '${env:SHOP}', autoVerify: false }
+  const sample = { driver: 'postgres-logical', config, env: { SHOP: cluster.connection() }, close: async () => {} }
+  stack = await openSourceStack({ shop: async () => sample as unknown as SampleSource })
+})
+afterAll(async () => {
+  await stack?.close()
+  await cluster?.destroy()
+})
+
+it('raises a P1, marks the deltas for good and stops skipping if a page that looked unchanged has other rows', async () => {
+  const backUp = (more = {}) => stack.run('backup', { source: 'shop', ...more })
+  const full = await backUp()
+  await updateInvisibly(cluster.query, 't', `note = 'hidden'`, 'n = 77')
+  const wrong = await backUp()
+  expect(await cli('point', 'show', 'shop', wrong.id)).toMatch(/read .* from the server, and skipped \d+ unchanged pages/)
+
+  const found = await backUp({ kind: 'full' })
+  const text = `${found.id} found changes to public.t in pages that looked unchanged, so the deltas of ${full.id} may lack them`
+  expect(found).toMatchObject({ outcome: 'degraded', warnings: [expect.stringContaining(text)] })
+  const later = await backUp({ verify: 'full' })
+  expect(later.parents).toEqual([found.id])
+  expect(await cli('point', 'show', 'shop', later.id)).toContain(`skipping pages is turned off: ${text}`)
+
+  expect((await refusal(['--config', stack.configFile, 'verify', 'shop', wrong.id])).message).toContain(text)
+  const points: { id: string; verified: boolean; verification?: { ok: boolean } }[] = JSON.parse(
+    await cli('point', 'list', 'shop', '--json'),
+  )
+  expect(points.filter(({ verification }) => verification?.ok === false)).toMatchObject([{ id: wrong.id, verified: false }])
+  const overview: Overview = JSON.parse(await cli('status', '--json'))
+  const incident = healthIncidents(overview, await loadConfig(stack.configFile), new Map()).find(({ id }) => id === 'pages/shop')
+  expect(incident && INCIDENT_KINDS[incident.kind]).toBe('P1')
+  expect(incident?.text.summary).toContain(text)
+  console.log(await cli('status'), await cli('point', 'show', 'shop', wrong.id), await cli('point', 'list'))
+})
