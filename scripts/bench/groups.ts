@@ -6,7 +6,7 @@ import { benchLogical } from './logical.ts'
 import { benchMemory, MEMORY_PARTS } from './memory.ts'
 import { benchPhysicalBackup } from './physical.ts'
 import { benchReaders } from './readers.ts'
-import { benchRestic } from './restic.ts'
+import { benchRestic, RESTIC_PARTS } from './restic.ts'
 import { benchLogicalRestore, benchPhysicalRestore } from './restores.ts'
 import { benchRocksdb } from './rocksdb.ts'
 import { benchScale } from './scale.ts'
@@ -35,7 +35,7 @@ export const GROUPS: readonly BenchGroup[] = [
     },
   },
   { parts: ['server'], run: async (bench) => benchServerRestore(bench, await startSource(bench)) },
-  { parts: ['restic'], run: benchRestic },
+  { parts: RESTIC_PARTS, run: benchRestic },
   { parts: ['tables'], run: benchTables },
   {
     parts: ['large'],
