@@ -36,23 +36,24 @@ const UNAVAILABLE_REPOSITORY_CODES = ['STORE_UNREACHABLE', 'STORE_DENIED', 'NOT_
  * backup goes to a replica repository. That fallback, and any failure after a recovery point is published, make the run degraded instead of
  * failed.
  *
- * @throws BUSY if another run holds the source.
+ * @throws BUSY if another run holds the source. A scheduled backup waits instead.
  * @throws WINDOW_CLOSED if a scheduled backup does not finish within its backup window.
  */
 export const backup = defineWorkflow('backup', {
   kind: ({ kind }) => kind,
   async execute(input, run) {
     const { source, kind } = input
+    const wait = input.wait ?? isScheduledRun()
     const { first, others, resolved } = await withinBackupWindow(run, source, () =>
-      withLocks(run, { resources: [`source/${source}`], operation: 'backup', wait: input.wait, description: `backup of ${source}` }, () =>
+      withLocks(run, { resources: [`source/${source}`], operation: 'backup', wait, description: `backup of ${source}` }, () =>
         backUpToRepositories(run, input),
       ),
     )
-    const { isRetentionDue, ...point } = first
+    const { isRetentionDue, isVerificationDue, ...point } = first
     const points = [first, ...others]
     // A restore is waiting for its safety backup, and holds the lock that retention needs.
     const isSafetyBackup = kind === 'pre_restore'
-    const depth = input.verify ?? (resolved.autoVerify && !isSafetyBackup ? 'full' : undefined)
+    const depth = input.verify ?? ((resolved.autoVerify || isVerificationDue) && !isSafetyBackup ? 'full' : undefined)
     const verification = depth && (await verify(run, points, depth))
     // Replication reads the source's own repository.
     const { replicas, pruned } = await replicate(run, point, isAwaited(kind) || point.repository ? [] : resolved.replicas)
@@ -72,7 +73,9 @@ export const backup = defineWorkflow('backup', {
   },
 })
 
-type PublishedPoint = Omit<BackupResult, 'seconds' | 'warnings' | 'storedIn'> & { isRetentionDue?: boolean }
+type PublishedPoint = Omit<BackupResult, 'seconds' | 'warnings' | 'storedIn'> & { isRetentionDue?: boolean; isVerificationDue?: boolean }
+
+const isScheduledRun = (): boolean => workflowInfo().searchAttributes['TemporalScheduledById'] !== undefined
 
 /** Returns true if a restore or migration waits for a backup of this kind. Such a backup is stored in only one repository. */
 const isAwaited = (kind: PointKind): boolean => kind === 'pre_restore' || kind === 'pre_migration'
@@ -181,7 +184,13 @@ async function createRecoveryPoint(
 
   const { attempt, digest, sizeBytes, storedBytes, omissions } = stored
   const manifest = { ...input, id, attempt, digest, preflightWarnings: preflight.warnings, workflowId, runId }
-  const { parents = [], shrink, isRetentionDue, lockWarning } = await step('publish', () => control.publish(manifest, id))
+  const {
+    parents = [],
+    shrink,
+    isRetentionDue,
+    isVerificationDue,
+    lockWarning,
+  } = await step('publish', () => control.publish(manifest, id))
 
   run.notes.push(...(preflight.notes ?? []), ...(stored.note ? [stored.note] : []))
   run.warn(preflight.quotaWarning, ...preflight.warnings, ...stored.warnings, lockWarning)
@@ -194,7 +203,7 @@ async function createRecoveryPoint(
         return sourceWorker.removeSnapshot({ source, id }, id)
       }),
     ).catch(tolerate(({ message }) => run.warn(`Cannot remove the temporary files of ${id}: ${message}`)))
-  return { ...point, driver, kind, sizeBytes, storedBytes, omissions, parents: unlessEmpty(parents), isRetentionDue }
+  return { ...point, driver, kind, sizeBytes, storedBytes, omissions, parents: unlessEmpty(parents), isRetentionDue, isVerificationDue }
 }
 
 async function verify(run: Run, points: PublishedPoint[], depth: VerificationDepth): Promise<BackupResult['verification']> {
@@ -260,8 +269,7 @@ async function applyRetention(run: Run, source: string, repository: string | und
  * @throws WINDOW_CLOSED if `body` was cancelled because the window closed.
  */
 async function withinBackupWindow<T>(run: Run, source: string, body: () => Promise<T>): Promise<T> {
-  const isScheduled = workflowInfo().searchAttributes['TemporalScheduledById'] !== undefined
-  const closesAt = isScheduled ? await waitForBackupWindow(run, source) : undefined
+  const closesAt = isScheduledRun() ? await waitForBackupWindow(run, source) : undefined
   if (closesAt === undefined) return body()
   try {
     return await CancellationScope.withTimeout(Math.max(1, Date.parse(closesAt) - Date.now()), body)

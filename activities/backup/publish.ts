@@ -3,7 +3,7 @@ import { describeShortLock, extendLocks, LOCK_EXTENSION_VALID_MS } from '../../s
 import { listOwnerIds, parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { readStagedBackup, type StagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/config/keys.ts'
-import { findBackupInterval } from '../../src/config/merge-retention-settings.ts'
+import { findBackupInterval, findVerificationInterval } from '../../src/config/merge-retention-settings.ts'
 import { advanceGap } from '../../src/core/backup-gap.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/ids.ts'
@@ -42,6 +42,8 @@ interface Publication {
   shrink?: Shrink
   /** False if retention would have nothing to do now. */
   isRetentionDue?: boolean
+  /** True if a schedule took the first backup of a source, which would otherwise be unverified until the next scheduled verification. */
+  isVerificationDue?: boolean
   lockWarning?: string
 }
 
@@ -127,7 +129,8 @@ export function createPublishActivities(services: Services) {
         await recordPageViolation(catalog, violation, points, { workflowId: input.workflowId, runId: input.runId })
       const options = { requireCurrent: () => requireCurrentAttempt(), isAbandoned: () => isActivityAbandoned() }
       const all = await catalog.publishBackup(manifest, options)
-      return { id, parents, shrink: guard.shrink, isRetentionDue: isRetentionDue(config, source, all), lockWarning }
+      const isVerificationDue = all.length === 1 && all[0]?.isScheduled && findVerificationInterval(configured) !== undefined
+      return { id, parents, shrink: guard.shrink, isRetentionDue: isRetentionDue(config, source, all), isVerificationDue, lockWarning }
     },
 
     /** Deletes the objects and incomplete uploads of an unpublished recovery point. Does nothing if it is published. */

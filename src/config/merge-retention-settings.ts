@@ -32,6 +32,12 @@ export function findBackupInterval(source: Pick<SourceConfig, 'repository' | 'sc
   return intervals.length > 0 && repository === source.repository ? Math.min(...intervals) : undefined
 }
 
+/** Returns the longest time in seconds between two scheduled test restores of a source, or undefined if no schedule restores it. */
+export function findVerificationInterval({ schedules, verify }: Pick<SourceConfig, 'schedules' | 'verify'>): number | undefined {
+  const calendars = [schedules.verify?.calendar, verify.restore].filter((calendar) => calendar !== undefined)
+  return calendars.length > 0 ? Math.min(...calendars.map((calendar) => longestInterval(parseCalendar(calendar)))) : undefined
+}
+
 /**
  * Returns, by source name, the retention rules that are in effect although the user did not configure them. Each rule is a string such as
  * `retention.keepLast: 7`. Sources without such rules are omitted.
@@ -63,10 +69,12 @@ function markDriverDefaults(
  * in `retention.kinds`.
  */
 function collectScheduleRules(schedules: RetentionSettings['schedules']): RetentionRules['kinds'] {
-  const entries = Object.entries(schedules).flatMap(([name, { retention: keepWithin, keepLast, daily, weekly, monthly, yearly }]) => {
-    const kind = kindOfSchedule(name)
-    const rules = { keepWithin, keepLast, daily, weekly, monthly, yearly }
-    return kind && Object.values(rules).some((rule) => rule !== undefined) ? [[kind, rules]] : []
-  })
+  const entries = Object.entries(schedules).flatMap(
+    ([name, { retention: keepWithin, keepLast, hourly, daily, weekly, monthly, yearly }]) => {
+      const kind = kindOfSchedule(name)
+      const rules = { keepWithin, keepLast, hourly, daily, weekly, monthly, yearly }
+      return kind && Object.values(rules).some((rule) => rule !== undefined) ? [[kind, rules]] : []
+    },
+  )
   return Object.fromEntries(entries)
 }

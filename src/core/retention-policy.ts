@@ -11,6 +11,7 @@ export interface KeepRules {
   keepLast?: number
   /** Keep all recovery points younger than this duration, such as `30d`. */
   keepWithin?: string
+  hourly?: number
   daily?: number
   weekly?: number
   monthly?: number
@@ -241,6 +242,7 @@ function* applyKeepRules(points: PointSummary[], rules: KeepRules, now: Date): I
 const COUNT_RULES = [
   { rule: 'keepLast', bucketOf: ({ id }: PointSummary) => id },
   { rule: 'keepLast', bucketOf: ({ createdAt }: PointSummary) => utcDay(createdAt) },
+  { rule: 'hourly', bucketOf: ({ createdAt }: PointSummary) => utcHour(createdAt) },
   { rule: 'daily', bucketOf: ({ createdAt }: PointSummary) => utcDay(createdAt) },
   { rule: 'weekly', bucketOf: ({ createdAt }: PointSummary) => utcWeekStart(createdAt) },
   { rule: 'monthly', bucketOf: ({ createdAt }: PointSummary) => utcDay(createdAt).slice(0, 7) },
@@ -266,6 +268,8 @@ function reasonToDelete(point: PointSummary): string {
 }
 
 const ageSeconds = (time: string, now: Date): number => (now.getTime() - Date.parse(time)) / 1000
+
+const utcHour = (time: string): string => new Date(time).toISOString().slice(0, 13)
 
 const utcDay = (time: string): string => new Date(time).toISOString().slice(0, 10)
 

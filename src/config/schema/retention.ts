@@ -7,6 +7,7 @@ const periodCount = (period: string) =>
   z.number().int().nonnegative().default(0).describe(`number of ${period} for which the newest recovery point is kept`)
 const keepWithin = duration.optional().describe('keep all recovery points newer than this, like 30d')
 const periods = {
+  hourly: periodCount('hours'),
   daily: periodCount('days'),
   weekly: periodCount('weeks (from Monday)'),
   monthly: periodCount('months'),
@@ -21,7 +22,7 @@ const rulesOfKind = z
   })
   .refine(
     ({ keepWithin: within, ...counts }) => within !== undefined || Object.values(counts).some((count) => count > 0),
-    'keeps no recovery point: set at least one of keepLast, keepWithin, daily, weekly, monthly, yearly',
+    'keeps no recovery point: set at least one of keepLast, keepWithin, hourly, daily, weekly, monthly, yearly',
   )
 
 // Safety backups (`pre_restore`) have a fixed retention period: see `SAFETY_BACKUP_DAYS`.
@@ -78,8 +79,9 @@ const optionalPeriodCount = (period: string) =>
 export const scheduleRules = {
   retention: duration
     .optional()
-    .describe('how long to keep the backups of this schedule. This key and the next five replace the general rules for them'),
+    .describe('how long to keep the backups of this schedule. This key and the next six replace the general rules for them'),
   keepLast: z.number().int().positive().optional().describe('number of newest recovery points to keep'),
+  hourly: optionalPeriodCount('hours'),
   daily: optionalPeriodCount('days'),
   weekly: optionalPeriodCount('weeks'),
   monthly: optionalPeriodCount('months'),

@@ -121,8 +121,8 @@ export function retentionPanel(source: SourceConfig): string {
 const formatPeriod = (duration: string): string => formatDuration(parseDurationSeconds(duration))
 
 /** Describes retention rules, such as `the newest 7 and one per month for 12 months`. */
-function describeKeepRules({ keepLast, keepWithin, daily, weekly, monthly, yearly }: KeepRules): string {
-  const periods = Object.entries({ day: daily, week: weekly, month: monthly, year: yearly })
+function describeKeepRules({ keepLast, keepWithin, hourly, daily, weekly, monthly, yearly }: KeepRules): string {
+  const periods = Object.entries({ hour: hourly, day: daily, week: weekly, month: monthly, year: yearly })
   return formatList([
     ...(keepLast ? [`the newest ${keepLast}`] : []),
     ...(keepWithin ? [`all of the last ${formatPeriod(keepWithin)}`] : []),

@@ -38,6 +38,7 @@ describe('retention rules', () => {
     expect(rulesOf('hot')).toEqual({
       keepLast: 7,
       byDefault: true,
+      hourly: 0,
       daily: 0,
       weekly: 0,
       monthly: 0,
