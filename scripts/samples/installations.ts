@@ -17,6 +17,8 @@ export interface SampleInstallation {
   /** Newest first. */
   runs: RunListing[]
   groups?: GroupOverview[]
+  /** The ISO time of the next backup of all sources. By default, each source has another time within a day. */
+  nextBackup?: string
 }
 
 /** Returns one recovery point per day, newest first. `newest` is in minutes before now. */
@@ -147,10 +149,26 @@ const LOCAL_CONFIG = {
   sources: { blog: database('localhost'), crm: database('localhost'), shop: database('localhost') },
 }
 
-/** `typical` has three sources, one of them failing. `large` has 100. `starting` is taking its first backups. */
+const frequent: SampleInstallation = {
+  config: {
+    repositories: REPOSITORIES,
+    sources: {
+      orders: database('db1', { freshness: '1h', schedules: { logical: { calendar: 'every 15m' }, verify: { calendar: 'daily 03:30' } } }),
+    },
+  },
+  points: [
+    ...[14, 29, 44, 59].flatMap((minutes) => dailyPoints('orders', 1, minutes, 48e9, () => UNVERIFIED)),
+    ...dailyPoints('orders', 24, 360, 48e9),
+  ],
+  runs: [...[14, 29, 44, 59].map((minutes) => sampleRun('backup', 'orders', minutes, 40)), sampleRun('verifyRestore', 'orders', 355, 312)],
+  nextBackup: ago(-1),
+}
+
+/** `typical` has three sources, one of them failing. `large` has 100. `starting` is taking its first backups. `frequent` verifies one backup a day. */
 export const SAMPLE_INSTALLATIONS = {
   typical,
   large,
+  frequent,
   empty: { config: {}, points: [], runs: [] },
   unused: { config: LOCAL_CONFIG, points: [], runs: [] },
   starting: {

@@ -41,11 +41,12 @@ function observe(installation: SampleInstallation, config: Config): Partial<Obse
       driver,
       freshness,
       objectives,
+      settings,
       points,
       runs,
       restoreSeconds,
       now: SAMPLE_NOW,
-      next: ago(-1425 + (at % 10) * 140),
+      next: installation.nextBackup ?? ago(-1425 + (at % 10) * 140),
     })
     const repositories = listSourceRepositories(settings)
     const replicas = repositories

@@ -15,12 +15,15 @@ import type { SourceStats } from '../status/growth-stats.ts'
 import { formatColumns } from './output.ts'
 import { formatSiteLoss } from '../status/site-loss.ts'
 
-/** Formats a table with the health and the newest recovery point of each source. */
-export function formatSourceTable(sources: readonly SourceOverview[]): string[] {
-  const rows = sources.map(({ source, health, isUnknown, points, newest = '-', ageHours, newestVerified = 'NONE', fresh }) => {
-    const age = ageHours === undefined ? '-' : `${ageHours.toFixed(1)} h`
+const formatHours = (hours: number): string => `${hours.toFixed(1)} h`
+
+/** Formats a table with the health, the newest recovery point and the newest verified one of each source. `now` is in epoch milliseconds. */
+export function formatSourceTable(sources: readonly SourceOverview[], now = Date.now()): string[] {
+  const rows = sources.map(({ source, health, isUnknown, points, newest = '-', ageHours, newestVerified = 'NONE', verified, fresh }) => {
+    const age = ageHours === undefined ? '-' : formatHours(ageHours)
+    const verifiedAge = verified && verified.id !== newest ? ` (${formatHours((now - Date.parse(verified.at)) / 3_600_000)})` : ''
     const freshness = fresh ? 'yes' : 'STALE'
-    const figures = [String(points), newest, age, newestVerified, fresh === undefined ? '-' : freshness]
+    const figures = [String(points), newest, age, newestVerified + verifiedAge, fresh === undefined ? '-' : freshness]
     return [source, health === 'recoverable' ? health : health.toUpperCase(), ...(isUnknown ? figures.map(() => '?') : figures)]
   })
   return formatColumns([['source', 'health', 'points', 'newest', 'age', 'newest verified', 'fresh'], ...rows])

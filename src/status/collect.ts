@@ -102,8 +102,9 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       const restoreSeconds = verified && (await restores(source, cacheKey, () => readRestoreSeconds(tolerantServices, config, verified)))
       const repositories = listSourceRepositories(settings)
       const isOnlyInReplica = !unreachable.has(repository) && points[0]?.repositories?.includes(repository) === false
+      const input = { driver, freshness, objectives, settings, points, runs }
       return {
-        ...buildSourceFacts(source, { driver, freshness, objectives, points, runs, next: next.get(source), wal, restoreSeconds, now }),
+        ...buildSourceFacts(source, { ...input, next: next.get(source), wal, restoreSeconds, now }),
         // Without the WAL, the age of the recovery point would be mistaken for a missed objective.
         ...(problem !== undefined && !wal && { lossSeconds: undefined }),
         withoutSite: assessSiteLoss(config, source, { listing, inspections, unusable, now }),

@@ -176,8 +176,6 @@ type ScopedReason = SourceReason & { affects: readonly string[] }
 
 /** The age at which cached status data is reported as outdated. The value is twice the longest refresh interval of the web UI's cache. */
 const MAX_AGE_MS = 600_000
-/** A source is reported if its newest verified recovery point is older than this factor times `freshness`, the maximum backup age. */
-const VERIFICATION_FACTOR = 7
 const MAX_LISTED_ITEMS = 3
 
 const showRun = (workflowId: string) => `holdfast run show ${quoteShellArg(workflowId)}`
@@ -252,8 +250,15 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
   if (shrink) yield { code: 'sourceShrank', text: describeShrink(shrink), command: acceptShrinkCommand(source, shrink) }
   if (run !== undefined) yield { ...backUp, code: 'backupFailed', text: 'The last backup failed', command: showRun(run), run }
   const showPoint = (id: string) => `holdfast point show ${source} ${id}`
+  // Only a verification clears the failure, and a source may not verify every backup.
   for (const id of failed)
-    yield { ...backUp, code: 'verificationFailed', text: `The verification of ${id} failed`, command: showPoint(id), recoveryPoint: id }
+    yield {
+      ...backUpAndVerify,
+      code: 'verificationFailed',
+      text: `The verification of ${id} failed`,
+      command: showPoint(id),
+      recoveryPoint: id,
+    }
   if (points === 0) return yield { ...backUpAndVerify, code: 'neverBackedUp', text: 'No backup was ever taken' }
   if (!verified) yield { ...verify, code: 'neverVerified', text: 'No recovery point was ever verified' }
   const age = formatDuration(ageHours * 3600)
@@ -262,11 +267,7 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
     const detail = 'repair its replication, or back up the primary'
     yield { code: 'backupStale', text: `The newest backup read a replica whose data is ${age} old`, detail, command: showPoint(newest) }
   } else if (fresh === false) yield { ...backUp, code: 'backupStale', text: `The newest recovery point is ${age} old` }
-  else if (
-    verified &&
-    freshness !== undefined &&
-    now - Date.parse(verified.at) > VERIFICATION_FACTOR * 1000 * parseDurationSeconds(freshness)
-  )
+  else if (verified && now - Date.parse(verified.at) > 1000 * (facts.maxVerifiedAgeSeconds ?? Number.POSITIVE_INFINITY))
     yield { ...verify, code: 'verificationStale', text: 'The newest recovery points are not verified' }
   const text = describeMissedObjective(facts)
   if (!verified || text === undefined) return

@@ -1,4 +1,7 @@
 /** Defines the observed state of sources, runs and the installation, from which health.ts derives the verdict. Performs no I/O. */
+import { findVerificationInterval } from '../config/merge-retention-settings.ts'
+import type { SourceConfig } from '../config/schema.ts'
+import { parseDurationSeconds } from '../core/format.ts'
 import { isFutureDated } from '../core/select-point.ts'
 import type { PointSummary } from '../core/records.ts'
 import type { RepositoryUsage } from '../core/quota.ts'
@@ -29,6 +32,8 @@ export interface SourceFacts extends SourceStatus {
   driver: string
   /** The configured maximum age of the newest recovery point, such as `25h`. */
   freshness?: string
+  /** The maximum age of the newest verified recovery point, in seconds. Absent without `freshness`. */
+  maxVerifiedAgeSeconds?: number
   /** Set if the source has neither a backup schedule nor a limit for the age of its backups. */
   isUnscheduled?: true
   /** The source's own repository, followed by its replica repositories. */
@@ -107,6 +112,25 @@ export interface SourceFactsInput extends Omit<ObjectiveInput, 'verified'>, Pick
   /** The recovery points of this source, newest first. */
   points: readonly PointSummary[]
   runs: readonly RunListing[]
+  /** The settings that say how often the source is verified. */
+  settings?: Pick<SourceConfig, 'schedules' | 'verify' | 'autoVerify'>
+}
+
+/** Without a verification schedule, the newest verified recovery point may be this many times as old as `freshness` allows. */
+const VERIFICATION_FACTOR = 7
+/** Covers the random start delay of a scheduled verification, and the longer day when daylight saving time ends. */
+const VERIFICATION_GRACE_SECONDS = 5400
+
+/**
+ * Returns the age at which the newest verified recovery point is stale. A scheduled verification selects a backup that is up to `freshness`
+ * old, and that backup stays the newest verified one until the next verification has finished.
+ */
+function computeMaxVerifiedAge({ freshness, settings, restoreSeconds = 0 }: SourceFactsInput): number | undefined {
+  if (freshness === undefined) return undefined
+  const maxBackupAge = parseDurationSeconds(freshness)
+  const interval = settings && !settings.autoVerify ? findVerificationInterval(settings) : undefined
+  if (interval === undefined) return VERIFICATION_FACTOR * maxBackupAge
+  return maxBackupAge + interval + VERIFICATION_GRACE_SECONDS + Math.ceil(2 * restoreSeconds)
 }
 
 export function buildSourceFacts(source: string, input: SourceFactsInput): SourceFacts {
@@ -120,6 +144,7 @@ export function buildSourceFacts(source: string, input: SourceFactsInput): Sourc
     ...computeObjectiveStatus({ ...input, verified }),
     driver,
     freshness,
+    maxVerifiedAgeSeconds: computeMaxVerifiedAge(input),
     failedBackup: findUnresolvedBackupFailure(sourceRuns, points.slice(futureDated.length)),
     unavailable: newest?.unavailable || undefined,
     futureDated: futureDated.length > 0 ? futureDated : undefined,

@@ -1,6 +1,8 @@
 /** Compares the schedules in Temporal with the configuration, and checks that they ran when they were due. */
 import type { Client, ScheduleDescription, ScheduleSummary } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
+import { getMaxBackupAge } from '../config/schema/source-common.ts'
+import { parseDurationSeconds } from '../core/format.ts'
 import { shiftCalendar } from '../core/calendar-shift.ts'
 import { findLastDueTime } from '../core/schedule-calendar.ts'
 import { getWindowState, parseWindows } from '../core/time-windows.ts'
@@ -48,7 +50,8 @@ export async function inspectSchedules(
       const { state, info } = described
       const running = info.runningActions[0]?.workflow.workflowId
       const isSkipping = running !== undefined && wasMissed(described, lastDueAt)
-      if (isSkipping && !state.paused && waitsForWindow(config, desired, lastDueAt)) return status
+      const isExpected = waitsForWindow(config, desired, lastDueAt) || isWithinFreshness(config, desired, described, now)
+      if (isSkipping && !state.paused && isExpected) return status
       return {
         ...status,
         ...(state.paused && { isPaused: true }),
@@ -85,6 +88,20 @@ function waitsForWindow({ sources }: Config, { workflowType, input }: DesiredSch
   const windows = sources[input['source'] ?? '']?.windows
   if (!windows || due === undefined || !['backup', 'backupWhenDue'].includes(workflowType)) return false
   return !getWindowState(parseWindows(windows), new Date(due)).open
+}
+
+/**
+ * Returns true if the last backup of a schedule started within the source's `freshness`. An occasional full backup may take longer than the
+ * interval between frequent deltas. The runs that Temporal skips meanwhile are not a fault.
+ */
+function isWithinFreshness(
+  { sources }: Config,
+  { workflowType, input }: DesiredSchedule,
+  schedule: ScheduleDescription,
+  now: number,
+): boolean {
+  const freshness = workflowType === 'backup' ? getMaxBackupAge(sources[input['source'] ?? ''] ?? {}) : undefined
+  return freshness !== undefined && ranSince(schedule, now - 1000 * parseDurationSeconds(freshness))
 }
 
 /** Returns a function that computes the last due time of a schedule. Results are cached, because most sources share a few calendars. */

@@ -88,7 +88,7 @@ export function showStatus({ output }: Pick<CommandContext, 'output'>, overview:
   const exposure = describeMissingSandboxes(overview.queues)
   output.result({ ...shown, sources, repositories, running }, [
     ...formatGroupAlarms(overview),
-    ...formatSourceTable(overview.sources),
+    ...formatSourceTable(overview.sources, Date.parse(overview.at)),
     ...sources.flatMap(formatObjectives),
     ...sources.flatMap(formatReplicas),
     ...formatSiteLosses(overview.sources),

@@ -11,11 +11,13 @@ import { type FormContext, startForm } from './forms.ts'
 /** Returns the key figures of a source as terms and HTML values. `now` is in epoch milliseconds. */
 export function listSourceFigures(source: SourceOverview, now: number): [term: string, value: string][] {
   if (source.isUnknown) return []
-  const { points, verified, lossSeconds, restoreSeconds, rpoSeconds, rtoSeconds, sizeBytes, next } = source
+  const { points, newest, newestAt, verified, lossSeconds, restoreSeconds, rpoSeconds, rtoSeconds, sizeBytes, next } = source
   const loss = lossSeconds === undefined ? (points === 0 ? 'everything' : 'unknown') : formatDuration(lossSeconds)
   const restore = restoreSeconds === undefined ? 'unknown' : formatDuration(restoreSeconds)
   const unscheduled = source.reasons.some(({ code }) => code === 'temporalUnreachable') ? 'unknown' : 'not scheduled'
+  const unverified: [string, string][] = newestAt && newest !== verified?.id ? [['Newest backup', renderTime(newestAt)]] : []
   return [
+    ...unverified,
     ['Verified up to', verified ? renderTime(verified.at) : 'nothing verified'],
     ['Would lose at most', renderWithObjective(loss, rpoSeconds, missesRpo(source))],
     ['Restore takes', renderWithObjective(restore, rtoSeconds, missesRto(source))],

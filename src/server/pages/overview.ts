@@ -25,6 +25,7 @@ import {
   notice,
   panel,
   renderTable,
+  renderTime,
   sourceLink,
 } from './components.ts'
 import { drillStandingPanel } from './drill-standing.ts'
@@ -124,7 +125,7 @@ function renderSources({ overview, filter, cards, rows }: OverviewPageData, newS
   const isFiltered = (filter.q ?? filter.health) !== undefined
   const renderCard = (source: SourceOverview) =>
     newSources.has(source.source) ? newSourceCard(source, newSources.get(source.source), context) : sourceCard(source, now, context)
-  const legend = html`<div class="legend quiet"><span>The figures count verified recovery points, and the WAL archived since.</span>
+  const legend = html`<div class="legend quiet"><span>The possible loss counts only verified recovery points, and the WAL archived since.</span>
 <span>Last 90 days:</span>!${dayLegend()}</div>`
   return html`!${isFiltered || overview.sources.length > MAX_CARDS ? renderFilter(overview.sources, filter, isFiltered) : ''}
 !${cards.map(renderCard)}!${rows.length === 0 ? '' : sourceTable(rows, newSources, now)}
@@ -159,10 +160,12 @@ function newSourceCard({ source, driver, reasons }: SourceOverview, run: RunList
 }
 
 function sourceTable(sources: readonly SourceOverview[], newSources: NewSources, now: number): string {
-  const terms = ['Verified up to', 'Size', 'Next backup']
+  const hasUnverified = sources.some(({ newest, verified }) => newest !== verified?.id)
+  const terms = [...(hasUnverified ? ['Newest backup'] : []), 'Verified up to', 'Size', 'Next backup']
   const rows = sources.map((source) => {
     const { source: name, health, days } = source
     const figures = new Map(listSourceFigures(source, now))
+    if (source.newestAt) figures.set('Newest backup', renderTime(source.newestAt))
     const state = newSources.has(name) ? newSourceBadge(newSources.get(name)) : healthBadge(health)
     return [sourceLink(name), state, ...terms.map((term) => figures.get(term) ?? ''), source.isUnknown ? '' : dayStrip(days)]
   })

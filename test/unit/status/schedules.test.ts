@@ -34,6 +34,8 @@ it.each([
 it.each([
   ['blocks its schedule once the next run was skipped', '2026-03-11T03:02:00Z', '', 'slow'],
   ['does not block its schedule before the next run is due', '2026-03-11T02:59:00Z', '', undefined],
+  ['does not block its schedule within the freshness limit', '2026-03-11T04:30:00Z', 'freshness: 26h,', undefined],
+  ['blocks its schedule after the freshness limit', '2026-03-11T05:01:00Z', 'freshness: 26h,', 'slow'],
   ['does not block its schedule outside the backup window', '2026-03-11T03:02:00Z', 'windows: { open: ["Sat 00:00-24:00"] },', undefined],
 ])('an unfinished backup %s', async (_, now, more, blockedBy) => {
   const seen = await inspect('2026-03-10T03:00:04Z', Date.parse(now), { running: ['slow'], config: configWith(more) })
