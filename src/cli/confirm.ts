@@ -36,7 +36,7 @@ export async function askForConfirmation(context: CommandContext, handle: Workfl
 }
 
 /** Reads one line from the terminal. Returns undefined after Ctrl-C or Ctrl-D. */
-async function prompt(question: string): Promise<string | undefined> {
+export async function prompt(question: string): Promise<string | undefined> {
   const terminal = createInterface({ input: process.stdin, output: process.stderr })
   const closed = new Promise<undefined>((resolve) => terminal.once('close', () => resolve(undefined)))
   try {

@@ -11,7 +11,8 @@ import { errors, EXIT, messageOf } from '../../core/errors.ts'
 import { findBinDir } from '../../postgres/programs.ts'
 import { ensureBackupPrograms } from '../../programs/required-programs.ts'
 import { findRepositoryId, initRepository } from '../../repository/stores/open.ts'
-import { AS_OF_OPTION, type CommandContext } from '../context.ts'
+import { prompt } from '../confirm.ts'
+import { AS_OF_OPTION, type CommandContext, EarlyExit } from '../context.ts'
 import { runUndelete } from './undelete.ts'
 import { createInstallation, planInitPaths } from '../init/create-installation.ts'
 import { addRestoreLogin, type DiscoveredServer, findServer, INIT_EXAMPLE } from '../init/find-server-and-databases.ts'
@@ -28,6 +29,8 @@ export function addInitCommands(program: CliCommand): void {
     .option('--restore-connection <string>', "login for restores in place and copy-backs, as 'user=… password=…'")
     .option('--no-connection', 'write a template, without looking for a server')
     .option('--keys <folder>', 'new folder for the keys (default: "keys" next to the configuration)')
+    .option('--frequent', 'back up every 15 minutes, and verify once a day (default: ask on a terminal)')
+    .option('--no-frequent', 'back up once a day, and verify every backup')
     .handle(runInit)
 
   const repository = program.command('repository').description('create, attach or undelete a repository')
@@ -53,9 +56,11 @@ interface InitOptions {
   /** False if the user passed `--no-connection`. */
   connection?: string | false
   restoreConnection?: string
+  /** Undefined if the user passed neither `--frequent` nor `--no-frequent`. */
+  frequent?: boolean
 }
 
-async function runInit(context: CommandContext, { keys, connection, restoreConnection }: InitOptions): Promise<void> {
+async function runInit(context: CommandContext, { keys, connection, restoreConnection, frequent }: InitOptions): Promise<void> {
   const files = await planInitPaths({ config: context.options.config, keys })
   let server = connection === false ? undefined : await findServer({ connection: connection && (await readConnectionOption(connection)) })
   if (restoreConnection !== undefined) {
@@ -63,20 +68,37 @@ async function runInit(context: CommandContext, { keys, connection, restoreConne
     server = await addRestoreLogin(server, await readConnectionOption(restoreConnection))
   }
   const isServerMissing = !server && connection !== false
+  const isFrequent = frequent ?? (server !== undefined && (await askForFrequentBackups(context)))
   await ensureBackupPrograms()
-  const installation = await createInstallation(files, server)
+  const installation = await createInstallation(files, server, { isFrequent })
   const { address, version, provider, databases, warnings } = server ?? {}
-  context.output.result({ ...installation, server: server && { address, version, provider, databases, warnings } }, [
+  context.output.result({ ...installation, isFrequent, server: server && { address, version, provider, databases, warnings } }, [
     ...(server ? await formatServerSummary(server, installation.sources) : []),
     isServerMissing
       ? `Found no PostgreSQL server on this machine. To have the sources filled in, remove the new files and run ${INIT_EXAMPLE}`
       : undefined,
     `Wrote ${installation.config}`,
+    isFrequent
+      ? 'Each database is backed up every 15 minutes. Its first backup is verified by a restore, and then one backup a day'
+      : 'Each database is backed up and verified once a day. For a backup every 15 minutes, see docs/sources.md#frequent-backups',
     `The repository is ${installation.repository}, with the ID ${installation.repositoryId}`,
     `Wrote the keys${installation.passwordFile || installation.restorePasswordFile ? ' and passwords' : ''} to ${dirname(installation.identityFile)}, where only you can read them`,
     ...installation.keepSafe,
     ...installation.next,
   ])
+}
+
+/**
+ * Asks whether to back up every 15 minutes. Returns false if there is no terminal.
+ *
+ * @throws EarlyExit if the user presses Ctrl-C or Ctrl-D.
+ */
+async function askForFrequentBackups({ output }: CommandContext): Promise<boolean> {
+  if (!output.live || !process.stdin.isTTY) return false
+  output.note('Frequent backups store only what has changed, and one of them is verified each day. They add load on the server.')
+  const answer = await prompt('Back up every 15 minutes instead of once a day? [y/N] ')
+  if (answer === undefined) throw new EarlyExit(EXIT.unconfirmed, { outcome: 'declined' }, ['Cancelled. Nothing was written.'])
+  return /^y(es)?$/i.test(answer.trim())
 }
 
 /** Resolves an option that consists of one secret reference, which keeps a password out of the process list and the shell history. */

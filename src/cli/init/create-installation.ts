@@ -40,9 +40,10 @@ export async function planInitPaths(options: { config: string; keys?: string }) 
  * Creates the keys, a folder repository and the configuration file. If `server` is given, adds a source for each of its selected databases.
  * An existing repository ID is not changed.
  *
+ * @param options - With `isFrequent`, the databases are backed up every 15 minutes instead of once a day.
  * @returns The paths and public keys, the sources, and the advice to print. A password file is set only if its login has a password.
  */
-export async function createInstallation(files: InitPaths, server?: DiscoveredServer) {
+export async function createInstallation(files: InitPaths, server?: DiscoveredServer, { isFrequent = false } = {}) {
   const { config, keys, identityFile, signingKeyFile } = files
   const identity = (await run({ program: 'age-keygen', args: [] })).stdout
   const recipient = /public key: (age1\w+)/.exec(identity)?.[1]
@@ -63,7 +64,8 @@ export async function createInstallation(files: InitPaths, server?: DiscoveredSe
   const passwordFile = await storePassword(server?.params, files.passwordFile)
   const restorePasswordFile = await storePassword(server?.restoreLogin, files.restorePasswordFile)
   const repositoryId = await initRepository(repositorySchema.parse({ type: 'folder', path: repository }))
-  const sources = server ? renderSourcesYaml(server, databases, files) : EXAMPLE_SOURCE
+  const policy = isFrequent ? FREQUENT_POLICY : DAILY_POLICY
+  const sources = server ? renderSourcesYaml(server, databases, files, policy) : renderSourceEntry('orders', EXAMPLE_CONNECTION, policy)
   const installation = { config, repository, repositoryId, identityFile, signingKeyFile, recipient, publicKey }
   await writeNewFile(config, renderConfigTemplate({ ...installation, keyId, sources }), 0o644)
   return {
@@ -164,23 +166,45 @@ function renderSourcesYaml(
   { params, restoreLogin, superuser }: DiscoveredServer,
   databases: readonly NamedDatabase[],
   files: InitPaths,
+  policy: string,
 ): string {
   const restore = restoreLogin && renderConnection(restoreLogin, files.restorePasswordFile)
   return databases
     .map(({ name, source, bytes: size }) => {
       const sizeNote = size === undefined ? '' : `, ${formatBytes(size)} when this was written`
-      return renderSourceEntry(source, renderConnection({ ...params, dbname: name }, files.passwordFile), { sizeNote, superuser, restore })
+      return renderSourceEntry(source, renderConnection({ ...params, dbname: name }, files.passwordFile), policy, {
+        sizeNote,
+        superuser,
+        restore,
+      })
     })
     .join('\n')
 }
 
-/** The placeholder source that is written if no server was found. */
-const EXAMPLE_SOURCE = renderSourceEntry(
-  'orders',
-  '$' + '{env:ORDERS_DSN}   # host=db.example.com dbname=orders user=backup password=… sslmode=verify-full',
-)
+/** The connection of the placeholder source that is written if no server was found. */
+const EXAMPLE_CONNECTION = '$' + '{env:ORDERS_DSN}   # host=db.example.com dbname=orders user=backup password=… sslmode=verify-full'
 
-function renderSourceEntry(source: string, connection: string, { sizeNote = '', superuser = true, restore = '' } = {}): string {
+/** The settings that say how often a database is backed up and verified, and how long its backups are kept. */
+const DAILY_POLICY = `    schedules:
+      logical:   { calendar: "daily 03:30" }
+      retention: { calendar: "daily 05:00" }
+    retention: { keepLast: 7, weekly: 4, monthly: 12 }
+    autoVerify: true             # restores every new backup to a private instance and compares it
+    freshness: 25h               # holdfast status reports STALE if the newest backup is older`
+
+/** Has no retention schedule, because retention runs after each backup that lets a recovery point expire. */
+const FREQUENT_POLICY = `    schedules:
+      logical: { calendar: "every 15m" }     # stores the changes since the last full backup, which is at most a week old
+      verify:  { calendar: "daily 03:30" }   # restores the newest backup to a private instance and compares it
+    retention: { keepWithin: 6h, hourly: 24, daily: 7, weekly: 4, monthly: 12 }
+    freshness: 1h                # holdfast status reports STALE if the newest backup is older, or if a verification is overdue`
+
+function renderSourceEntry(
+  source: string,
+  connection: string,
+  policy: string,
+  { sizeNote = '', superuser = true, restore = '' } = {},
+): string {
   const off = restore ? '' : '#'
   return `  ${/^(?!null$)[a-z]/.test(source) ? source : `"${source}"`}:
     driver: postgres-logical     # pg_dump of one database${sizeNote}
@@ -188,15 +212,10 @@ function renderSourceEntry(source: string, connection: string, { sizeNote = '', 
 ${off}    restore:                     # a superuser or an owner with CREATEDB, only for restores into the live database
 ${off}      connection: ${restore || `"user=postgres password='\${file:/path}'"`}
 ${superuser ? '' : '    rolePasswords: false         # only a superuser may read them\n'}    repository: hot
-    schedules:
-      logical:   { calendar: "daily 03:30" }
-      retention: { calendar: "daily 05:00" }
-    retention: { keepLast: 7, weekly: 4, monthly: 12 }
-    autoVerify: true             # restores every new backup to a private instance and compares it
+${policy}
 #    verify:
 #      checks:                   # your own checks of the restored database
 #        - { name: there are tables, sql: "select count(*) > 0 from pg_tables where schemaname = 'public'" }
-    freshness: 25h               # holdfast status reports STALE if the newest backup is older
 `
 }
 
