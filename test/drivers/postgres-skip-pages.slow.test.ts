@@ -145,6 +145,16 @@ it('notices a rewrite that commits while the backup waits for its lock', async (
   expect((await delta).pages.readWhole).toEqual({ 'public.other': 'it was rewritten' })
 })
 
+it('reads everything in a database that was copied from its template again', async () => {
+  await createDatabase('original', SCHEMA)
+  await cluster.query('create database copy template original')
+  await cluster.query('delete from other where n = 1', 'copy')
+  const { manifest: base } = await backUpAndCompare(cluster, 'copy')
+  for (const sql of ['drop database copy', 'create database copy template original']) await cluster.query(sql)
+  await cluster.query('delete from other where n = 2', 'copy')
+  expect((await backUpAndCompare(cluster, 'copy', { base })).differences).toEqual([])
+})
+
 it('reads everything in a second attempt', async () => {
   const { database, base } = await startCase()
   const { pages } = await backUpAndCompare(cluster, database, { base, attempt: 2 })

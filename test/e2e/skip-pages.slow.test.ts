@@ -4,6 +4,7 @@ import type { SampleSource } from '../../scripts/sources/sample.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { loadConfig } from '../../src/config/load.ts'
 import { INCIDENT_KINDS } from '../../src/contract/notify.ts'
+import type { PointSummary } from '../../src/core/records.ts'
 import { healthIncidents } from '../../src/notify/incidents.ts'
 import type { Overview } from '../../src/status/health.ts'
 import { holdfast, refusal } from '../support/cli.ts'
@@ -42,9 +43,7 @@ it('raises a P1, marks the deltas for good and stops skipping if a page that loo
   expect(await cli('point', 'show', 'shop', later.id)).toContain(`skipping pages is turned off: ${text}`)
 
   expect((await refusal(['--config', stack.configFile, 'verify', 'shop', wrong.id])).message).toContain(text)
-  const points: { id: string; verified: boolean; verification?: { ok: boolean } }[] = JSON.parse(
-    await cli('point', 'list', 'shop', '--json'),
-  )
+  const { points }: { points: PointSummary[] } = JSON.parse(await cli('point', 'list', 'shop', '--json'))
   expect(points.filter(({ verification }) => verification?.ok === false)).toMatchObject([{ id: wrong.id, verified: false }])
   const overview: Overview = JSON.parse(await cli('status', '--json'))
   const incident = healthIncidents(overview, await loadConfig(stack.configFile), new Map()).find(({ id }) => id === 'pages/shop')

@@ -15,7 +15,7 @@ import type { BackupJob, Job } from '../../job.ts'
 import { getSplitSizes, type LogicalSourceConfig } from '../config.ts'
 import type { DatabaseInfo } from '../database-info.ts'
 import { type ArchiveReader, type DumpStats, openArchive } from './measure-archive.ts'
-import { storeArchive } from './store-archive.ts'
+import { type ArchiveRecorder, storeArchive } from './store-archive.ts'
 
 /** The settings that all dumps of one snapshot share. */
 export interface PgDumpOptions extends Pick<Job<LogicalSourceConfig>, 'config' | 'connection'> {
@@ -57,7 +57,7 @@ export interface DumpPart {
 }
 
 /** Starts one pg_dump for the whole selection of the backup. */
-export const startDump = (job: DumpJob, pages?: PageRecorder): RunningDump =>
+export const startDump = (job: DumpJob, pages?: { forArchive(archive: ArchiveReader): ArchiveRecorder }): RunningDump =>
   startArchiveDump(job, archiveCommand(job), (archive) =>
     storeArchive(archive, { sink: job.sink, sizes: getSplitSizes(job.config), recorder: pages?.forArchive(archive) }),
   )

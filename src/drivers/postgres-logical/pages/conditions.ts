@@ -72,6 +72,7 @@ const TABLES_SQL = `select c.oid::int8::float8 as oid, pg_relation_filenode(c.oi
  */
 const SERVER_SQL = `select row(extract(epoch from pg_postmaster_start_time()), pg_is_in_recovery(),
     (select extract(epoch from stats_reset) from pg_stat_get_archiver()))::text as start,
+  (select oid::text from pg_database where datname = current_database()) as database,
   row(version(), current_setting('lc_monetary'))::text as software`
 
 /** The settings of pg_dump's session, and those that make the planner read ranges of pages in order, with one process. */
@@ -113,9 +114,11 @@ export async function openPageSession(
   })
   await client.query(`${SESSION_SQL}; lock table ${large.map(({ name }) => `only ${name}`).join(', ')} in access share mode`)
   const { horizon } = await queryRow<{ horizon: string }>(client, 'select pg_snapshot_xmin(pg_current_snapshot())::text as horizon')
-  const server = await queryRow<{ start: string; software: string }>(monitor, SERVER_SQL)
+  const server = await queryRow<{ start: string; database: string; software: string }>(monitor, SERVER_SQL)
   const shared = {
     'the server was restarted or replaced': digest([await readSystemId(monitor), info.timeline, server.start]),
+    // A copy of a template has the template's OIDs, files and transaction IDs.
+    'the database was created again': server.database,
     'the server, pg_dump or an extension was updated': digest([
       server.software,
       info.extensions,
