@@ -4,7 +4,7 @@ import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { writeIfPossible } from '../../src/repository/catalog/signed-records.ts'
 import { listOwnerIds } from '../../src/repository/catalog/layout.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
-import { describeViolation, type PageViolation, SKIPPED_PAGES_CHECK } from '../../src/core/page-report.ts'
+import { describeHiddenChanges, type PageViolation, SKIPPED_PAGES_CHECK } from '../../src/core/page-report.ts'
 import { listStoredObjects, type PointSummary, type VerificationRecord } from '../../src/core/records.ts'
 import { getDepthRank } from '../../src/core/verification-failures.ts'
 import { mapConcurrently } from '../../src/process/concurrency.ts'
@@ -76,7 +76,7 @@ export async function recordPageViolation(
   points: readonly PointSummary[],
   run: Pick<VerificationRecord, 'workflowId' | 'runId'>,
 ): Promise<void> {
-  const checks = [{ name: SKIPPED_PAGES_CHECK, ok: false, expected: 'unchanged rows', actual: describeViolation(violation) }]
+  const checks = [{ name: SKIPPED_PAGES_CHECK, ok: false, expected: 'unchanged rows', actual: `${describeHiddenChanges(violation)} (by ${violation.foundBy})` }]
   const deltas = points.filter(({ parents, pages }) => parents.includes(violation.base) && pages?.skippedPages)
   await mapConcurrently(deltas, async ({ source, id }) => {
     const { digest: manifestDigest } = await catalog.readManifest(source, id)

@@ -24,8 +24,10 @@ export type PageReport = z.infer<typeof pageReportSchema>
 /** The name of the failed check that marks a delta after a violation. No later verification clears it, because a restore cannot see it. */
 export const SKIPPED_PAGES_CHECK = 'skipped pages'
 
-export const describeViolation = ({ base, foundBy, tables }: PageViolation): string =>
-  `${foundBy} found changes to ${formatShortList(tables)} in pages that looked unchanged, so the deltas of ${base} may lack them`
+export const describeHiddenChanges = ({ tables }: PageViolation): string => `changes to ${formatShortList(tables)} in pages that looked unchanged`
+
+export const describeViolation = (violation: PageViolation): string =>
+  `${violation.foundBy} found ${describeHiddenChanges(violation)}, so the deltas of ${violation.base} may lack them`
 
 /** Returns the lines for `point show`. `sizeBytes` is the size of the whole dump. */
 export function describePages(sizeBytes: number, { skippedPages, skippedBytes = 0, readWhole = {}, violation }: PageReport = {}): string[] {

@@ -42,12 +42,11 @@ it('raises a P1, marks the deltas for good and stops skipping if a page that loo
   expect(later.parents).toEqual([found.id])
   expect(await cli('point', 'show', 'shop', later.id)).toContain(`skipping pages is turned off: ${text}`)
 
-  expect((await refusal(['--config', stack.configFile, 'verify', 'shop', wrong.id])).message).toContain(text)
+  expect((await refusal(['--config', stack.configFile, 'verify', 'shop', wrong.id])).message).toContain('pages that looked unchanged')
   const { points }: { points: PointSummary[] } = JSON.parse(await cli('point', 'list', 'shop', '--json'))
   expect(points.filter(({ verification }) => verification?.ok === false)).toMatchObject([{ id: wrong.id, verified: false }])
   const overview: Overview = JSON.parse(await cli('status', '--json'))
   const incident = healthIncidents(overview, await loadConfig(stack.configFile), new Map()).find(({ id }) => id === 'pages/shop')
   expect(incident && INCIDENT_KINDS[incident.kind]).toBe('P1')
   expect(incident?.text.summary).toContain(text)
-  console.log(await cli('status'), await cli('point', 'show', 'shop', wrong.id), await cli('point', 'list'))
 })
