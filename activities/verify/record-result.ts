@@ -76,7 +76,14 @@ export async function recordPageViolation(
   points: readonly PointSummary[],
   run: Pick<VerificationRecord, 'workflowId' | 'runId'>,
 ): Promise<void> {
-  const checks = [{ name: SKIPPED_PAGES_CHECK, ok: false, expected: 'unchanged rows', actual: `${describeHiddenChanges(violation)} (by ${violation.foundBy})` }]
+  const checks = [
+    {
+      name: SKIPPED_PAGES_CHECK,
+      ok: false,
+      expected: 'unchanged rows',
+      actual: `${describeHiddenChanges(violation)} (by ${violation.foundBy})`,
+    },
+  ]
   const deltas = points.filter(({ parents, pages }) => parents.includes(violation.base) && pages?.skippedPages)
   await mapConcurrently(deltas, async ({ source, id }) => {
     const { digest: manifestDigest } = await catalog.readManifest(source, id)

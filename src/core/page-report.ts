@@ -24,7 +24,8 @@ export type PageReport = z.infer<typeof pageReportSchema>
 /** The name of the failed check that marks a delta after a violation. No later verification clears it, because a restore cannot see it. */
 export const SKIPPED_PAGES_CHECK = 'skipped pages'
 
-export const describeHiddenChanges = ({ tables }: PageViolation): string => `changes to ${formatShortList(tables)} in pages that looked unchanged`
+export const describeHiddenChanges = ({ tables }: PageViolation): string =>
+  `changes to ${formatShortList(tables)} in pages that looked unchanged`
 
 export const describeViolation = (violation: PageViolation): string =>
   `${violation.foundBy} found ${describeHiddenChanges(violation)}, so the deltas of ${violation.base} may lack them`

@@ -6,7 +6,7 @@
  */
 import { errors } from '../../../core/errors.ts'
 import type { Artifact } from '../../../core/records.ts'
-import { type Client, queryValue } from '../../../postgres/client.ts'
+import type { Client } from '../../../postgres/client.ts'
 import { addDataEntries, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { addRowDigests } from '../../../postgres/row-digest.ts'
 import { listRelations } from '../../../postgres/table-selection.ts'
@@ -15,6 +15,7 @@ import { getSplitSizes } from '../config.ts'
 import type { DumpStats } from './measure-archive.ts'
 import type { PagePlan } from '../pages/plan-pages.ts'
 import { archiveCommand, createRelease, type DumpJob, listTableOids, rowsCommand, type RunningDump, startArchiveDump } from './pg-dump.ts'
+import { countAllowedReaders, MIN_PARALLEL_BYTES } from './parallel-limits.ts'
 import { hasExactPattern, isSelected, type SourceRelation } from './resolve-selection.ts'
 import { storeArchive } from './store-archive.ts'
 
@@ -24,21 +25,6 @@ export type TableGroup = SourceRelation[]
 /** Signals that a parallel dump failed before anything was stored, so that the backup can start over with one pg_dump. */
 export class ParallelStartError extends Error {}
 
-/** A smaller table does not repay the start of a process, which reads the catalogs again. */
-const MIN_TABLE_BYTES = 32 * 1024 ** 2
-/** One thread of the worker parses the output of all processes, and each has its own upload buffers. */
-const MAX_PROCESSES = 4
-/** A backup starts one additional process per this many free connection slots, so that it never takes the application's last slots. */
-const FREE_SLOTS_PER_PROCESS = 8
-
-/** Query for the number of sessions that the limits of the server, the role and the database still allow. */
-const FREE_SLOTS_SQL = `select least(
-    current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
-      - coalesce(current_setting('reserved_connections', true)::int, 0) - (select count(datid) from pg_stat_activity),
-    nullif(rolconnlimit, -1) - (select count(*) from pg_stat_activity where usesysid = r.oid),
-    nullif(datconnlimit, -1) - (select count(*) from pg_stat_activity where datid = d.oid))::int
-  from pg_roles r, pg_database d where rolname = session_user and datname = current_database()`
-
 /**
  * Distributes the large tables, so that up to `config.jobs` processes read about the same amount. Returns one group per additional process,
  * and no group if the main pg_dump should read everything.
@@ -46,7 +32,7 @@ const FREE_SLOTS_SQL = `select least(
  * @param monitor - A session outside a transaction, because reading a table's size briefly locks the table.
  */
 export async function planTableGroups(monitor: Client, { config, info }: DumpJob, relations: SourceRelation[]): Promise<TableGroup[]> {
-  const { jobs, minParallelBytes = MIN_TABLE_BYTES } = config
+  const { jobs, minParallelBytes = MIN_PARALLEL_BYTES } = config
   if (jobs === 1 || info.bytes < 2 * minParallelBytes) return []
   const selected = relations.filter((table) => table.kind === 'r' && isSelected(table) && !(info.replica && table.isUnlogged))
   const byOid = new Map(selected.map((table) => [table.oid, table]))
@@ -58,8 +44,7 @@ export async function planTableGroups(monitor: Client, { config, info }: DumpJob
     if (table?.extension === null && hasExactPattern(table) && bytes >= minParallelBytes) large.push({ table, bytes })
     else otherBytes += bytes
   }
-  const allowed = 1 + Math.max(0, Math.floor((await queryValue<number>(monitor, FREE_SLOTS_SQL)) / FREE_SLOTS_PER_PROCESS))
-  const length = Math.min(jobs, MAX_PROCESSES, allowed, large.length + (otherBytes >= minParallelBytes ? 1 : 0))
+  const length = Math.min(await countAllowedReaders(monitor, jobs), large.length + (otherBytes >= minParallelBytes ? 1 : 0))
   const processes = Array.from({ length }, (_, number) => ({ bytes: number === 0 ? otherBytes : 0, tables: [] as TableGroup }))
   // The tables are sorted by descending size.
   for (const { table, bytes } of large) {

@@ -4,14 +4,16 @@
  */
 import { hash } from 'node:crypto'
 import { join } from 'node:path'
-import { type Client, queryRow, queryRows } from '../../../postgres/client.ts'
+import { type Client, closeSession, queryRow, queryRows } from '../../../postgres/client.ts'
 import { FIRST_USER_OID } from '../../../postgres/dependencies.ts'
 import { readSystemId } from '../../../postgres/login-rights.ts'
+import { isBehindPooler } from '../../../postgres/poolers.ts'
 import { readProgramVersion } from '../../../postgres/programs.ts'
 import { openReader } from '../../../postgres/snapshot-readers.ts'
 import { listRelations } from '../../../postgres/table-selection.ts'
 import { IS_SAFE_TO_QUERY_SQL } from '../../../postgres/user-code.ts'
 import { getSplitSizes } from '../config.ts'
+import { countAllowedReaders, MIN_PARALLEL_BYTES } from '../dump/parallel-limits.ts'
 import type { DumpJob } from '../dump/pg-dump.ts'
 import { hasExactPattern, isSelected, type SourceRelation } from '../dump/resolve-selection.ts'
 import type { IndexedTable, PageIndex } from './page-index.ts'
@@ -86,6 +88,32 @@ const SESSION_SQL = Object.entries({
 
 const digest = (value: unknown): string => hash('sha256', JSON.stringify(value)).slice(0, 32)
 
+async function openAndLock(job: DumpJob, tables: readonly SourceRelation[], waiting: '' | 'nowait'): Promise<Client> {
+  const { signal, applicationName, snapshot, config } = job
+  const client = await openReader(job.connection, { signal, applicationName, snapshot, lockWaitMs: config.lockWaitMs })
+  try {
+    await client.query(`${SESSION_SQL}; lock table ${tables.map(({ name }) => `only ${name}`).join(', ')} in access share mode ${waiting}`)
+    return client
+  } catch (error) {
+    await closeSession(client)
+    throw error
+  }
+}
+
+/**
+ * Opens further sessions to scan `tables`, up to `jobs` in all. Does without a session that gets no connection or would wait for a lock,
+ * because it would wait for a statement that waits for the first session.
+ */
+export async function openScanSessions(first: Client, job: DumpJob, tables: readonly PagedTable[]): Promise<Client[]> {
+  const { jobs, minParallelBytes = MIN_PARALLEL_BYTES } = job.config
+  const useful = Math.floor(tables.reduce((sum, { pages }) => sum + pages * 8192, 0) / minParallelBytes)
+  if (useful < 2 || isBehindPooler(job.connection)) return []
+  const wanted = Math.min(useful, await countAllowedReaders(first, jobs))
+  const relations = tables.map(({ relation }) => relation)
+  const opened = await Promise.allSettled(Array.from({ length: wanted - 1 }, () => openAndLock(job, relations, 'nowait')))
+  return opened.flatMap((result) => (result.status === 'fulfilled' ? result.value : []))
+}
+
 /**
  * Locks the large tables, before pg_dump does. Returns undefined if there are none. The caller closes the session.
  *
@@ -96,7 +124,7 @@ export async function openPageSession(
   job: DumpJob,
   relations: readonly SourceRelation[],
 ): Promise<PageSession | undefined> {
-  const { config, info, signal } = job
+  const { config, info } = job
   const minBytes = getSplitSizes(config).own
   const isPlain = (table: SourceRelation) => table.kind === 'r' && table.extension === null && !(info.replica && table.isUnlogged)
   const byOid = new Map(
@@ -106,13 +134,7 @@ export async function openPageSession(
   const large = sizes.flatMap(({ oid, bytes }) => (bytes >= minBytes && byOid.get(oid)) || [])
   if (large.length === 0) return undefined
 
-  const client = await openReader(job.connection, {
-    signal,
-    applicationName: job.applicationName,
-    lockWaitMs: config.lockWaitMs,
-    snapshot: job.snapshot,
-  })
-  await client.query(`${SESSION_SQL}; lock table ${large.map(({ name }) => `only ${name}`).join(', ')} in access share mode`)
+  const client = await openAndLock(job, large, '')
   const { horizon } = await queryRow<{ horizon: string }>(client, 'select pg_snapshot_xmin(pg_current_snapshot())::text as horizon')
   const server = await queryRow<{ start: string; database: string; software: string }>(monitor, SERVER_SQL)
   const shared = {

@@ -20,10 +20,10 @@ interface PageScan {
   horizon?: string | undefined
 }
 
-/** The age of a frozen row is arbitrary after a wraparound. A negative age is impossible for any other visible row. */
+/** After a wraparound, a frozen row can have a negative age, which no other visible row has. The type `oid` compares ages as unsigned. */
 function buildScanSql({ table, pagesPerRange, horizon }: PageScan, source: string): string {
-  const isNew = horizon === undefined ? 'false' : `age(xmin) between 0 and (select age('${BigInt(horizon)}'::xid8::xid))`
-  return `from ${source}, lateral (select count(*) as rows, coalesce(bool_or(${isNew}), false) as has_new
+  const isNew = horizon === undefined ? 'false' : `min(age(xmin)::oid) <= age('${BigInt(horizon)}'::xid8::xid)::oid`
+  return `from ${source}, lateral (select count(*) as rows, coalesce(${isNew}, false) as has_new
     from only ${table} where ${isInPages('start', `start + ${pagesPerRange}`)}) counted`
 }
 
@@ -44,14 +44,23 @@ export async function countRows(client: Client, scan: PageScan): Promise<number[
   return (await withoutIndexLocks(client, () => queryRow<{ counts: number[] }>(client, sql))).counts
 }
 
-/** Returns the first page and the current number of rows of each range that has new rows, or another number of rows than `before`. */
+/**
+ * Returns the first page and the current number of rows of each range that has new rows, or another number of rows than `before`.
+ *
+ * @param clients - Sessions in the same snapshot, which share the work.
+ */
 export async function findChangedRanges(
-  client: Client,
+  clients: readonly Client[],
   scan: PageScan,
   before: readonly number[],
 ): Promise<[start: number, rows: number][]> {
-  if (scan.starts.length === 0) return []
-  const source = `unnest(${toArraySql(scan.starts)}, ${toArraySql(before)}) known (start, before)`
-  const sql = `select coalesce(json_agg(array[start, rows] order by start), '[]') as changed ${buildScanSql(scan, source)} where has_new or rows <> before`
-  return (await withoutIndexLocks(client, () => queryRow<{ changed: [number, number][] }>(client, sql))).changed
+  const share = Math.ceil(scan.starts.length / clients.length)
+  const scanShare = async (client: Client, at: number) => {
+    const [starts = [], counts = []] = [scan.starts, before].map((all) => all.slice(at * share, (at + 1) * share))
+    if (starts.length === 0) return []
+    const source = `unnest(${toArraySql(starts)}, ${toArraySql(counts)}) known (start, before)`
+    const sql = `select coalesce(json_agg(array[start, rows] order by start), '[]') as changed ${buildScanSql(scan, source)} where has_new or rows <> before`
+    return (await withoutIndexLocks(client, () => queryRow<{ changed: [number, number][] }>(client, sql))).changed
+  }
+  return (await Promise.all(clients.map(scanShare))).flat()
 }

@@ -2,7 +2,7 @@
 import { to as copyTo } from 'pg-copy-streams'
 import { errors } from '../../../core/errors.ts'
 import type { Artifact, DumpBlock, Manifest } from '../../../core/records.ts'
-import type { Client } from '../../../postgres/client.ts'
+import { type Client, closeSession } from '../../../postgres/client.ts'
 import { BLOCK_TABLE_DATA, parseCopyTarget } from '../../../postgres/dump-toc.ts'
 import { addRowDigests, RowDigest } from '../../../postgres/row-digest.ts'
 import { quoteLiteral } from '../../../postgres/sql.ts'
@@ -13,7 +13,7 @@ import type { DumpJob } from '../dump/pg-dump.ts'
 import { DATA_ROLE, findSplitArchive, type LocatedBlock } from '../dump/split-archive.ts'
 import { createRowChunker } from '../dump/store-archive.ts'
 import { batchWholeLines } from '../load/large-tables.ts'
-import { matchIndex, type PagedTable, type PageSession } from './conditions.ts'
+import { matchIndex, openScanSessions, type PagedTable, type PageSession } from './conditions.ts'
 import { BYTES, countRanges, DIGEST_ONE, DIGEST_TWO, type IndexedTable, type PageIndex, ROWS, sumRanges } from './page-index.ts'
 import { findChangedRanges, isInPages, withoutIndexLocks } from './scan-pages.ts'
 
@@ -48,6 +48,8 @@ export function createPageSkipper(session: PageSession, index: PageIndex, base: 
     contents: tables.map(({ indexed }) => Buffer.from(indexed.contents, 'base64')),
     /** @param ids - The dump ID of each table's rows in the new archive. */
     async store(job: DumpJob, ids: readonly number[]): Promise<{ artifacts: Artifact[]; stats: DumpStats[] }> {
+      const { client } = session
+      const others = await openScanSessions(client, job, tables)
       const writer = job.sink.openChunked({
         part: 'database/pages',
         role: DATA_ROLE,
@@ -56,18 +58,19 @@ export function createPageSkipper(session: PageSession, index: PageIndex, base: 
       })
       const stored: DumpBlock[] = []
       const stats: DumpStats[] = []
+      const store = { client, scanners: [client, ...others], horizon: index.horizon, encoding: job.info.encoding, writer, data, totals }
       try {
         for (const [at, table] of tables.entries()) {
           const start = writer.position
-          stats.push(
-            await storeTable({ client: session.client, horizon: index.horizon, encoding: job.info.encoding, writer, data, totals }, table),
-          )
+          stats.push(await storeTable(store, table))
           stored.push([ids[at] as number, BLOCK_TABLE_DATA, writer.position - start])
           writer.endSegment()
         }
       } catch (error) {
         await writer.abort(error)
         throw error
+      } finally {
+        await Promise.all(others.map(closeSession))
       }
       const artifacts = (await writer.end()).map(({ blocks: _, ...segment }, at) => (at === 0 ? { ...segment, blocks: stored } : segment))
       return { artifacts, stats }
@@ -77,6 +80,8 @@ export function createPageSkipper(session: PageSession, index: PageIndex, base: 
 
 interface TableStore {
   client: Client
+  /** The sessions that look for changed pages, including `client`. */
+  scanners: readonly Client[]
   horizon: string
   encoding: string
   writer: ChunkWriter
@@ -147,7 +152,7 @@ async function storeTable(store: TableStore, table: SkippedTable): Promise<DumpS
 
 /** Yields the changed ranges of a table in order, one slice at a time. */
 async function* findRuns(
-  { client, horizon, writer }: TableStore,
+  { scanners, horizon, writer }: TableStore,
   { relation, indexed }: SkippedTable,
   length: number,
 ): AsyncGenerator<Run[]> {
@@ -160,7 +165,7 @@ async function* findRuns(
       horizon,
     }
     const changed = await findChangedRanges(
-      client,
+      scanners,
       scan,
       firsts.map((first) => sumRanges(ranges, ROWS, first, first + size)),
     )

@@ -1,0 +1,23 @@
+/** Decides how many sessions a backup may use to read tables at the same time. */
+import { type Client, queryValue } from '../../../postgres/client.ts'
+
+/** A smaller table does not repay the start of a process, which reads the catalogs again. */
+export const MIN_PARALLEL_BYTES = 32 * 1024 ** 2
+/** One thread of the worker parses the output of all processes, and each has its own upload buffers. */
+const MAX_PROCESSES = 4
+/** A backup starts one additional process per this many free connection slots, so that it never takes the application's last slots. */
+const FREE_SLOTS_PER_PROCESS = 8
+
+/** Query for the number of sessions that the limits of the server, the role and the database still allow. */
+const FREE_SLOTS_SQL = `select least(
+    current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
+      - coalesce(current_setting('reserved_connections', true)::int, 0) - (select count(datid) from pg_stat_activity),
+    nullif(rolconnlimit, -1) - (select count(*) from pg_stat_activity where usesysid = r.oid),
+    nullif(datconnlimit, -1) - (select count(*) from pg_stat_activity where datid = d.oid))::int
+  from pg_roles r, pg_database d where rolname = session_user and datname = current_database()`
+
+/** Returns the number of sessions that may read tables, from 1 to `jobs`. */
+export async function countAllowedReaders(client: Client, jobs: number): Promise<number> {
+  const additional = Math.floor((await queryValue<number>(client, FREE_SLOTS_SQL)) / FREE_SLOTS_PER_PROCESS)
+  return Math.min(jobs, MAX_PROCESSES, 1 + Math.max(0, additional))
+}
