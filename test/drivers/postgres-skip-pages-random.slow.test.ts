@@ -62,8 +62,6 @@ function chooseSchemaChange(random: Random): string {
   return pick(random, [
     `vacuum full ${table}`,
     `cluster ${table} using ${table}_id`,
-    // The backup takes its snapshot, and then waits for this lock.
-    ...Array.from({ length: 2 }, () => `cluster ${table} using ${table}_id; select pg_sleep(1)`),
     `truncate roomy; ${fill('roomy')}`,
     `alter table ${pick(random, ['roomy', 'parted'])} drop if exists extra, add extra int default ${random(99)}`,
     'alter table roomy drop if exists extra',
@@ -72,6 +70,9 @@ function chooseSchemaChange(random: Random): string {
     `reindex table ${table}`,
   ])
 }
+
+/** The backup takes its snapshot, and then waits for the lock of this rewrite. */
+const SLOW_REWRITE = 'cluster roomy using roomy_id; cluster packed using packed_id; select pg_sleep(2)'
 
 /** Lock timeouts and deadlocks between the writers are expected. */
 const ignoreConflict = (error: { code?: string }) => {
@@ -139,8 +140,7 @@ async function openSite(random: Random) {
     write: () => writers.write(),
     /** Without `truncate false`, the replay of a VACUUM could wait for the backup's locks. */
     vacuum: () => maintain(`vacuum (${pick(random, ['freeze', 'analyze'])}, truncate ${!readsStandby}) ${pick(random, TABLES)}`),
-    changeSchema: async (delay = 0) => {
-      const sql = chooseSchemaChange(random)
+    changeSchema: async (sql: string, delay = 0) => {
       await primary.query(`select pg_sleep(${delay / 1000})`)
       await maintain(sql)
     },
@@ -184,11 +184,10 @@ it.each([14, 15, 18] as const)(
     const totals = { fulls: 0, deltas: 0, onStandby: 0, skippedPages: 0, readPages: 0, refused: 0, restarts: 0, failovers: 0, restores: 0 }
     let base: Manifest | undefined
 
-    async function backUp(isFull: boolean): Promise<void> {
+    async function backUp(isFull: boolean, change = random(10) === 0 ? chooseSchemaChange(random) : undefined): Promise<void> {
       // On a standby, the replay of a schema change would wait for the backup, and the plain pg_dump for that replay.
-      const changesSchema = random(10) === 0
-      if (changesSchema) await site.commit()
-      if (changesSchema && site.readsStandby()) await site.changeSchema().then(site.replayAll)
+      if (change) await site.commit()
+      if (change && site.readsStandby()) await site.changeSchema(change).then(site.replayAll)
       const server = site.source()
       const asReader = { binDir: server.binDir, connection: (name?: string) => `${server.connection(name)} user=reader` }
       const backup = backUpAndCompare(
@@ -198,8 +197,8 @@ it.each([14, 15, 18] as const)(
         random(2) ? { minParallelBytes: 64 * 1024 } : {},
       )
       const [result] = await Promise.all([
-        backup.catch((error: unknown) => (changesSchema && hasErrorCode(error, 'SOURCE_LOCKED') ? undefined : Promise.reject(error))),
-        changesSchema && !site.readsStandby() ? site.changeSchema(random(2) * random(200)) : site.write(),
+        backup.catch((error: unknown) => (change && hasErrorCode(error, 'SOURCE_LOCKED') ? undefined : Promise.reject(error))),
+        change && !site.readsStandby() ? site.changeSchema(change, random(2) * random(200)) : site.write(),
         random(3) === 0 && site.vacuum(),
       ])
       if (!result) return void totals.refused++
@@ -217,8 +216,8 @@ it.each([14, 15, 18] as const)(
 
     const end = Date.now() + MINUTES * 60_000
     for (let round = 0; MINUTES > 0 ? Date.now() < end : round < ROUNDS; round++) {
-      site.setSource(round % 6 === 1 || random(4) === 0 ? 'standby' : 'primary')
-      const event = ['restart', 'none', 'failover'][round % 6]
+      site.setSource(round % 6 === 1 || (round % 6 !== 3 && random(3) === 0) ? 'standby' : 'primary')
+      const event = ['restart', 'none', 'failover', 'rewrite'][round % 6]
       if (event === 'failover') await site.disconnect()
       else await site.replayAll()
       await site.write()
@@ -226,7 +225,7 @@ it.each([14, 15, 18] as const)(
       for (let delta = 0; delta < 5 && base; delta++) {
         if (delta === 3 && event === 'restart') await site.restart().then(() => totals.restarts++)
         if (delta === 3 && event === 'failover') await site.failOver().then(() => totals.failovers++)
-        await backUp(false)
+        await backUp(false, delta === 3 && event === 'rewrite' ? SLOW_REWRITE : undefined)
       }
     }
     expect(totals.skippedPages).toBeGreaterThan(totals.readPages)
