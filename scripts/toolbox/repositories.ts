@@ -1,6 +1,6 @@
 /** Initializes repositories for scripts and tests, as `holdfast repository init` does for users. */
 import { loadConfig } from '../../src/config/load.ts'
-import { saveRepositoryId } from '../../src/config/save-repository-id.ts'
+import { saveRepositoryId } from '../../src/config/edit-repository.ts'
 import { repositorySchema } from '../../src/config/schema/repositories.ts'
 import { initRepository } from '../../src/repository/stores/open.ts'
 

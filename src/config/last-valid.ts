@@ -49,3 +49,7 @@ export async function saveLastValid(file: string, stateDir: string, text: string
     throw error
   })
 }
+
+/** Returns true if `holdfast up` has applied this text of the configuration file last. */
+export const isLastValid = async (file: string, stateDir: string, text: string): Promise<boolean> =>
+  (await readFile(copyPath(stateDir), 'utf8').catch(() => '')) === formatHeader(file) + text

@@ -3,24 +3,34 @@ import { dirname } from 'node:path'
 import { InvalidArgumentError } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
-import { saveRepositoryId } from '../../config/save-repository-id.ts'
+import { saveRepositoryId } from '../../config/edit-repository.ts'
 import { repositoryId } from '../../config/schema/repositories.ts'
 import { resolveSecret } from '../../config/secrets.ts'
 import { formatBytes } from '../../core/format.ts'
 import { errors, EXIT, messageOf } from '../../core/errors.ts'
 import { findBinDir } from '../../postgres/programs.ts'
 import { ensureBackupPrograms } from '../../programs/required-programs.ts'
-import { findRepositoryId, initRepository } from '../../repository/stores/open.ts'
+import { findRepositoryId, findRepositoryMarker, initRepository, replaceRepositoryMarker } from '../../repository/stores/open.ts'
+import { repositoryMovedError } from '../../repository/stores/repository-id.ts'
+import { formatRepositoryLocation } from '../../status/storage-locations.ts'
 import { prompt } from '../confirm.ts'
-import { AS_OF_OPTION, type CommandContext, EarlyExit } from '../context.ts'
+import { AS_OF_OPTION, collectRepeated, type CommandContext, EarlyExit } from '../context.ts'
+import { runMove } from './move.ts'
 import { runUndelete } from './undelete.ts'
 import { createInstallation, planInitPaths } from '../init/create-installation.ts'
 import { addRestoreLogin, type DiscoveredServer, findServer, INIT_EXAMPLE } from '../init/find-server-and-databases.ts'
+import { parseNewLocation } from '../init/new-location.ts'
 import { formatColumns } from '../output.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 
-/** Registers `init`, `repository init` and `repository attach`. */
+const SET_OPTION = [
+  '--set <key=value>',
+  'further setting of the new repository, like checksums=false; repeatable',
+  collectRepeated,
+] as const
+
+/** Registers `init` and the `repository` commands. */
 export function addInitCommands(program: CliCommand): void {
   program
     .command('init')
@@ -28,12 +38,14 @@ export function addInitCommands(program: CliCommand): void {
     .option('--connection <string>', 'server to inspect, as postgres://… (default: PGHOST or a local server)')
     .option('--restore-connection <string>', "login for restores in place and copy-backs, as 'user=… password=…'")
     .option('--no-connection', 'write a template, without looking for a server')
+    .option('--repository <url>', 'where to store the backups, like s3://bucket/prefix (default: a new folder)')
+    .option(...SET_OPTION)
     .option('--keys <folder>', 'new folder for the keys (default: "keys" next to the configuration)')
     .option('--frequent', 'back up every 15 minutes, and verify once a day (default: ask on a terminal)')
     .option('--no-frequent', 'back up once a day, and verify every backup')
     .handle(runInit)
 
-  const repository = program.command('repository').description('create, attach or undelete a repository')
+  const repository = program.command('repository').description('create, attach, move or undelete a repository')
   repository
     .command('init <name>')
     .description('create a new repository, and write its ID into the configuration')
@@ -42,7 +54,14 @@ export function addInitCommands(program: CliCommand): void {
   repository
     .command('attach <name>')
     .description('write the ID of an existing repository into the configuration')
+    .option('--force', 'let a store that the repository was moved from accept writes again')
     .handle(runRepositoryAttach)
+  repository
+    .command('move <name> <url>')
+    .description('move all history to s3://bucket/prefix, ssh://host/path or folder:/path')
+    .option(...SET_OPTION)
+    .option('--no-wait', 'switch without waiting for running backups, which then fail')
+    .handle(runMove)
   repository
     .command('undelete <name>')
     .description('preview the recovery of deleted and overwritten objects in a versioned bucket')
@@ -53,6 +72,8 @@ export function addInitCommands(program: CliCommand): void {
 
 interface InitOptions {
   keys?: string
+  repository?: string
+  set?: string[]
   /** False if the user passed `--no-connection`. */
   connection?: string | false
   restoreConnection?: string
@@ -60,7 +81,11 @@ interface InitOptions {
   frequent?: boolean
 }
 
-async function runInit(context: CommandContext, { keys, connection, restoreConnection, frequent }: InitOptions): Promise<void> {
+async function runInit(context: CommandContext, options: InitOptions): Promise<void> {
+  const { keys, connection, restoreConnection, frequent, repository, set } = options
+  if (set && repository === undefined)
+    throw errors.inputInvalid('--set needs --repository', { object: '--set', next: 'add --repository <url>' })
+  const location = repository === undefined ? undefined : parseNewLocation(repository, set)
   const files = await planInitPaths({ config: context.options.config, keys })
   let server = connection === false ? undefined : await findServer({ connection: connection && (await readConnectionOption(connection)) })
   if (restoreConnection !== undefined) {
@@ -70,7 +95,7 @@ async function runInit(context: CommandContext, { keys, connection, restoreConne
   const isServerMissing = !server && connection !== false
   const isFrequent = frequent ?? (server !== undefined && (await askForFrequentBackups(context)))
   await ensureBackupPrograms()
-  const installation = await createInstallation(files, server, { isFrequent })
+  const installation = await createInstallation(files, server, { isFrequent, location })
   const { address, version, provider, databases, warnings } = server ?? {}
   context.output.result({ ...installation, isFrequent, server: server && { address, version, provider, databases, warnings } }, [
     ...(server ? await formatServerSummary(server, installation.sources) : []),
@@ -164,14 +189,16 @@ async function runRepositoryInit(context: CommandContext, { name, ...options }: 
   return saveAndReport(context, { name, id, configuredId: config.id, summary })
 }
 
-async function runRepositoryAttach(context: CommandContext, { name }: { name: string }): Promise<number> {
+async function runRepositoryAttach(context: CommandContext, { name, force }: { name: string; force?: true }): Promise<number> {
   const config = getConfigEntry('repository', (await loadConfig(context.options.config)).repositories, name)
-  const id = await findRepositoryId(config)
+  const { id, movedTo } = (await findRepositoryMarker(config)) ?? {}
   if (id === undefined)
     throw errors.repositoryMismatch(`Cannot attach the repository ${name}: its location has no repository ID`, {
       object: name,
       next: `mount its disk, or correct repositories.${name}. To create a new repository: holdfast repository init ${name}`,
     })
+  if (movedTo && !force) throw repositoryMovedError(name, formatRepositoryLocation(config), movedTo)
+  if (movedTo) await replaceRepositoryMarker(config, { id })
   return saveAndReport(context, { name, id, configuredId: config.id, summary: `Found the repository ${name}` })
 }
 

@@ -3,7 +3,6 @@ import { mkdir, rm, writeFile } from 'node:fs/promises'
 import { basename, dirname, join, resolve } from 'node:path'
 import { generateSigningKey } from '../../repository/catalog/signing.ts'
 import { DEFAULT_CONFIG_FILE } from '../../config/read-file.ts'
-import { repositorySchema } from '../../config/schema/repositories.ts'
 import { formatBytes } from '../../core/format.ts'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
@@ -11,11 +10,15 @@ import { type ConnectionParams, formatConnection } from '../../postgres/client.t
 import { checkAgeKeys } from '../../repository/stream/artifact-sink.ts'
 import { run } from '../../process/run.ts'
 import { isAccessiblePath } from '../../repository/stores/missing-files.ts'
-import { initRepository } from '../../repository/stores/open.ts'
+import { formatRepositoryLocation } from '../../status/storage-locations.ts'
 import { formatColumns } from '../output.ts'
 import type { DiscoveredDatabase, DiscoveredServer } from './find-server-and-databases.ts'
+import { initNewLocation, type NewLocation, parseNewLocation, storeCredentials } from './new-location.ts'
+import { initRepository } from '../../repository/stores/open.ts'
 
 type InitPaths = Awaited<ReturnType<typeof planInitPaths>>
+
+type InstallationOptions = { isFrequent?: boolean; location?: NewLocation }
 
 /**
  * Resolves the paths of the files that `init` writes. `keys` is a directory, by default `keys` next to the configuration file.
@@ -37,14 +40,18 @@ export async function planInitPaths(options: { config: string; keys?: string }) 
 }
 
 /**
- * Creates the keys, a folder repository and the configuration file. If `server` is given, adds a source for each of its selected databases.
+ * Creates the keys, a repository and the configuration file. If `server` is given, adds a source for each of its selected databases.
  * An existing repository ID is not changed.
  *
- * @param options - With `isFrequent`, the databases are backed up every 15 minutes instead of once a day.
+ * @param options - With `isFrequent`, the databases are backed up every 15 minutes instead of once a day. `location` replaces the
+ *   folder `repository` next to the configuration file.
  * @returns The paths and public keys, the sources, and the advice to print. A password file is set only if its login has a password.
  */
-export async function createInstallation(files: InitPaths, server?: DiscoveredServer, { isFrequent = false } = {}) {
+export async function createInstallation(files: InitPaths, server?: DiscoveredServer, options: InstallationOptions = {}) {
   const { config, keys, identityFile, signingKeyFile } = files
+  const { isFrequent, location = parseNewLocation(`folder:${join(dirname(config), 'repository')}`) } = options
+  // This goes first, so that wrong credentials leave no files that would prevent another attempt.
+  if (options.location) await initNewLocation(location)
   const identity = (await run({ program: 'age-keygen', args: [] })).stdout
   const recipient = /public key: (age1\w+)/.exec(identity)?.[1]
   if (!recipient) throw errors.processFailed('age-keygen printed no public key', { object: 'age-keygen' })
@@ -52,9 +59,9 @@ export async function createInstallation(files: InitPaths, server?: DiscoveredSe
   const databases = nameSources(server?.databases ?? [])
   const keyId = `key-${new Date().getUTCFullYear()}`
 
-  const repository = join(dirname(config), 'repository')
+  const repository = formatRepositoryLocation(location.config)
   await createFolder(dirname(config))
-  for (const folder of [repository, keys]) await createFolder(folder, 0o700)
+  for (const folder of options.location ? [keys] : [repository, keys]) await createFolder(folder, 0o700)
   await writeNewFile(identityFile, identity, 0o600)
   await checkAgeKeys([recipient], identityFile).catch(async (error: unknown) => {
     await rm(identityFile)
@@ -63,11 +70,14 @@ export async function createInstallation(files: InitPaths, server?: DiscoveredSe
   await writeNewFile(signingKeyFile, privateKeyPem, 0o600)
   const passwordFile = await storePassword(server?.params, files.passwordFile)
   const restorePasswordFile = await storePassword(server?.restoreLogin, files.restorePasswordFile)
-  const repositoryId = await initRepository(repositorySchema.parse({ type: 'folder', path: repository }))
+  const repositoryId = await initRepository(location.config)
+  const settings = Object.entries(await storeCredentials(location, keys, 'hot'))
+    .map(([key, value]) => `    ${key}: ${key === 'type' ? value : JSON.stringify(value)}`)
+    .join('\n')
   const policy = isFrequent ? FREQUENT_POLICY : DAILY_POLICY
   const sources = server ? renderSourcesYaml(server, databases, files, policy) : renderSourceEntry('orders', EXAMPLE_CONNECTION, policy)
   const installation = { config, repository, repositoryId, identityFile, signingKeyFile, recipient, publicKey }
-  await writeNewFile(config, renderConfigTemplate({ ...installation, keyId, sources }), 0o644)
+  await writeNewFile(config, renderConfigTemplate({ ...installation, keyId, sources, settings }), 0o644)
   return {
     ...installation,
     passwordFile,
@@ -220,7 +230,7 @@ ${policy}
 }
 
 type TemplateValues = Record<
-  'config' | 'repository' | 'repositoryId' | 'recipient' | 'identityFile' | 'signingKeyFile' | 'publicKey' | 'keyId' | 'sources',
+  'config' | 'settings' | 'repositoryId' | 'recipient' | 'identityFile' | 'signingKeyFile' | 'publicKey' | 'keyId' | 'sources',
   string
 >
 
@@ -235,17 +245,9 @@ temporal:
   namespace: default
 
 repositories:
-  hot:                           # stores the recovery points
-    type: folder
-    path: ${quoted(values.repository)}
-    id: ${values.repositoryId}   # writes are refused if the folder has another ID, or none
-#  hot:                          # the same on S3 or a compatible server; then run: holdfast repository init hot
-#    type: s3
-#    bucket: backups
-#    region: eu-central-1
-#    endpoint: https://s3.example.com     # leave it out for AWS
-#    accessKeyId: \${env:AWS_ACCESS_KEY_ID}
-#    secretAccessKey: \${env:AWS_SECRET_ACCESS_KEY}
+  hot:                           # stores the recovery points. To move them: holdfast repository move hot s3://bucket/prefix
+${values.settings}
+    id: ${values.repositoryId}   # writes are refused if the store has another ID, or none
 
 encryption:
   recipients: [${values.recipient}]

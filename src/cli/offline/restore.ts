@@ -135,7 +135,10 @@ export function parseRepository(url: string): RepositoryConfig {
       object: url,
       next: 'use folder:/path, s3://bucket/prefix or ssh://user@host/path',
     })
-  const { AWS_ENDPOINT_URL: endpoint, AWS_REGION: region, AWS_CA_BUNDLE: caFile } = process.env
+  const { env } = process
+  const endpoint = env['AWS_ENDPOINT_URL_S3'] || env['AWS_ENDPOINT_URL']
+  const region = env['AWS_REGION'] || env['AWS_DEFAULT_REGION'] || undefined
+  const caFile = env['AWS_CA_BUNDLE'] && resolve(env['AWS_CA_BUNDLE'])
   const location = { bucket: found[1], prefix: found[2] ?? '', region: region ?? 'us-east-1', endpoint: endpoint || undefined }
   return { type: 's3', ...location, caFile: caFile || undefined, uploadConcurrency: 4, checksums: true, conditionalWrites: 'auto' }
 }

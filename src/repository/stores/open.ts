@@ -5,9 +5,16 @@ import { join } from 'node:path'
 import type { RepositoryConfig } from '../../config/schema.ts'
 import { resolveSecret } from '../../config/secrets.ts'
 import { errors, hasErrnoCode, ignoreErrorCodes } from '../../core/errors.ts'
-import { syncFolder, writeSynced } from './durable-files.ts'
+import { renameDurably, syncFolder, writeSynced } from './durable-files.ts'
 import { createFolderStore, toFolderStoreError } from './folder.ts'
-import { encodeRepositoryId, guardWrites, readRepositoryId, REPOSITORY_ID_KEY } from './repository-id.ts'
+import {
+  encodeRepositoryId,
+  guardWrites,
+  readRepositoryId,
+  readRepositoryMarker,
+  REPOSITORY_ID_KEY,
+  type RepositoryMarker,
+} from './repository-id.ts'
 import { createRetryingStore } from './retrying.ts'
 import type { Store } from './store.ts'
 import { noVersionsError } from './versions.ts'
@@ -22,8 +29,8 @@ export async function openStore(name: string, config: RepositoryConfig, retryOpt
   return guardWrites(await openUnguardedStore(config, retryOptions), { name, id: config.id, canBeUnmounted: config.type !== 's3' })
 }
 
-/** Opens a repository without checking its ID. Use it only to create or read that ID. */
-async function openUnguardedStore(config: RepositoryConfig, retryOptions?: BackoffOptions): Promise<Store> {
+/** Opens a repository without checking its ID. Use it only to create, read or move that ID. */
+export async function openUnguardedStore(config: RepositoryConfig, retryOptions?: BackoffOptions): Promise<Store> {
   return createRetryingStore(await openBackend(config), retryOptions)
 }
 
@@ -67,9 +74,31 @@ export async function initRepository(config: RepositoryConfig, id: string = rand
 }
 
 /** Returns the ID stored in the repository, or undefined if the ID or the folder is missing. */
-export async function findRepositoryId(config: RepositoryConfig): Promise<string | undefined> {
+export const findRepositoryId = async (config: RepositoryConfig): Promise<string | undefined> => (await findRepositoryMarker(config))?.id
+
+/** Returns the marker stored in the repository, or undefined if the marker or the folder is missing. */
+export async function findRepositoryMarker(config: RepositoryConfig): Promise<RepositoryMarker | undefined> {
   const store = await openUnguardedStore(config).catch(ignoreErrorCodes('NOT_FOUND'))
-  return store && readRepositoryId(store).finally(() => store.close())
+  return store && readRepositoryMarker(store).finally(() => store.close())
+}
+
+/** Replaces the marker of a repository atomically. With `movedTo`, the store then refuses all writes; without, it accepts them again. */
+export async function replaceRepositoryMarker(config: RepositoryConfig, { id, movedTo }: RepositoryMarker): Promise<void> {
+  const bytes = encodeRepositoryId(id, movedTo)
+  if (config.type !== 'folder') {
+    const store = await openUnguardedStore(config)
+    await store.put(REPOSITORY_ID_KEY, bytes, { ifAbsent: false }).finally(() => store.close())
+    return
+  }
+  // As in `initFolder`, the file must be readable by all users.
+  const file = join(config.path, REPOSITORY_ID_KEY)
+  try {
+    await writeSynced(`${file}.new`, bytes, 0o644)
+    await chmod(`${file}.new`, 0o644)
+    await renameDurably(`${file}.new`, file)
+  } catch (error) {
+    throw toFolderStoreError(error, 'write', file)
+  }
 }
 
 /**

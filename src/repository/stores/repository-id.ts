@@ -24,39 +24,59 @@ export interface ExpectedRepository {
   canBeUnmounted: boolean
 }
 
+/** The content of the object {@link REPOSITORY_ID_KEY}. */
+export interface RepositoryMarker {
+  id: string
+  /** The new location, if `repository move` has closed this store for writes. The marker is unsigned, so use it only in messages. */
+  movedTo?: string
+}
+
 /** Encodes a repository ID as the JSON content of the object {@link REPOSITORY_ID_KEY}. */
-export const encodeRepositoryId = (id: string): Buffer =>
-  Buffer.from(`${JSON.stringify({ format: 'holdfast/v1', type: 'repository', id, createdAt: new Date().toISOString() })}\n`)
+export const encodeRepositoryId = (id: string, movedTo?: string): Buffer =>
+  Buffer.from(`${JSON.stringify({ format: 'holdfast/v1', type: 'repository', id, createdAt: new Date().toISOString(), movedTo })}\n`)
 
 /**
- * Returns the ID stored in the repository, or undefined if it has none.
+ * Returns the marker stored in the repository, or undefined if it has none.
  *
  * @throws REPOSITORY_MISMATCH if the object exists but contains no ID.
  */
-export async function readRepositoryId(store: StoreReader & Pick<Store, 'name'>): Promise<string | undefined> {
-  const bytes = await readObject(store, REPOSITORY_ID_KEY).catch(ignoreErrorCodes('NOT_FOUND'))
+export async function readRepositoryMarker(store: NamedReader, key = REPOSITORY_ID_KEY): Promise<RepositoryMarker | undefined> {
+  const bytes = await readObject(store, key).catch(ignoreErrorCodes('NOT_FOUND'))
   if (bytes === undefined) return undefined
   const id = /"id":\s*"([\w-]+)"/.exec(bytes.toString())?.[1]
-  if (id) return id
-  throw errors.repositoryMismatch(`Cannot read the repository ID of ${store.name}: ${REPOSITORY_ID_KEY} is damaged`, {
-    object: REPOSITORY_ID_KEY,
-    next: `delete ${REPOSITORY_ID_KEY}, then store the configured ID again: holdfast repository init <name> --id <id>`,
+  if (id) return { id, movedTo: /"movedTo":\s*"([^"\p{C}]+)"/u.exec(bytes.toString())?.[1] }
+  throw errors.repositoryMismatch(`Cannot read the repository ID of ${store.name}: ${key} is damaged`, {
+    object: key,
+    next: `delete ${key}, then store the configured ID again: holdfast repository init <name> --id <id>`,
   })
 }
 
+type NamedReader = StoreReader & Pick<Store, 'name'>
+
+/** Like {@link readRepositoryMarker}, but returns only the ID. */
+export const readRepositoryId = async (store: NamedReader): Promise<string | undefined> => (await readRepositoryMarker(store))?.id
+
+/** Creates the error for a write to a store that `repository move` has closed. */
+export const repositoryMovedError = (name: string, location: string, movedTo: string): HoldfastError =>
+  errors.repositoryMismatch(`Cannot write to the repository ${name} in ${location}: it has moved to ${movedTo}`, {
+    object: name,
+    next: `use the holdfast.yaml that "holdfast repository move" wrote, and try again. If that command was interrupted, repeat it. To use the old store anyway: holdfast repository attach ${name} --force`,
+  })
+
 /** How long a successful call of `checkId`, with which an operation such as a backup begins, covers the writes to a bucket. */
-const CHECK_MAX_AGE_MS = 30_000
+export const CHECK_MAX_AGE_MS = 30_000
 
 /**
  * Wraps a store so that every write or deletion first checks the repository ID. On a file system the check is never cached, because a disk
  * can be unmounted or swapped at any moment. Reads are not checked.
  *
- * @returns A store whose writes, deletions and `checkId` throw REPOSITORY_MISMATCH if the ID is missing or different.
+ * @returns A store whose writes, deletions and `checkId` throw REPOSITORY_MISMATCH if the ID is missing or different, or has moved.
  */
 export function guardWrites(store: Store, expected: ExpectedRepository): Store {
   const compareIds = async () => {
-    const found = await readRepositoryId(store)
+    const { id: found, movedTo } = (await readRepositoryMarker(store)) ?? {}
     if (found === undefined || found !== expected.id) throw repositoryMismatchError(store.name, expected, found)
+    if (movedTo) throw repositoryMovedError(expected.name, store.name, movedTo)
   }
   let last: { at: number; result: Promise<void> } | undefined
   const findRecentCheck = (maxAgeMs = CHECK_MAX_AGE_MS) => {
