@@ -35,13 +35,15 @@ export async function askForConfirmation(context: CommandContext, handle: Workfl
   await handle.executeUpdate(confirmUpdate, { args: [{ actor: context.actor ?? getCurrentUser(), preview }] })
 }
 
-/** Reads one line from the terminal. Returns undefined after Ctrl-C or Ctrl-D. */
-export async function prompt(question: string): Promise<string | undefined> {
-  const terminal = createInterface({ input: process.stdin, output: process.stderr })
+/** Reads one line from the terminal. Returns undefined after Ctrl-C or Ctrl-D. With `isHidden`, the input is not shown. */
+export async function prompt(question: string, { isHidden = false } = {}): Promise<string | undefined> {
+  const terminal = createInterface({ input: process.stdin, ...(isHidden ? { terminal: true } : { output: process.stderr }) })
+  if (isHidden) process.stderr.write(question)
   const closed = new Promise<undefined>((resolve) => terminal.once('close', () => resolve(undefined)))
   try {
     return await Promise.race([terminal.question(question).catch(() => undefined), closed])
   } finally {
     terminal.close()
+    if (isHidden) process.stderr.write('\n')
   }
 }

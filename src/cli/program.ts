@@ -12,6 +12,7 @@ import { addNotifyCommand } from './commands/notify.ts'
 import { addPgbackrestCommands } from './commands/pgbackrest.ts'
 import { addPointCommands } from './commands/points.ts'
 import { addPruneCommand } from './commands/prune.ts'
+import { addRecoverCommand } from './commands/recover.ts'
 import { addReportCommand } from './commands/report.ts'
 import { addRestoreCommands } from './commands/restore.ts'
 import { addRunCommands } from './commands/runs.ts'
@@ -28,7 +29,7 @@ const COMMAND_GROUPS: CommandGroups = {
   'Setup:': [addInitCommands, addSetupCommands, addKeyCommands, addAccessCommands],
   'Services:': [addServerCommands, addServiceCommands],
   'Backup:': [addBackupCommands, addPruneCommand, addPointCommands, addSetCommands, addWalCommands, addPgbackrestCommands],
-  'Restore:': [addRestoreCommands, addKeptDatabaseCommands],
+  'Restore:': [addRestoreCommands, addRecoverCommand, addKeptDatabaseCommands],
   'Failover:': [addFailoverCommands, addDrillCommands],
   'Monitoring:': [addStatusCommand, addRunCommands, addReportCommand, addAuditCommands, addNotifyCommand],
 }

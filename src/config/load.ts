@@ -89,7 +89,8 @@ async function findMisplacedPaths(config: Config, folder: string, isWritten: (pa
   return problems.flat()
 }
 
-function mapPaths(value: unknown, change: (path: string, at: ConfigPath) => string, at: ConfigPath = []): unknown {
+/** Returns a copy of a configuration with `change` applied to each local path, in settings and in `${file:…}` references. */
+export function mapPaths(value: unknown, change: (path: string, at: ConfigPath) => string, at: ConfigPath = []): unknown {
   if (typeof value === 'string') return isPathSetting(at) ? change(value, at) : mapFileReferences(value, (path) => change(path, at))
   if (Array.isArray(value)) return value.map((inner, index) => mapPaths(inner, change, [...at, index]))
   if (typeof value !== 'object' || value === null) return value

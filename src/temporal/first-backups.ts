@@ -50,6 +50,7 @@ export function createFirstBackupQueue(options: FirstBackupOptions): () => void 
 async function backUpIfNew(source: string, { client, getConfig, hasRecoveryPoint, report, signal }: FirstBackupOptions): Promise<void> {
   const settings = getConfig().sources[source]
   if (!settings || signal.aborted) return
+  if (settings.awaitingRecovery) return report(`${source}: not backed up until you remove awaitingRecovery from its configuration`)
   const workflowId = `backup/${source}/first`
   // Check the run before the repository. In the opposite order, a run that finishes between the checks would be repeated.
   if (!(await isRunOpen(client, workflowId))) {

@@ -77,9 +77,11 @@ export function planSchedules(config: Config): DesiredSchedule[] {
 }
 
 function* draftSchedules({ sources, sets, failoverGroups, drills, encryption, notifications }: Config): Generator<ScheduleDraft> {
-  for (const [name, source] of Object.entries(sources)) yield* draftSourceSchedules(name, source)
-  for (const [set, { schedule }] of Object.entries(sets))
-    if (schedule) yield { subject: set, name: 'set', workflowType: 'backupSet', input: { set, kind: 'scheduled' }, ...schedule }
+  const isWaiting = (member: string | { name: string }) => sources[typeof member === 'string' ? member : member.name]?.awaitingRecovery
+  for (const [name, source] of Object.entries(sources)) if (!isWaiting(name)) yield* draftSourceSchedules(name, source)
+  for (const [set, { schedule, sources: members }] of Object.entries(sets))
+    if (schedule && !members.some(isWaiting))
+      yield { subject: set, name: 'set', workflowType: 'backupSet', input: { set, kind: 'scheduled' }, ...schedule }
   for (const group of Object.keys(failoverGroups))
     yield { subject: group, name: 'readiness', workflowType: 'evaluateReadiness', input: { group }, calendar: READINESS_CALENDAR }
   for (const [drill, { schedule, notice = '0s' }] of Object.entries(drills)) {

@@ -8,10 +8,17 @@ import { generateSigningKey } from '../../repository/catalog/signing.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { type CommandContext, DETACH_OPTION, RETRIEVE_OPTION } from '../context.ts'
 import { writeNewFile } from '../init/create-installation.ts'
+import { exportKit } from '../kit/export.ts'
+import { PASSPHRASE_OPTION } from '../kit/kit-file.ts'
 
-/** Registers `keys check`, `keys rotate` and `keys generate`. */
+/** Registers `keys export`, `keys check`, `keys rotate` and `keys generate`. */
 export function addKeyCommands(program: CliCommand): void {
-  const keys = program.command('keys').description('check and rotate encryption keys, and generate signing keys')
+  const keys = program.command('keys').description('export a recovery kit, check and rotate encryption keys, generate signing keys')
+  keys
+    .command('export [file]')
+    .description('write a recovery kit: the keys and the configuration, with a passphrase')
+    .option(...PASSPHRASE_OPTION)
+    .handle(exportKit)
   keys
     .command('check [source]')
     .description('check that the oldest recovery points can still be decrypted')

@@ -4,6 +4,7 @@ import { errors, EXIT } from '../../core/errors.ts'
 import type { Progress } from '../../core/progress.ts'
 import { SQL_FORMATS, type SqlFormat } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { isAccessiblePath } from '../../repository/stores/missing-files.ts'
 import { validateWorkflowInput } from '../../temporal/runs/control.ts'
 import { formatProgress } from '../../temporal/runs/describe.ts'
 import { formatCopyBackResult, formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
@@ -252,9 +253,14 @@ async function runRestore(context: CommandContext, options: RestoreCommandOption
 
 async function runOfflineRestore(context: CommandContext, options: RestoreCommandOptions): Promise<number> {
   const { output } = context
-  const { source, recoveryPoint: point = 'latest', repository, into } = options
-  const isName = source && repository && !/[:/]/.test(repository)
-  const configured = isName ? await readOfflineDefaults(await loadCommandConfig(context), source, repository) : undefined
+  const { source, recoveryPoint: point = 'latest', into } = options
+  const isUrl = /[:/]/.test(options.repository ?? '')
+  const isName = options.repository !== undefined && !isUrl
+  const isComplete = isUrl && options.identity && options.publicKey
+  const usesConfig = source && (isName || (!isComplete && (await isAccessiblePath(context.options.config))))
+  const config = usesConfig ? await loadCommandConfig(context) : undefined
+  const configured = source && config ? await readOfflineDefaults(config, source, isUrl ? null : options.repository) : undefined
+  const repository = options.repository ?? configured?.repository
   const { identity: identityFile = configured?.identityFile, publicKey: publicKeys = configured?.publicKeys } = options
   if (!source || !repository || !identityFile || !publicKeys || !into) {
     const next = `holdfast restore --offline --repository ${configured ? repository : 'folder:/backups'} --identity identity.txt --public-key <id=base64> --into /srv/restored ${source ?? 'orders'}`

@@ -6,7 +6,7 @@ import { formatWarnings } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { AS_OF_OPTION, byOption, type CommandContext, DETACH_OPTION, REASON_OPTION, SCENARIO_OPTION, withServices } from '../context.ts'
 import { formatColumns } from '../output.ts'
-import { EXIT } from '../../core/errors.ts'
+import { EXIT, messageOf } from '../../core/errors.ts'
 
 /** Registers `set backup`, `set restore` and `set list`. */
 export function addSetCommands(program: CliCommand): void {
@@ -47,7 +47,13 @@ async function listRecoverySets(context: CommandContext, { set }: { set?: string
     const repositories = Object.keys(config.repositories)
     const warnings: string[] = []
     const list = async (name: string) => (await services.catalog(name)).listSets(set, ({ message }) => warnings.push(`${name}: ${message}`))
-    const found = await Promise.all(repositories.map(list))
+    const results = await Promise.allSettled(repositories.map(list))
+    const found = results.flatMap((result, at) => {
+      if (result.status === 'fulfilled') return [result.value]
+      if (results.every(({ status }) => status === 'rejected')) throw result.reason
+      warnings.push(`cannot read the repository ${repositories[at]}: ${messageOf(result.reason)}`)
+      return []
+    })
     // Remove duplicates: a set record is stored in every repository that holds one of its recovery points.
     const records = [...new Map(found.flat().map((record) => [record.id, record])).values()].sort((a, b) => (a.id < b.id ? 1 : -1))
     context.output.result(records, [...formatSetTable(records), ...formatWarnings(warnings)])

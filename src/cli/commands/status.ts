@@ -6,6 +6,7 @@ import { formatProgress, readActivityProgress, type RunListing } from '../../tem
 import { createOverviewCollector } from '../../status/collect.ts'
 import { describeDrillState } from '../../status/drills.ts'
 import type { Overview } from '../../status/health.ts'
+import { EXPORT_KIT_COMMAND, findKitReminder } from '../../status/recovery-kit.ts'
 import { describeMissingSandboxes } from '../../status/task-queues.ts'
 import { type CommandContext, type OpenedServices, withServices } from '../context.ts'
 import { isAwaitingConfirmation } from '../../status/failover-groups.ts'
@@ -26,7 +27,7 @@ import {
  * The data that `holdfast status` prints. `slotWaits` maps the workflow ID of each run that waits for a concurrency slot to a text like
  * `waiting for a free slot behind backup/orders`.
  */
-type Status = Overview & { slotWaits?: ReadonlyMap<string, string> }
+type Status = Overview & { slotWaits?: ReadonlyMap<string, string>; kitReminder?: string }
 
 /** Registers `status`. */
 export function addStatusCommand(program: CliCommand): void {
@@ -36,9 +37,10 @@ export function addStatusCommand(program: CliCommand): void {
     .option('--repo-only', 'skip Temporal; failed backups, schedules and workers are then not checked', false)
     .option('--window', 'show the recoverable window of each source, with its gaps', false)
     .handle(async (context, { repoOnly, window }) => {
-      const status = await withServices(context, (services, config) =>
-        repoOnly ? createOverviewCollector({ config, services })() : collectStatus(services, config),
-      )
+      const status = await withServices(context, async (services, config) => {
+        const overview = await (repoOnly ? createOverviewCollector({ config, services })() : collectStatus(services, config))
+        return { ...overview, kitReminder: await findKitReminder(config, services, overview.unreachable) }
+      })
       return showStatus(context, status, { window })
     })
 }
@@ -99,6 +101,7 @@ export function showStatus({ output }: Pick<CommandContext, 'output'>, overview:
       ({ type, workflowId, since, waiting }) => `running ${type} ${workflowId} since ${since}${waiting ? `: ${waiting}` : ''}`,
     ),
     '',
+    overview.kitReminder && `REMINDER ${overview.kitReminder}. Run: ${EXPORT_KIT_COMMAND}`,
     exposure && `WARNING ${exposure.detail}\n  next: ${exposure.next}`,
     ...formatVerdict(overview),
   ])

@@ -19,13 +19,28 @@ export interface RecoveryPrerequisite {
 }
 
 /** Matches configuration keys whose value is the path of a file that a worker reads. */
-const FILE_KEYS = /(File|Config)$/
+const FILE_KEYS = /(File|Config)$|^servers\.[^.]+\.sqlFiles\./
 /**
  * Configuration keys to omit from the list of files needed for disaster recovery. The age identity file is reported in its own entry, and
  * the access tokens file can be recreated.
  */
 const EXCLUDED_FILE_KEYS = ['encryption.identityFile', 'access.tokensFile']
 const SECRET_REFERENCE = /\$\{(env|file):([^}]+)\}/g
+
+/** Matches the paths of certificates and other files in a PostgreSQL connection string. */
+export const CONNECTION_FILE = /(?<=\b(?:sslrootcert|sslcert|sslkey|sslcrl|passfile)='?)\/[^\s'&]+/g
+
+/** Lists the environment variables and the files that a configuration refers to. `setting` is a dotted path. */
+export function listSecretsAndFiles(config: Config): { kind: 'env' | 'secret' | 'file'; name: string; setting: string }[] {
+  return [...iterateStrings(config)].flatMap(({ path: setting, value }) => [
+    ...Array.from(value.matchAll(SECRET_REFERENCE), ([, scheme, name = '']) => ({
+      kind: scheme === 'env' ? ('env' as const) : ('secret' as const),
+      name,
+      setting,
+    })),
+    ...(FILE_KEYS.test(setting) ? [value] : (value.match(CONNECTION_FILE) ?? [])).map((name) => ({ kind: 'file' as const, name, setting })),
+  ])
+}
 
 /** Derives the prerequisites of a recovery from the configuration, and checks which of them exist on this machine. */
 export async function listRecoveryPrerequisites(config: Config, configFile: string): Promise<RecoveryPrerequisite[]> {
@@ -41,12 +56,9 @@ export async function listRecoveryPrerequisites(config: Config, configFile: stri
   for (const [name, repository] of Object.entries(config.repositories))
     add('repository', describeLocation(repository), `repositories.${name}`)
 
-  for (const { path, value } of iterateStrings(config)) {
-    for (const [, scheme, name = ''] of value.matchAll(SECRET_REFERENCE)) {
-      if (scheme === 'env') add('secret', `environment variable ${name}`, path, process.env[name] !== undefined)
-      else add('secret', name, path, await isAccessiblePath(name))
-    }
-    if (FILE_KEYS.test(path) && !EXCLUDED_FILE_KEYS.includes(path)) add('file', value, path, await isAccessiblePath(value))
+  for (const { kind, name, setting } of listSecretsAndFiles(config)) {
+    if (kind === 'env') add('secret', `environment variable ${name}`, setting, process.env[name] !== undefined)
+    else if (!EXCLUDED_FILE_KEYS.includes(setting)) add(kind, name, setting, await isAccessiblePath(name))
   }
 
   const postgres = await findBinDir({ server: true }).catch(() => '')

@@ -84,9 +84,8 @@ export async function createInstallation(files: InitPaths, server?: DiscoveredSe
     restorePasswordFile,
     sources: databases.map(({ source, name }) => ({ source, database: name })),
     keepSafe: [
-      'Keep copies of these on another machine, separate from the backups:',
+      'Run holdfast keys export, and keep the recovery kit on another machine. Among other files, it holds',
       `  ${identityFile}: without it nobody can read the backups`,
-      `  ${config}: it names the repository, and has the public key that verifies the backups`,
       `Keep ${signingKeyFile} secret: with it, backups can be forged. If it is lost, make a new one`,
     ],
     next: nextSteps(config, server !== undefined),
@@ -119,21 +118,21 @@ async function storePassword(login: ConnectionParams | undefined, file: string):
 }
 
 /**
- * Writes a file that must not exist yet.
+ * Writes a file that must not exist yet. `next` is the advice if it does.
  *
  * @throws INPUT_INVALID if the file exists or cannot be written.
  */
-export async function writeNewFile(file: string, text: string, mode: number): Promise<void> {
+export async function writeNewFile(file: string, text: string, mode: number, next?: string): Promise<void> {
   await writeFile(file, text, { mode, flag: 'wx' }).catch((error: NodeJS.ErrnoException) => {
-    if (error.code === 'EEXIST') throw fileExistsError(file)
+    if (error.code === 'EEXIST') throw fileExistsError(file, next)
     throw errors.inputInvalid(`Cannot write ${file}: ${error.message}`, { object: file, cause: error })
   })
 }
 
-function fileExistsError(file: string): HoldfastError {
+function fileExistsError(file: string, next?: string): HoldfastError {
   return errors.inputInvalid(`Cannot write ${file}: it already exists`, {
     object: file,
-    next: 'choose other names: holdfast init --config <file> --keys <folder>',
+    next: next ?? 'choose other names: holdfast init --config <file> --keys <folder>',
   })
 }
 

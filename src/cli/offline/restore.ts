@@ -43,21 +43,23 @@ export interface OfflineRequest extends OfflineTarget, Partial<OfflineServerOpti
 }
 
 /**
- * Reads the fields of an offline restore from the configuration, for a repository that is given by name. The pgBackRest options, which
- * include the credentials, are empty if this host lacks the pgBackRest configuration of that repository.
+ * Reads the fields of an offline restore from the configuration. The pgBackRest options, which include the credentials, are empty if
+ * this host lacks the pgBackRest configuration of the repository.
  *
+ * @param requested - The name of a repository, by default the source's own. With null, only the keys are read.
  * @throws NOT_FOUND if the source has no such repository.
  */
-export async function readOfflineDefaults(config: Config, name: string, repository: string) {
-  const source = getSourceConfig(config, name)
-  selectRepositories(source, name, repository)
+export async function readOfflineDefaults(config: Config, name: string, requested?: string | null) {
+  const source = requested === null ? undefined : getSourceConfig(config, name)
+  const [repository] = source ? selectRepositories(source, name, requested ?? undefined) : []
   let settings = {}
-  if (usesPgbackrest(source))
+  if (source && usesPgbackrest(source))
     for (const found of listPgbackrestRepositories(source))
       if (found.repository === repository) settings = await readStanzaSettings(found.pgbackrestConfig, source.stanza).catch(() => ({}))
   const toPairs = (values: object) => Object.entries(values).map((pair) => pair.join('='))
   return {
-    location: config.repositories[repository],
+    repository,
+    location: repository === undefined ? undefined : config.repositories[repository],
     identityFile: config.encryption.identityFile,
     publicKeys: toPairs(config.signing.publicKeys),
     engineSettings: toPairs(settings).filter((pair) => pair.startsWith('repo1-')),

@@ -19,6 +19,8 @@ export interface OfflineServerOptions {
   roles?: Record<string, string>
   createRoles?: boolean
   sqlFile?: string
+  /** If true, the database takes the place of the source, and keeps its roles and jobs. By default, it is a copy. */
+  isSource?: boolean
   /** The fingerprint of the database to replace, if it exists. */
   confirm?: string
   /** Receives each limit of the restore before the load begins. */
@@ -26,7 +28,7 @@ export interface OfflineServerOptions {
 }
 
 /**
- * Restores a dump into the database `into`. Without a configuration, the source's own server is unknown, so the result is always a copy.
+ * Restores a dump into the database `into`.
  *
  * @returns One line about the database in `files`, the warnings, and in `next` the notes for the operator.
  * @throws CONFIRM_MISMATCH if the database exists and `confirm` is not its fingerprint.
@@ -55,7 +57,12 @@ export async function restoreToServer(
   const orchestrator = { address: '', namespace: '' }
   const { inPlace } = openSource(await loadDriver(config), { source, config, connection, secret: resolveSecret, orchestrator })
   if (!inPlace) throw refuse()
-  const destination = { name: formatAddress(connection), database: into, isSource: false, script: sqlFile && resolve(sqlFile) }
+  const destination = {
+    name: formatAddress(connection),
+    database: into,
+    isSource: request.isSource ?? false,
+    script: sqlFile && resolve(sqlFile),
+  }
   const options = { server: destination, roles, createRoles }
   const job = { context: { signal, onProgress }, manifest, artifacts, options, dir: join(tmpdir(), `holdfast-offline-${randomUUID()}`) }
 

@@ -115,6 +115,7 @@ export const getMaxBackupAge = ({ freshness }: { freshness?: string }): string |
 export const commonSourceFields = {
   host: taskHost.optional(),
   repository: name.describe('repository that stores the backups'),
+  awaitingRecovery: z.boolean().optional().describe('set by holdfast recover until the data is back; suspends all schedules of the source'),
   ownedBy: z.string().optional().describe('owner shown in notifications, like "Shop team, shop@example.com"'),
   ping: z
     .string()

@@ -26,7 +26,7 @@ import { withoutForcedPolicies } from './load/materialized-views.ts'
 import { type LoadPlan, planLoad } from './load/plan-load.ts'
 import { pauseJobs, runCopyScript } from './load/prepare-copy.ts'
 import { MISSING_WARNING, NOT_VALID_WARNING } from './load/retry-failed.ts'
-import { loadDatabase, loadRoles } from './load/roles-and-database.ts'
+import { describeMissingPasswords, loadDatabase, loadRoles } from './load/roles-and-database.ts'
 import { handOver } from './load/unprivileged-load.ts'
 import { type DatabaseTarget, findDatabaseOid, locateTarget, requireReplaceable, type TargetJob } from './restore-target.ts'
 import { checkContent, checkDefinitions, checkExtensionsWork } from './verify.ts'
@@ -120,7 +120,7 @@ export async function stageDatabase(
     const owner = plan.roles.get(source.properties.owner) ?? properties.owner
     const checked = await checkAndHandOver({ job, load: { ...load, login }, plan, owner, loadWarnings, isCopy })
     warnings.push(...checked.warnings)
-    const notes = [...checked.notes, ...plan.notes]
+    const notes = [...checked.notes, ...plan.notes, ...(await describeMissingPasswords(load, plan.newRoles))]
     // A copy is expected to differ from production in its settings.
     const differences = isCopy ? notes : warnings
     differences.push(...(await applyDatabaseProperties(load, properties)))

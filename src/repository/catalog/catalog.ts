@@ -22,6 +22,7 @@ import {
   signDeletion,
 } from './completeness.ts'
 import { deletePoint, discardUnpublished } from './delete.ts'
+import { findNewestKit, recordKit } from './kit-records.ts'
 import { manifestKey } from './layout.ts'
 import { listCatalog, listEarlierPoints, listRecentPoints, rebuildIndex } from './list.ts'
 import { pointNotFoundError, publishManifest, readManifest } from './manifests.ts'
@@ -118,6 +119,9 @@ export function createCatalog(context: CachingContext) {
 
     publishSet: bind(publishSet),
     listSets: bind(listSets),
+
+    recordKit: bindAdding(recordKit),
+    findNewestKit: bind(findNewestKit),
 
     appendAuditRecord: bind(appendAuditRecord),
     listAuditKeys: bind(listAuditKeys),

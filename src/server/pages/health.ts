@@ -3,6 +3,7 @@ import { html } from 'ghtml'
 import { formatBytes, formatDuration, formatList, formatTimeSpan, plural } from '../../core/format.ts'
 import type { HealthReason, SourceOverview } from '../../status/health.ts'
 import { missesRpo, missesRto } from '../../status/recovery-objectives.ts'
+import { EXPORT_KIT_COMMAND } from '../../status/recovery-kit.ts'
 import { describeMissingSandboxes, type QueueStatus } from '../../status/task-queues.ts'
 import { runPagePath } from '../urls.ts'
 import { actionBar, commandSnippet, linkButton, notice, renderTime } from './components.ts'
@@ -51,6 +52,10 @@ export function sandboxAdvisory(queues: readonly QueueStatus[]): string {
   const exposure = describeMissingSandboxes(queues)
   return exposure ? notice('warn', undefined, html`<p><b>${exposure.detail}.</b> To fix this, ${exposure.next}.</p>`) : ''
 }
+
+/** Renders the reminder to export a recovery kit, if there is one. */
+export const kitAdvisory = (reminder: string | undefined): string =>
+  reminder ? notice('warn', undefined, html`<p><b>${reminder}.</b> Run <code>${EXPORT_KIT_COMMAND}</code>.</p>`) : ''
 
 const MAX_NAMES = 3
 

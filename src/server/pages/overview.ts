@@ -6,6 +6,8 @@ import { formatList, plural } from '../../core/format.ts'
 import type { WaitingRun } from '../../status/failover-groups.ts'
 import { createCauseLookup } from '../../status/failure-causes.ts'
 import { formatHealthHeadline, HEALTHS, type Overview, sortByHealth, type SourceOverview } from '../../status/health.ts'
+import { findKitReminder } from '../../status/recovery-kit.ts'
+import { createKeyedCache } from '../../status/cache.ts'
 import { findSourcesWithoutRemoteCopy, formatRepositoryLocation } from '../../status/storage-locations.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
 import { runName } from '../../temporal/runs/format.ts'
@@ -32,7 +34,7 @@ import { drillStandingPanel } from './drill-standing.ts'
 import { groupCard } from './failover-group.ts'
 import { findNewSources, firstSteps, newSourceBadge, type NewSources } from './first-steps.ts'
 import { type FormContext, inputField, selectField } from './forms.ts'
-import { listSourceFigures, localBackupAdvisory, renderReasons, sandboxAdvisory } from './health.ts'
+import { kitAdvisory, listSourceFigures, localBackupAdvisory, renderReasons, sandboxAdvisory } from './health.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { filterForm, parseQuery } from './lists.ts'
 import { runsPanel } from './runs.ts'
@@ -41,6 +43,8 @@ import { siteLossPanel } from './site-loss.ts'
 /** Up to this number of sources, each has a card. Above it, only the worst problems have cards, and the other sources have rows. */
 const MAX_CARDS = 6
 const MAX_LOCATIONS = 3
+/** How often an open page asks remote repositories for the record of the recovery kit. */
+const KIT_CHECK_INTERVAL_MS = 600_000
 
 const filterSchema = z.object({ q: z.string().trim().optional(), health: z.enum(HEALTHS).optional() })
 type SourceFilter = z.infer<typeof filterSchema>
@@ -53,6 +57,7 @@ interface OverviewPageData {
   /** The name and location of each repository. */
   locations: readonly (readonly [name: string, location: string])[]
   withoutRemoteCopy: readonly string[]
+  kitReminder: string | undefined
 }
 
 /** Registers the route of the start page. */
@@ -60,6 +65,8 @@ export function addOverviewPage(server: FastifyInstance, context: WebContext): v
   const { state, config } = context
   const addCauses = createCauseLookup(context)
   const locations = Object.entries(config.repositories).map(([name, settings]) => [name, formatRepositoryLocation(settings)] as const)
+  const reminders = createKeyedCache<string | undefined>()
+  const kitIntervalMs = Object.values(config.repositories).every(({ type }) => type === 'folder') ? 1 : KIT_CHECK_INTERVAL_MS
   server.get('/', async ({ query, person }, reply) => {
     const filter = parseQuery(filterSchema, query)
     const overview = await state.read()
@@ -67,7 +74,9 @@ export function addOverviewPage(server: FastifyInstance, context: WebContext): v
     const cards = sources.length <= MAX_CARDS ? sources : sources.filter(hasOwnProblem).slice(0, MAX_CARDS)
     const rows = sources.filter((source) => !cards.includes(source))
     const [explained, withoutRemoteCopy] = await Promise.all([addCauses(cards, overview), findSourcesWithoutRemoteCopy(config)])
-    const data = { overview, filter, cards: explained, rows, locations, withoutRemoteCopy }
+    const period = String(Math.floor(Date.now() / kitIntervalMs))
+    const kitReminder = await reminders('kit', period, () => findKitReminder(config, context.services, overview.unreachable))
+    const data = { overview, filter, cards: explained, rows, locations, withoutRemoteCopy, kitReminder }
     return sendHtml(reply, overviewPage(data, { person, once: overview.at }))
   })
 }
@@ -89,7 +98,7 @@ function overviewPage(data: OverviewPageData, context: FormContext): string {
   const main = html`<div class="page-heading"><div><h1 class="${style}">${headline}</h1>!${renderLocations(data.locations)}</div></div>
 !${waiting.map(renderWaitingRun)}
 !${shared[0] && notice(getHealthTone(shared[0].health), undefined, renderReasons(shared, context))}
-!${health === 'recoverable' ? '' : steps}!${localBackupAdvisory(data.withoutRemoteCopy)}!${sandboxAdvisory(overview.queues)}
+!${health === 'recoverable' ? '' : steps}!${localBackupAdvisory(data.withoutRemoteCopy)}!${kitAdvisory(data.kitReminder)}!${sandboxAdvisory(overview.queues)}
 !${renderSources(data, newSources, context)}!${health === 'recoverable' ? steps : ''}
 !${groups.length === 0 ? '' : html`<h2>Failover groups</h2>!${groups.map(groupCard)}`}
 !${siteLossPanel([...data.cards, ...data.rows])}!${drillStandingPanel(overview.drills, Date.parse(at), context)}!${renderRuns(overview)}`

@@ -49,6 +49,17 @@ export async function loadRoles(load: LoadJob, chosen?: NewRoles): Promise<strin
   return warnings
 }
 
+/** Returns a note about those of the new roles `names` that may log in, but whose password the backup does not have. */
+export async function describeMissingPasswords({ manifest, artifacts }: LoadJob, names: readonly string[]): Promise<string[]> {
+  if (names.length === 0 || !findArtifact(manifest, 'globals')) return []
+  const roles = ((await readPart(manifest, artifacts, 'globals')).match(STATEMENT) ?? []).flatMap((statement) => {
+    const [, , role = '', attributes = ''] = ROLE_ATTRIBUTES.exec(statement) ?? []
+    const isWithoutPassword = / LOGIN\b/.test(attributes) && !statement.includes(" PASSWORD '")
+    return isWithoutPassword && names.includes(unquoteIdentifier(role)) ? unquoteIdentifier(role) : []
+  })
+  return roles.length > 0 ? [`these roles were created without a password: ${roles.join(', ')}. Set each in psql: \\password NAME`] : []
+}
+
 /**
  * Creates the database and loads it from the recovery point's pg_dump archive or imported SQL script. Returns warnings about
  * missing or incomplete objects.

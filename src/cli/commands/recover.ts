@@ -1,0 +1,21 @@
+/** Registers `recover`, which src/cli/kit implements. */
+import { AS_OF_OPTION, collectRepeated } from '../context.ts'
+import type { CliCommand } from '../global-options-and-errors.ts'
+import { PASSPHRASE_OPTION } from '../kit/kit-file.ts'
+import { recoverFromKit } from '../kit/recover.ts'
+
+/** Registers `recover`. */
+export function addRecoverCommand(program: CliCommand): void {
+  program
+    .command('recover <kit>')
+    .description('after a total loss, restore the installation and all sources from a recovery kit')
+    .option('--into <folder>', 'folder for the configuration and the keys (default: the current one)')
+    .option('--server <connection>', 'administrator of the PostgreSQL server that receives the dumps')
+    .option('--to <source=target>', 'a server, a folder, keep or skip, for one source; repeatable', collectRepeated)
+    .option('--repository <name=folder>', 'present path of a folder repository; repeatable', collectRepeated)
+    .option('--set <name>', 'use the newest complete backup of this set for its sources')
+    .option('--point <source=id>', 'use this recovery point instead of the newest; repeatable', collectRepeated)
+    .option(...AS_OF_OPTION)
+    .option(...PASSPHRASE_OPTION)
+    .handle(recoverFromKit)
+}

@@ -1,0 +1,106 @@
+/** Implements `keys export`, which writes the recovery kit. */
+import { readFile, rm } from 'node:fs/promises'
+import { basename, dirname, relative, resolve } from 'node:path'
+import { isDeepStrictEqual } from 'node:util'
+import { listRecipients, openSigner, readKeyFile } from '../../config/keys.ts'
+import { readConfigFile } from '../../config/read-file.ts'
+import type { Config } from '../../config/schema.ts'
+import { errors, EXIT, hasErrorCode, messageOf } from '../../core/errors.ts'
+import { checkAgeKeys } from '../../repository/stream/artifact-sink.ts'
+import { ensureBackupPrograms } from '../../programs/required-programs.ts'
+import { fingerprintInstallation } from '../../status/recovery-kit.ts'
+import { formatWarnings } from '../../temporal/runs/format.ts'
+import { type CommandContext, withServices } from '../context.ts'
+import { listSecretsAndFiles } from '../doctor/recovery-prerequisites.ts'
+import { writeNewFile } from '../init/create-installation.ts'
+import { encryptKit, openKit, type RecoveryKit, readPassphrase } from './kit-file.ts'
+import { isInFolder } from './unpack.ts'
+
+/** Matches the settings without which the backups cannot be read or continued. */
+const ESSENTIAL_SETTING = /^(encryption|signing|repositories)\./
+
+/** Writes a kit, opens it again, and records its fingerprint in each repository. Returns the exit code. */
+export const exportKit = (context: CommandContext, options: { file?: string; passphraseFile?: string }): Promise<number> =>
+  withServices(context, async (services, config) => {
+    await requireMatchingKeys(config)
+    const { kit, warnings } = await collectKit(config, resolve(context.options.config))
+    const file = resolve(options.file ?? `holdfast-kit-${kit.createdAt.slice(0, 19).replaceAll(/[-:]/g, '')}.age`)
+    const passphrase = await readPassphrase(options.passphraseFile, { isNew: true })
+    await writeNewFile(file, await encryptKit(kit, passphrase), 0o600, 'choose another name: holdfast keys export <file>')
+    try {
+      if (!isDeepStrictEqual(await openKit(file, passphrase), kit)) throw errors.integrity(`${file} changed on disk`, { object: file })
+    } catch (error) {
+      await rm(file)
+      throw error
+    }
+    const fingerprint = await fingerprintInstallation(config)
+    // An incomplete kit does not end the reminder.
+    for (const name of warnings.length > 0 ? [] : Object.keys(config.repositories)) {
+      try {
+        await (await services.catalog(name)).recordKit({ createdAt: kit.createdAt, ...fingerprint })
+      } catch (error) {
+        warnings.push(`the status may still ask for a kit, because ${name} did not record this one: ${messageOf(error)}`)
+      }
+    }
+    const held = [kit.configFile, ...kit.files.map(({ origin }) => origin)]
+    context.output.result({ file, held, notHeld: kit.notHeld, warnings }, [
+      `Wrote ${file}, and opened it again with the passphrase. It holds:`,
+      ...held.map((origin) => `  ${origin}`),
+      ...formatNotHeld(kit),
+      ...formatWarnings(warnings),
+      'The kit has no backups. Keep it and its passphrase away from this machine, and away from the repository.',
+      `To recover on a new machine: holdfast recover ${basename(file)}`,
+    ])
+    return warnings.length > 0 ? EXIT.degraded : EXIT.ok
+  })
+
+/** Formats the list of what a kit lacks. Empty if it lacks nothing. */
+export const formatNotHeld = ({ notHeld }: RecoveryKit): string[] =>
+  notHeld.length > 0 ? ['The kit does NOT hold:', ...notHeld.map((item) => `  ${item}`)] : []
+
+async function requireMatchingKeys({ encryption, signing }: Config): Promise<void> {
+  const { identityFile } = encryption
+  const next = 'set encryption.identityFile to the identity of a recipient, or export on a machine that has it'
+  if (!identityFile) throw errors.keyMissing('Cannot export a kit: this configuration has no age identity', { next })
+  await readKeyFile('identity', identityFile)
+  await ensureBackupPrograms()
+  await checkAgeKeys(listRecipients(encryption), identityFile).catch((cause: unknown) => {
+    if (!hasErrorCode(cause, 'PROCESS_FAILED')) throw cause
+    const message = `Cannot export a kit: ${identityFile} does not decrypt for encryption.recipients: ${cause.message}`
+    throw errors.keyMissing(message, { object: identityFile, next, cause })
+  })
+  await openSigner(signing)
+}
+
+/** Collects the keys, the repositories' secrets, and the files that the configuration names in its own folder or in that of the identity. */
+async function collectKit(config: Config, configFile: string): Promise<{ kit: RecoveryKit; warnings: string[] }> {
+  const folder = dirname(configFile)
+  const ownFolders = [folder, dirname(config.encryption.identityFile ?? configFile)]
+  const files: RecoveryKit['files'] = []
+  const [notHeld, warnings]: [string[], string[]] = [[], []]
+  const needed = listSecretsAndFiles(config).filter(({ setting }) => setting !== 'access.tokensFile')
+  for (const [origin, uses] of Map.groupBy(needed, ({ kind, name }) => (kind === 'env' ? `env:${name}` : name))) {
+    const variable = /^env:(.*)/.exec(origin)?.[1]
+    const isEssential = uses.some(({ setting }) => ESSENTIAL_SETTING.test(setting))
+    const isOwn = ownFolders.some((own) => isInFolder(own, origin)) || uses.some(({ setting }) => setting.endsWith('.pgbackrestConfig'))
+    const content = variable ? isEssential && process.env[variable] : (isEssential || isOwn) && (await readText(origin))
+    const description = `${variable ? `the environment variable ${variable}` : origin} (${uses[0]?.setting})`
+    const name = isInFolder(folder, origin) ? relative(folder, origin) : `keys/${files.length}-${basename(variable ?? origin)}`
+    if (content) files.push({ name, origin, content })
+    else notHeld.push(description)
+    if (!content && isEssential) warnings.push(`cannot read ${description}. Make it available, and export again`)
+  }
+  for (const [name, repository] of Object.entries(config.repositories)) {
+    const hasLogin = repository.type === 'folder' || Object.keys(repository).some((key) => /Key|^identityFile$/.test(key))
+    if (!hasLogin) notHeld.push(`the login for the repository ${name}, which comes from this machine's environment`)
+    if (repository.type === 'ssh' && !repository.knownHostsFile) notHeld.push(`the SSH host key of the repository ${name}`)
+  }
+  const [createdAt, text] = [new Date().toISOString(), await readConfigFile(configFile)]
+  return { kit: { format: 'holdfast/kit/v1', createdAt, configFile, config: text, files, notHeld }, warnings }
+}
+
+/** Returns undefined if the file is unreadable or not UTF-8. */
+const readText = (file: string): Promise<string | undefined> =>
+  readFile(file)
+    .then((bytes) => new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(bytes))
+    .catch(() => undefined)

@@ -1,0 +1,200 @@
+/** Restores one source for `recover`, and points its configuration at the restored data. */
+import { randomUUID } from 'node:crypto'
+import { mkdir, readdir } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { dirname, join, resolve } from 'node:path'
+import { getSourceConfig } from '../../config/lookup.ts'
+import type { Config, SourceConfig } from '../../config/schema.ts'
+import { resolveSecret } from '../../config/secrets.ts'
+import { errors, FALLBACK_ERROR_CODES, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
+import { omissionWarnings } from '../../core/omissions.ts'
+import type { DriverContext } from '../../core/progress.ts'
+import type { Manifest } from '../../core/records.ts'
+import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
+import { identifyDatabase } from '../../drivers/postgres-logical/restore-target.ts'
+import { loadDriver } from '../../drivers/registry.ts'
+import { openSource } from '../../drivers/source.ts'
+import { formatConnection, parseConnection, queryColumn, queryRows, queryValue, withClient, withDatabase } from '../../postgres/client.ts'
+import { formatAddress } from '../../postgres/login-rights.ts'
+import { type ArtifactSource, createArtifactSource } from '../../repository/stream/artifact-source.ts'
+import { tryRepositories } from '../../repository/try-repositories.ts'
+import type { OpenedServices } from '../context.ts'
+import { readOfflineDefaults, restoreOffline } from '../offline/restore.ts'
+import { restoreToServer } from '../offline/server.ts'
+import type { RecoveredConfig } from './unpack.ts'
+
+interface SourceRecovery extends DriverContext {
+  name: string
+  /** The ID of the recovery point, if the user or a set has named one. */
+  id?: string
+  point?: { id: string }
+  /** The repositories that have `point`, in the order to try them. */
+  repositories: string[]
+  warnings: string[]
+  /** A connection string, a folder, `keep` or `skip`. */
+  target?: string
+  /** A source that must be restored first, and was not. */
+  blocker?: string
+  config: Config
+  services: OpenedServices
+  recovered: RecoveredConfig
+}
+
+/** What `recover` did with one source. `unpacked` means that the data is in a folder, and the user must load it. */
+export interface SourceOutcome {
+  source: string
+  state: 'restored' | 'unpacked' | 'kept' | 'skipped' | 'failed'
+  summary: string
+  warnings: string[]
+  notes: string[]
+  /** True if the sources that depend on this one must wait. */
+  isBlocking?: boolean
+}
+
+/** `isLive` is true if the configuration now names the restored data, so that schedules may back it up. */
+type RestoredSource = Pick<SourceOutcome, 'state' | 'warnings' | 'notes'> & { location: string; isLive: boolean }
+
+/** Restores a source without replacing any data. A failure is returned, not thrown. */
+export async function recoverSource(job: SourceRecovery): Promise<SourceOutcome> {
+  const { name: source, point, target, recovered } = job
+  const resumeSchedules = () => recovered.set(['sources', source, 'awaitingRecovery'], undefined)
+  const end = (state: SourceOutcome['state'], summary: string, next?: string): SourceOutcome => {
+    return { source, state, summary, warnings: [], notes: next ? [`next: ${next}`] : [], isBlocking: state !== 'kept' }
+  }
+  if (target === 'keep') return resumeSchedules().then(() => end('kept', 'kept as it is'))
+  if (target === 'skip') return end('skipped', 'skipped')
+  if (!point) return end('failed', `FAILED: no readable repository has ${job.id ?? 'a recovery point of it'}`)
+  if (job.blocker) return end('skipped', `skipped, because ${job.blocker} must be restored first`)
+  if (target === undefined && getSourceConfig(job.config, source).driver === 'postgres-logical')
+    return end('skipped', 'skipped, because no server was named', "add --server 'host=HOST user=ADMIN', with the password in PGPASSWORD")
+  try {
+    const { found, failures } = await tryRepositories(
+      job.repositories,
+      async (repository) => ({ repository, ...(await restoreFrom(job, repository, point.id)) }),
+      ({ code }) => FALLBACK_ERROR_CODES.includes(code),
+    )
+    if (!found) throw failures[0]?.error
+    const { state, location, repository, notes, isLive } = found
+    if (isLive) await resumeSchedules()
+    const warnings = [...job.warnings, ...failures.map(({ repository, error }) => `${repository}: ${error.message}`), ...found.warnings]
+    return { source, state, summary: `${state} ${point.id} from ${repository} into ${location}`, warnings, notes }
+  } catch (error) {
+    if (job.signal.aborted) throw error
+    return end('failed', `FAILED: ${messageOf(error)}`, error instanceof HoldfastError ? error.next : undefined)
+  }
+}
+
+async function restoreFrom(job: SourceRecovery, repository: string, id: string): Promise<RestoredSource> {
+  const { name, config, services, signal, onProgress } = job
+  const source = getSourceConfig(config, name)
+  const catalog = await services.catalog(repository)
+  const { manifest } = await catalog.readManifest(name, id)
+  const { identityFile = '' } = config.encryption
+  const artifacts = createArtifactSource({ store: await services.store(repository), identityFile, findHeaders: catalog.headers(), signal })
+  if (source.driver === 'postgres-logical') return restoreDatabase(job, manifest, artifacts)
+  const into = resolve(job.target ?? join(dirname(job.recovered.file), 'restored-data', name))
+  await mkdir(dirname(into), { recursive: true })
+  if (source.driver === 'files') return restoreFolder(job, source, manifest, artifacts, into)
+  // Unless a recovery point was named, a cluster with pgBackRest also replays its WAL.
+  const target = manifest.reference && job.id === undefined ? { endOfLog: true as const } : undefined
+  const request = { source: name, point: id, repository, identityFile, into, target, asOf: config.asOf, signal, onProgress }
+  const { warnings, next } = await restoreOffline({ ...(await readOfflineDefaults(config, name, repository)), ...request })
+  const inPlace = `Or start Holdfast, and restore into an empty system: holdfast restore ${name} ${id} --in-place --no-safety-backup`
+  const notes = (await loadDriver(source)).inPlace ? [...next, `# ${inPlace}`] : next
+  return { state: 'unpacked', location: into, warnings, notes, isLive: false }
+}
+
+const existsError = (name: string, location: string) =>
+  errors.inputInvalid(`Cannot restore into ${location}: it is not empty, and nothing was changed`, {
+    object: location,
+    next: `choose another target with --to ${name}=TARGET. If the source is intact, add --to ${name}=keep`,
+  })
+
+async function restoreFolder(
+  { name, target, recovered, signal, onProgress }: SourceRecovery,
+  source: Extract<SourceConfig, { driver: 'files' }>,
+  manifest: Manifest,
+  artifacts: ArtifactSource,
+  into: string,
+): Promise<RestoredSource> {
+  if ((await readdir(into).catch(ignoreErrno('ENOENT')))?.length) throw existsError(name, into)
+  const dir = join(tmpdir(), `holdfast-offline-${randomUUID()}`)
+  // The driver refuses a target that overlaps with the root, to protect live files. This target is empty, so the root may be used.
+  const config = { ...source, root: `${dir}-root` }
+  const orchestrator = { address: '', namespace: '' }
+  const driver = openSource(await loadDriver(config), { source: name, config, connection: '', secret: resolveSecret, orchestrator })
+  const restored = await driver.restore({ signal, onProgress }, manifest, artifacts, { dir, options: { into } })
+  await driver.destroy({ dir })
+  // The source that backs up Holdfast's own folder continues with the new folder.
+  const isOwnFolder = source.root === dirname(recovered.file)
+  const isLive = isOwnFolder || target !== undefined
+  if (isLive && !isOwnFolder) await recovered.set(['sources', name, 'root'], into)
+  const warnings = [...(restored.warnings ?? []), ...omissionWarnings(manifest.omissions).map((warning) => `from the backup: ${warning}`)]
+  const notes = isLive ? [] : [`next: move the files to ${source.root}, and repeat this command with --to ${name}=keep`]
+  return { state: 'restored', location: into, warnings, notes, isLive }
+}
+
+const HAS_OBJECTS_SQL = 'select exists (select from pg_class where oid >= 16384) or exists (select from pg_largeobject_metadata)'
+
+/** Restores a dump under its original name, with its roles. An existing database must be empty; it is kept under another name. */
+async function restoreDatabase(job: SourceRecovery, manifest: Manifest, artifacts: ArtifactSource): Promise<RestoredSource> {
+  const { signal, onProgress } = job
+  const server = formatConnection({ dbname: 'postgres', ...parseConnection(await resolveSecret(job.target ?? '')) })
+  const into = readRecordedSource(manifest).database.name
+  const location = `${formatAddress(server)}/${into}`
+  const existing = await identifyDatabase({ connection: server, options: { server: { name: location, database: into, isSource: true } } })
+  if (!existing.isMissing && (await queryValue<boolean>(withDatabase(server, into), HAS_OBJECTS_SQL))) throw existsError(job.name, location)
+  const listRoles = () => queryColumn(server, 'select rolname::text from pg_roles')
+  const before = await listRoles()
+  const request = { server, into, isSource: true, confirm: existing.fingerprint, signal, onProgress }
+  const { files, warnings, next } = await restoreToServer(manifest, artifacts, request)
+  const result = { state: 'restored' as const, location, warnings, notes: [...files.slice(1), ...next], isLive: false }
+  try {
+    const created = (await listRoles()).filter((role) => !before.includes(role))
+    await reconnectSource(job, server, created, result)
+  } catch (error) {
+    warnings.push(`Holdfast cannot log in with sources.${job.name}.connection: ${messageOf(error)}`)
+  }
+  return result
+}
+
+const KEYWORD_PAIR = /(\w+)\s*=\s*(?:'(?:\\.|[^'\\])*'|\S*)\s*/g
+const SET_PASSWORD_SQL = `do $$ begin
+  execute format('alter role %I password %L', current_setting('holdfast.role'), current_setting('holdfast.password')); end $$`
+
+/**
+ * Points the logins of a source at `server`, and gives them their configured passwords if the restore has created their roles. Updates
+ * `result`, and throws if the source's login does not work.
+ */
+async function reconnectSource({ name, recovered }: SourceRecovery, server: string, created: string[], result: RestoredSource) {
+  const { host, port = '5432' } = parseConnection(server)
+  const address = formatConnection({}, { host, port })
+  const logins: string[] = []
+  for (const path of [['connection'], ['restore', 'connection']].map((keys) => ['sources', name, ...keys])) {
+    const written = recovered.get(path)
+    if (typeof written !== 'string') continue
+    // The text is edited instead of parsed, because it may contain secret references. A single reference cannot be edited.
+    let edited = written.replace(
+      /^(postgres(?:ql)?:\/\/(?:[^@]*@)?)[^/?]*/,
+      (_, start) => `${start}${encodeURIComponent(host ?? '')}:${port}`,
+    )
+    if (/^\s*\w+\s*=/.test(written))
+      edited = `${address} ${written.replace(KEYWORD_PAIR, (pair, key) => (['host', 'hostaddr', 'port'].includes(key) ? '' : pair))}`.trim()
+    await recovered.set(path, edited)
+    logins.push(edited)
+  }
+  const connection = await resolveSecret(logins[0] ?? '')
+  if (formatAddress(connection) !== formatAddress(server)) throw new Error(`it names ${formatAddress(connection)}, not the new server`)
+  result.isLive = true
+  for (const login of logins) {
+    const { user = '', password } = parseConnection(await resolveSecret(login))
+    if (!password || !created.includes(user)) continue
+    // Parameters keep the password out of the statements that the server logs for DDL and for errors.
+    await withClient(server, {}, async (client) => {
+      await queryRows(client, "select set_config('holdfast.role', $1, false), set_config('holdfast.password', $2, false)", user, password)
+      await client.query(SET_PASSWORD_SQL)
+    })
+    result.notes.push(`the role ${user} then got the password that Holdfast's configuration has for it`)
+  }
+  await queryValue(connection, 'select 1')
+}

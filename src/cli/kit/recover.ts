@@ -1,0 +1,216 @@
+/** Implements `recover`, which rebuilds an installation from a recovery kit and restores its sources, without Temporal. */
+import { basename, dirname, join, resolve } from 'node:path'
+import { viewConfigAsOf } from '../../config/as-of.ts'
+import { parseConfig } from '../../config/load.ts'
+import { getConfigEntry, getSourceConfig, listSourceRepositories } from '../../config/lookup.ts'
+import { DEFAULT_CONFIG_FILE } from '../../config/read-file.ts'
+import type { Config } from '../../config/schema.ts'
+import { errors, EXIT, HoldfastError, messageOf } from '../../core/errors.ts'
+import { formatBytes } from '../../core/format.ts'
+import { sortByDependencies } from '../../core/sets.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import { chooseForRestore } from '../../core/shrink.ts'
+import { isAccessiblePath } from '../../repository/stores/missing-files.ts'
+import { REPOSITORY_ID_KEY } from '../../repository/stores/repository-id.ts'
+import { prompt } from '../confirm.ts'
+import { type CommandContext, EarlyExit, type OpenedServices, withInterruptSignal } from '../context.ts'
+import { parseNameValuePairs } from '../offline/restore.ts'
+import { formatColumns } from '../output.ts'
+import { formatNotHeld } from './export.ts'
+import { openKit, type RecoveryKit, readPassphrase } from './kit-file.ts'
+import { recoverSource, type SourceOutcome } from './recover-source.ts'
+import { type RecoveredConfig, unpackKit } from './unpack.ts'
+
+/** The arguments of `holdfast recover`. `to`, `point` and `repository` are lists of `name=value`. */
+export interface RecoverOptions {
+  kit: string
+  into?: string
+  server?: string
+  to?: string[]
+  point?: string[]
+  set?: string
+  repository?: string[]
+  passphraseFile?: string
+}
+
+type Ask = (question: string, suggestion?: string) => Promise<string | undefined>
+
+/** Unpacks the kit, and restores each source that has `awaitingRecovery`. Can be repeated. Returns the exit code. */
+export async function recoverFromKit(context: CommandContext, options: RecoverOptions): Promise<number> {
+  const { output } = context
+  const targets = new Map(Object.entries(parseNameValuePairs(options.to ?? [], '--to', 'uploads=/srv/uploads')))
+  const points = parseNameValuePairs(options.point ?? [], '--point', 'orders=20260115_033000_logical')
+  const paths = parseNameValuePairs(options.repository ?? [], '--repository', 'hot=/mnt/backups')
+  const kit = await openKit(options.kit, await readPassphrase(options.passphraseFile))
+  const original = parseConfig(kit.config, kit.configFile)
+  for (const name of [...targets.keys(), ...Object.keys(points)]) getSourceConfig(original, name)
+  const folders = Object.fromEntries(Object.entries(original.repositories).filter(([, { type }]) => type === 'folder'))
+  for (const name of Object.keys(paths)) getConfigEntry('folder repository', folders, name)
+  if (options.set !== undefined) getConfigEntry('set', original.sets, options.set)
+
+  const ask: Ask = async (question, suggestion) => {
+    if (!output.live || !process.stdin.isTTY) return undefined
+    const answer = await prompt(`${question}${suggestion ? ` [${suggestion}]` : ''}: `)
+    if (answer === undefined) throw new EarlyExit(EXIT.unconfirmed, { outcome: 'declined' }, ['Cancelled. No source was restored.'])
+    return answer.trim() || suggestion
+  }
+  const recovered = await unpackKit(kit, resolve(options.into ?? '.'))
+  await locateFolderRepositories(recovered, kit, paths, ask)
+  const config = viewConfigAsOf(await recovered.load(), context.options.asOf)
+  const services = await context.wiring.openServices(config)
+  try {
+    const { plan, warnings } = await planRecovery(services, config, points, options.set)
+    const rows = plan.map(({ name, point, repositories }) => [
+      ...[name, getSourceConfig(config, name).driver, point?.id ?? 'NONE', point ? formatBytes(point.sizeBytes) : '-'],
+      ...[point?.verified ? 'yes' : 'NO', repositories.join(', ')],
+    ])
+    const table = formatColumns([['source', 'driver', 'recovery point', 'size', 'verified', 'repositories'], ...rows])
+    output.note([...warnings.map((warning) => `warning: ${warning}`), ...table, ''].join('\n'))
+    await askForTargets({ config, folder: dirname(recovered.file), plan, targets, server: options.server }, ask)
+    const sources: SourceOutcome[] = []
+    await withInterruptSignal(async (signal) => {
+      for (const step of plan) {
+        signal.throwIfAborted()
+        const blocker = sources.find(({ source, isBlocking }) => isBlocking && step.after.includes(source))?.source
+        const onProgress = ({ phase }: { phase: string }) => output.progress(`${step.name}: ${phase}`)
+        sources.push(
+          await recoverSource({ ...step, blocker, target: targets.get(step.name), config, services, recovered, signal, onProgress }),
+        )
+      }
+    })
+    const waiting = Object.entries((await recovered.load()).sources).flatMap(([name, source]) => (source.awaitingRecovery ? name : []))
+    output.result({ config: recovered.file, sources, waiting, warnings, notHeld: kit.notHeld }, [
+      ...sources.flatMap(({ source, summary, warnings, notes }) => [
+        `${source}: ${summary}`,
+        ...[...warnings.map((warning) => `warning: ${warning}`), ...notes].map((line) => `  ${line}`),
+      ]),
+      ...warnings.map((warning) => `warning: ${warning}`),
+      ...formatNotHeld(kit),
+      ...formatNextSteps(recovered.file, waiting),
+    ])
+    if (sources.some(({ state }) => state === 'failed')) return EXIT.failed
+    return [warnings, waiting, ...sources.map((source) => source.warnings)].flat().length > 0 ? EXIT.degraded : EXIT.ok
+  } finally {
+    await services.close()
+  }
+}
+
+/** Sets the path of each folder repository: the given one, else the first of the new and the old path that has a repository, else it asks. */
+async function locateFolderRepositories(recovered: RecoveredConfig, kit: RecoveryKit, given: Record<string, string>, ask: Ask) {
+  const { repositories: former } = parseConfig(kit.config, kit.configFile)
+  const hasRepository = (path: string) => isAccessiblePath(join(path, REPOSITORY_ID_KEY))
+  for (const [name, repository] of Object.entries((await recovered.load()).repositories)) {
+    const old = former[name]
+    if (repository.type !== 'folder' || old?.type !== 'folder') continue
+    let path = Object.hasOwn(given, name) ? given[name] : undefined
+    for (const candidate of [repository.path, resolve(dirname(kit.configFile), old.path)])
+      if (path === undefined && (await hasRepository(candidate))) path = candidate
+    path ??= await ask(`The repository ${name} was in ${old.path}. Where is it now? Leave this empty if it is lost`)
+    if (path !== undefined) await recovered.set(['repositories', name, 'path'], resolve(path))
+  }
+}
+
+/** Reads all repositories, and selects a recovery point for each waiting source, in the order of restore. */
+async function planRecovery(services: OpenedServices, config: Config, requested: Record<string, string>, set: string | undefined) {
+  const warnings: string[] = []
+  const read = async ([repository, { type }]: [string, { type: string }]) => {
+    try {
+      const catalog = await services.catalog(repository)
+      const { points, problems } = await catalog.scan()
+      warnings.push(...problems.map(({ message }) => `${repository}: ${message}`))
+      await catalog.checkRepositoryId().catch((error: unknown) => {
+        if (points.length === 0) throw error
+        warnings.push(messageOf(error))
+      })
+      return [{ repository, points, sets: set === undefined ? [] : await catalog.listSets(set, ({ message }) => warnings.push(message)) }]
+    } catch (error) {
+      if (!(error instanceof HoldfastError)) throw error
+      const moved = type === 'folder' ? `If it has moved, add --repository ${repository}=FOLDER. ` : ''
+      warnings.push(`cannot read the repository ${repository}: ${error.message}. ${moved}If it is lost, see docs/total-loss.md`)
+      return []
+    }
+  }
+  const listings = (await Promise.all(Object.entries(config.repositories).map(read))).flat()
+  const completeSets = listings.flatMap(({ sets }) => sets.filter(({ complete }) => complete))
+  const [record] = completeSets.sort((a, b) => b.id.localeCompare(a.id))
+  if (set !== undefined && !record)
+    throw errors.notFound(`Cannot recover the set ${set}: no readable repository has a complete backup of it`, {
+      object: set,
+      next: 'leave --set out, to restore the newest recovery point of each source',
+    })
+  const plan = listInRestoreOrder(config).flatMap(({ name, after }) => {
+    const source = getSourceConfig(config, name)
+    if (!source.awaitingRecovery) return []
+    const stored = listSourceRepositories(source).flatMap((repository) =>
+      (listings.find((listing) => listing.repository === repository)?.points ?? [])
+        .filter((point) => point.source === name)
+        .map((point) => ({ repository, point })),
+    )
+    const points = [...Map.groupBy(stored, ({ point }) => point.id).values()].flatMap((copies) => copies[0]?.point ?? [])
+    const id = new Map(Object.entries(requested)).get(name) ?? record?.members.find((member) => member.source === name)?.id
+    const choice = id === undefined ? chooseForRestore(points, Date.now()) : { id, warnings: [] }
+    const copies = stored.filter(({ point }) => point.id === choice?.id)
+    const repositories = copies.map(({ repository }) => repository)
+    return [{ name, after, id, point: copies[0]?.point, repositories, warnings: choice?.warnings ?? [] }]
+  })
+  return { plan, warnings }
+}
+
+/** Orders the sources by the dependencies of all sets. If two sets contradict each other, the first one wins. */
+function listInRestoreOrder({ sources, sets }: Config) {
+  let ordered = Object.keys(sources).map((name) => ({ name, after: [] as string[] }))
+  for (const set of Object.values(sets)) {
+    const members = set.sources.map((member) => (typeof member === 'string' ? { name: member, after: [] } : member))
+    const listEarlier = (name: string) => {
+      const at = members.findIndex((member) => member.name === name)
+      return [...(members[at]?.after ?? []), ...(set.order === 'listed' && at > 0 ? members.slice(at - 1, at).map(({ name }) => name) : [])]
+    }
+    try {
+      ordered = sortByDependencies(ordered.map(({ name, after }) => ({ name, after: [...after, ...listEarlier(name)] })))
+    } catch (error) {
+      if (!(error instanceof HoldfastError)) throw error
+    }
+  }
+  return ordered
+}
+
+interface TargetRequest {
+  config: Config
+  folder: string
+  plan: { name: string; point?: object }[]
+  /** The answers so far, by source. Receives the new ones. */
+  targets: Map<string, string>
+  server?: string
+}
+
+async function askForTargets({ config, folder, plan, targets, server }: TargetRequest, ask: Ask): Promise<void> {
+  let lastServer: string | undefined
+  for (const { name, point } of plan) {
+    const source = getSourceConfig(config, name)
+    if (targets.has(name) || !point) continue
+    const askFor = (what: string, suggestion?: string) =>
+      ask(`Where should ${name} go? Enter ${what}, "keep" if it is intact, or "skip"`, suggestion)
+    let target: string | undefined
+    if (source.driver === 'postgres-logical') {
+      target = server ?? (await askFor('a server, like host=db user=postgres', lastServer))
+      if (target !== 'keep' && target !== 'skip') lastServer = target
+    } else if (source.driver !== 'files') target = await askFor('a new folder', join(folder, 'restored-data', name))
+    else if (source.root !== folder) target = await askFor('an empty folder', source.root)
+    if (target !== undefined) targets.set(name, target)
+  }
+}
+
+function formatNextSteps(file: string, waiting: string[]): string[] {
+  const holdfast = process.env['HOLDFAST_COMMAND'] ?? 'holdfast'
+  const option = basename(file) === DEFAULT_CONFIG_FILE ? '' : ` --config ${quoteShellArg(basename(file))}`
+  const suspended = [
+    `No schedule runs for ${waiting.join(', ')}. Repeat this command to continue. If you bring a source back by hand,`,
+    `remove its line awaitingRecovery from ${file}.`,
+  ]
+  return [
+    '',
+    ...(waiting.length > 0 ? suspended : []),
+    'To run Holdfast again, once the old installation is stopped:',
+    `  cd ${quoteShellArg(dirname(file))} && ${holdfast} up${option}`,
+  ]
+}
