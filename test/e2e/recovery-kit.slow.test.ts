@@ -44,6 +44,13 @@ function start(home: string, uid: number | undefined, ...args: string[]) {
   return { output: () => output, ended, stop }
 }
 
+async function converse(terminal: ReturnType<typeof inTerminal>, answers: Record<string, string>): Promise<void> {
+  for (const [question, text] of Object.entries(answers)) {
+    await expect.poll(terminal.text).toContain(question)
+    terminal.type(`${text}\r`)
+  }
+}
+
 /** Creates the README's installation with a replica and a folder, takes backups, and exports a kit in a terminal. */
 async function install(dir: string): Promise<void> {
   const [home, file] = [join(dir, 'old'), join(dir, 'old/holdfast.yaml')]
@@ -73,10 +80,7 @@ async function install(dir: string): Promise<void> {
   await expect.poll(readPage, WAIT).toContain('No recovery kit exists')
 
   const terminal = inTerminal(['--config', file, 'keys', 'export', join(dir, 'kit.age')])
-  for (const question of ['Passphrase of the kit:', 'Repeat it:']) {
-    await expect.poll(terminal.text, WAIT).toContain(question)
-    terminal.type(`${PASSPHRASE}\r`)
-  }
+  await converse(terminal, { 'Passphrase of the kit:': PASSPHRASE, 'Repeat it:': PASSPHRASE })
   expect([await terminal.ended, terminal.text()]).toEqual([0, expect.not.stringContaining(PASSPHRASE)])
   expect(await readPage()).not.toContain('recovery kit')
   await up.stop()
@@ -114,10 +118,18 @@ it('recovers a deleted installation from its kit, and backs it up again', { time
   expect((await start(home, uid, 'backup', '--all').ended).output).toContain('Backed up 3 of 3 sources')
   await up.stop()
 
-  // Without the primary repository: the existing database is refused, the other sources continue, and a second run uses the replica.
+  // Without the primary repository: the existing database is refused, the other sources continue, and a run in a terminal uses the replica.
   const refused = await start(join(dir, 'partial'), uid, ...recover).ended
   expect([refused.code, refused.output]).toEqual([1, expect.stringMatching(/orders: FAILED.*is not empty.*uploads: restored/s)])
   expect(refused.output).toContain('No schedule runs for orders, holdfast-config, uploads')
   await fresh.query('drop database orders with (force)', 'postgres')
-  expect((await start(join(dir, 'partial'), uid, ...recover).ended).output).toMatch(/orders: restored \S+ from cold/)
+  const terminal = inTerminal(['recover', join(dir, 'kit.age'), '--into', join(dir, 'partial')])
+  await converse(terminal, {
+    'Passphrase of the kit:': PASSPHRASE,
+    'Where is it now?': '',
+    'Where should orders go?': `host=127.0.0.1 port=${fresh.port} user=postgres`,
+    'Where should uploads go?': 'keep',
+  })
+  await terminal.ended
+  expect(terminal.text()).toMatch(/orders: restored \S+ from cold.*uploads: kept.*No schedule runs for holdfast-config\./s)
 })
