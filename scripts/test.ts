@@ -20,6 +20,7 @@ import { firstLine } from './testing/results.ts'
 import { type FinalResult, runSuites, type TestSuite } from './testing/run-suites.ts'
 import { summarizeRun } from './testing/summary.ts'
 import { ensureForFastTests, ensureForSlowTests, ensureToolbox } from './toolbox/ensure.ts'
+import { ensureAzurite } from './toolbox/azurite.ts'
 import { ensureMoto } from './toolbox/moto.ts'
 import { ensurePatroni } from './toolbox/patroni.ts'
 import { PROGRAMS } from './toolbox/programs.ts'
@@ -71,6 +72,7 @@ async function installPrograms(): Promise<void> {
   if (mode === 'ci') return ensureToolbox({ ...options, only: PROGRAMS.filter(({ name }) => CI_PROGRAMS.includes(name)) })
   const problems = await ensureForSlowTests(options)
   await ensureMoto()
+  await ensureAzurite()
   // A missing program skips its tests, so the run would not have tested everything.
   if (mode === 'all') for (const problem of problems) addSetupFailure(problem)
 }

@@ -10,9 +10,11 @@ import type { PointSummary } from './records.ts'
 export const STORAGE_CLASSES = ['STANDARD_IA', 'ONEZONE_IA', 'GLACIER_IR', 'GLACIER', 'DEEP_ARCHIVE'] as const
 export type StorageClass = (typeof STORAGE_CLASSES)[number]
 
+/** The access tier of Azure Blob Storage whose blobs are offline. */
+export const AZURE_ARCHIVE_TIER = 'Archive'
 /** Storage classes whose objects must be retrieved, which can take hours, before they can be read. */
-const ARCHIVE_CLASSES: readonly (string | undefined)[] = ['GLACIER', 'DEEP_ARCHIVE']
-/** True for GLACIER and DEEP_ARCHIVE, whose objects must be retrieved before they can be read. */
+const ARCHIVE_CLASSES: readonly (string | undefined)[] = ['GLACIER', 'DEEP_ARCHIVE', AZURE_ARCHIVE_TIER]
+/** True for GLACIER, DEEP_ARCHIVE and Azure's archive tier, whose objects must be retrieved before they can be read. */
 export const isArchiveClass = (storageClass: string | undefined): boolean => ARCHIVE_CLASSES.includes(storageClass)
 
 /** A rule that moves old recovery points to another storage class. */

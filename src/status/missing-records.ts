@@ -2,6 +2,7 @@
 import type { Client } from '@temporalio/client'
 import { listSourceRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
+import { isObjectStorage } from '../config/schema/repositories.ts'
 import { AUDIT_SCOPE, MAX_EXPECTED_RECORDS, type MissingRecords, SETS_SCOPE } from '../contract/expected-records.ts'
 import { mapConcurrently } from '../process/concurrency.ts'
 import type { Catalog } from '../repository/catalog/catalog.ts'
@@ -25,7 +26,8 @@ const MINUTES_FOR_SETS = 20
 export function createMissingRecordFinder({ catalog: open }: CatalogProvider, config: Config) {
   const cached = createKeyedCache<string[]>()
   return async (connect: () => Promise<Client>, repository: string): Promise<MissingRecords[]> => {
-    const { id, type } = config.repositories[repository] ?? {}
+    const { id } = config.repositories[repository] ?? {}
+    const isMetered = isObjectStorage(config.repositories[repository])
     if (!id) return []
     const [catalog, witness] = [await open(repository), createRecordWitness(await connect(), id)]
     const sources = Object.entries(config.sources).filter(([, source]) => listSourceRepositories(source).includes(repository))
@@ -34,9 +36,9 @@ export function createMissingRecordFinder({ catalog: open }: CatalogProvider, co
       const once = (state: unknown, minutes: number, check: () => Promise<string[]>) =>
         cached(`${repository}/${scope}`, `${state} ${Math.floor(Date.now() / MINUTE_MS / minutes)}`, check)
       if (scope === SETS_SCOPE)
-        return { repository, scope, keys: await once('', type === 's3' ? MINUTES_FOR_SETS : 1, () => catalog.findMissingSets(expected)) }
+        return { repository, scope, keys: await once('', isMetered ? MINUTES_FOR_SETS : 1, () => catalog.findMissingSets(expected)) }
       if (scope === AUDIT_SCOPE) {
-        const minutes = type === 's3' ? MINUTES_PER_CHAIN * Object.keys(expected).length : 1
+        const minutes = isMetered ? MINUTES_PER_CHAIN * Object.keys(expected).length : 1
         return { repository, scope, keys: await once('', minutes, () => catalog.findMissingAuditRecords(expected)) }
       }
       const { absent, unknown } = compare(catalog, scope, Object.keys(expected))

@@ -4,6 +4,7 @@ import { hostname, networkInterfaces } from 'node:os'
 import { setTimeout as delay } from 'node:timers/promises'
 import { listSourceRepositories } from '../config/lookup.ts'
 import type { Config, RepositoryConfig, SourceConfig } from '../config/schema.ts'
+import { isObjectStorage } from '../config/schema/repositories.ts'
 import { resolveSecret } from '../config/secrets.ts'
 import { usesPgbackrest } from '../drivers/postgres-physical/config.ts'
 import { resolveParameters } from '../postgres/connection-parameters.ts'
@@ -13,8 +14,9 @@ import { parseConnection } from '../postgres/conninfo.ts'
 export function formatRepositoryLocation(repository: RepositoryConfig): string {
   if (repository.type === 'folder') return repository.path
   if (repository.type === 'ssh') return `ssh://${repository.host}${repository.port ? `:${repository.port}` : ''}${repository.path}`
-  const { bucket, prefix, endpoint } = repository
-  return `s3://${bucket}${prefix && `/${prefix}`}${endpoint ? ` at ${new URL(endpoint).host}` : ''}`
+  const { prefix, endpoint } = repository
+  const root = repository.type === 's3' ? `s3://${repository.bucket}` : `azure://${repository.account}/${repository.container}`
+  return `${root}${prefix && `/${prefix}`}${endpoint ? ` at ${new URL(endpoint).host}` : ''}`
 }
 
 /**
@@ -41,7 +43,7 @@ const MOUNT_TIMEOUT_MS = 5_000
 
 async function isLocalRepository(repository: RepositoryConfig): Promise<boolean> {
   if (repository.type === 'ssh') return isThisMachine(repository.host)
-  if (repository.type === 's3') return repository.endpoint !== undefined && isThisMachine(new URL(repository.endpoint).hostname)
+  if (isObjectStorage(repository)) return repository.endpoint !== undefined && isThisMachine(new URL(repository.endpoint).hostname)
   const mount = await Promise.race([statfs(repository.path), delay(MOUNT_TIMEOUT_MS, undefined, { ref: false })])
   return mount !== undefined && !NETWORK_FILE_SYSTEMS.includes(mount.type)
 }

@@ -33,6 +33,8 @@ interface Expectations {
   strict?: boolean
   /** Number of keys in the listing test. If the store paginates listings, it must exceed one page. */
   many?: number
+  /** True for Azure, which cannot list or abort the uploads of other processes, and discards them by itself. */
+  expiresUploads?: boolean
 }
 
 export function storeConformance(name: string, start: () => Promise<StoreUnderTest>, expectations: Expectations): void {
@@ -259,6 +261,19 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         expect((await readObject(store, key)).equals(bodies[winner] as Buffer)).toBe(true)
         for (const upload of uploads) await upload.abort()
       })
+
+      it('accepts no part and creates no object after an abort', async () => {
+        const key = fresh()
+        const body = part(10)
+        const upload = await store.startUpload(key)
+        await upload.part(1, body)
+        await upload.abort()
+        await expect(upload.part(2, body)).rejects.toMatchObject({ code: 'NOT_FOUND' })
+        await expect(upload.complete(sizeAndChecksum(body))).rejects.toMatchObject({ code: expect.stringMatching(/NOT_FOUND|INTEGRITY/) })
+        expect(await keysBelow(key)).toEqual([])
+      })
+
+      if (expectations.expiresUploads) return
 
       it('lists pending uploads and aborts them idempotently by key and ID', async () => {
         const below = fresh()

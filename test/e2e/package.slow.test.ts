@@ -78,6 +78,26 @@ it('has a reproducible SBOM with the installed and the compiled libraries, and w
   expect(JSON.stringify([header, components])).not.toMatch(/"serialNumber"|"timestamp"|package:development/)
 })
 
+it('loads the Azure libraries', async () => {
+  const file = join(dir, 'azure.yaml')
+  const cloud = { type: 'azure', account: 'acme', container: 'backups', endpoint: `https://127.0.0.1:${await freePort()}/acme` }
+  await writeFile(
+    file,
+    JSON.stringify({
+      repositories: { cloud },
+      encryption: { recipients: ['age1abc'] },
+      signing: { keyId: 'a', publicKeys: { a: 'QQ==' } },
+      sources: {},
+    }),
+  )
+  // Limits the credential chain to variables that are not set, so that it fails without a search.
+  const env = { AZURE_TOKEN_CREDENTIALS: 'EnvironmentCredential', AZURE_TENANT_ID: '' }
+  const { stderr } = await run(asUser(holdfast, ['--config', file, 'repository', 'init', 'cloud'], env), {
+    accept: [1, 2, 3, 4, 5, 6, 7, 8],
+  })
+  expect(stderr).toContain('EnvironmentCredential is unavailable')
+})
+
 it('compiles the workflows of a Temporal source for the replay check', async () => {
   // Like a user's project, this directory has @temporalio/workflow in its node_modules.
   await symlink(join(installed, 'node_modules'), join(dir, 'node_modules'))

@@ -62,7 +62,7 @@ async function checkFileMode(file: string, object: string, recorder: DoctorRecor
 /** Configuration keys that hold secrets. Under these keys, a value that is not a secret reference is reported as a plaintext secret. */
 const SECRET_FIELDS = [
   ...['secret', 'secretAccessKey', 'password', 'replicationPassword', 'apiKey', 'clientSecret'],
-  ...['token', 'restoredToken', 'unsealKeys', 'nkeySeed', 'credentials', 'routingKey'],
+  ...['token', 'restoredToken', 'unsealKeys', 'nkeySeed', 'credentials', 'routingKey', 'accountKey', 'sasToken'],
 ]
 /** Configuration keys that hold an address, which may include a password. */
 const ADDRESS_FIELDS = ['connection', 'url']

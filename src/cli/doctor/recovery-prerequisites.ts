@@ -75,6 +75,7 @@ export async function listRecoveryPrerequisites(config: Config, configFile: stri
 
 function describeLocation(repository: RepositoryConfig): string {
   if (repository.type === 's3') return `bucket ${repository.bucket}`
+  if (repository.type === 'azure') return `container ${repository.container} of the Azure account ${repository.account}`
   return repository.type === 'ssh' ? `${repository.host}:${repository.path}` : repository.path
 }
 

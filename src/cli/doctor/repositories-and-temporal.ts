@@ -1,5 +1,7 @@
 /** Checks the services that Holdfast depends on: the repositories and Temporal. */
 import type { Config } from '../../config/schema.ts'
+import { isObjectStorage } from '../../config/schema/repositories.ts'
+import { hasErrorCode } from '../../core/errors.ts'
 import { openStore } from '../../repository/stores/open.ts'
 import { probeStore } from '../../repository/stores/probe.ts'
 import { type Store, tolerateDeniedCleanup } from '../../repository/stores/store.ts'
@@ -17,7 +19,7 @@ const RETRY_POLICY = { attempts: 2, firstPauseMs: 500 }
 /** Checks that each repository is reachable, uses TLS, and provides the storage guarantees that Holdfast relies on. */
 export async function checkRepositories({ repositories, pruneHost }: Config, recorder: DoctorRecorder): Promise<void> {
   for (const [name, repository] of Object.entries(repositories)) {
-    if (repository.type === 's3' && repository.endpoint) recorder.record(name, 'TLS', checkUrlTls(repository.endpoint))
+    if (isObjectStorage(repository) && repository.endpoint) recorder.record(name, 'TLS', checkUrlTls(repository.endpoint))
     await recorder.guard(name, 'reachable', async () => {
       // Disable the emulation of conditional writes, so that the probes detect a store that ignores them.
       const mayEmulate = repository.type === 's3' && repository.conditionalWrites === 'auto'
@@ -42,11 +44,15 @@ async function checkStore(name: string, store: Store, recorder: DoctorRecorder):
       recorder.record(name, probe.name.replace(/^store: /, ''), { ...probe, next: probe.next ?? 'check the repository' })
   })
   if (!store.locks) return
+  let withoutLock = 'no default retention was found'
   // The key may lack the permission to read this setting.
-  const lock = await store.locks.getDefault().catch(() => undefined)
+  const lock = await store.locks.getDefault().catch((error: unknown) => {
+    if (hasErrorCode(error, 'STORE_UNSUPPORTED') && error.details?.['isLocked']) withoutLock = error.message
+    return undefined
+  })
   recorder.record(name, 'object lock', {
     ok: lock?.mode === 'COMPLIANCE',
-    detail: lock ? `new objects are locked for ${lock.days} days in ${lock.mode} mode` : 'no default retention was found',
+    detail: lock ? `new objects are locked for ${lock.days} days in ${lock.mode} mode` : withoutLock,
     next: 'to protect the backups from a thief of the storage key, see docs/ransomware.md#prepare',
     isAdvice: true,
   })

@@ -93,9 +93,37 @@ const sshRepository = z.strictObject({
   knownHostsFile: z.string().optional().describe('known_hosts file with the host key; by default as in ssh_config'),
   ...commonFields,
 })
+const azureRepository = z
+  .strictObject({
+    type: z.literal('azure'),
+    id,
+    account: z
+      .string()
+      .regex(/^[a-z0-9]{3,24}$/, 'must be 3 to 24 lower case letters and digits')
+      .describe('name of the storage account'),
+    container: z
+      .string()
+      .regex(/^[a-z0-9-]{3,63}$/, 'must be 3 to 63 lower case letters, digits and "-"')
+      .describe('name of the container, which must exist'),
+    prefix: z.string().default('').describe('prefix of all blob names'),
+    endpoint: z
+      .url()
+      .regex(/^[^?]*$/, 'must have no query; use sasToken')
+      .optional()
+      .describe('URL of the Blob service, if not https://ACCOUNT.blob.core.windows.net'),
+    caFile: z.string().optional().describe('CA certificate for verifying the endpoint, in PEM format'),
+    accountKey: secret.optional().describe('a secret reference; without accountKey and sasToken, DefaultAzureCredential is used'),
+    sasToken: secret.optional().describe('a secret reference to a shared access signature'),
+    ...commonFields,
+  })
+  .refine(({ accountKey, sasToken }) => !accountKey || !sasToken, 'set only one of accountKey and sasToken')
 
-/** An entry of `repositories`: an S3 bucket, a local directory, or a directory on an SSH host. */
-export const repositorySchema = z.discriminatedUnion('type', [s3Repository, folderRepository, sshRepository])
+/** An entry of `repositories`: an S3 bucket, an Azure container, a local directory, or a directory on an SSH host. */
+export const repositorySchema = z.discriminatedUnion('type', [s3Repository, folderRepository, sshRepository, azureRepository])
 /** The settings of a repository. `asOf` is not in holdfast.yaml: see `viewConfigAsOf`. */
 export type RepositoryConfig = z.infer<typeof repositorySchema> & { asOf?: string }
 export type SshRepositoryConfig = z.infer<typeof sshRepository>
+
+/** Returns true for S3 and Azure, which charge for requests and cannot be unmounted. */
+export const isObjectStorage = (repository?: RepositoryConfig): repository is Extract<RepositoryConfig, { type: 's3' | 'azure' }> =>
+  repository?.type === 's3' || repository?.type === 'azure'

@@ -8,6 +8,8 @@ const DAY_MS = 86_400_000
 /** Covers the time until the new manifest is written, and the difference between the clocks of the worker and the store. */
 const MARGIN_MS = 3_600_000
 
+const LOCK_PERMISSIONS_HINT = 'Allow s3:GetBucketObjectLockConfiguration, s3:GetObjectRetention and s3:PutObjectRetention'
+
 /** A call of `extendLocks` covers the objects that are written within this time. */
 export const LOCK_EXTENSION_VALID_MS = MARGIN_MS / 2
 
@@ -22,7 +24,7 @@ export interface SharedObjects {
  * rotation records of the recovery points that store them. Idempotent, and never shortens a lock. Makes one request to a bucket without a
  * default retention.
  *
- * @returns The reason if the store refuses. Some locks may have been extended then.
+ * @returns The reason and advice if the store refuses. Some locks may have been extended then.
  * @throws A retryable store error.
  */
 export async function extendLocks(store: Store, { source, keys }: SharedObjects): Promise<string | undefined> {
@@ -45,16 +47,14 @@ export async function extendLocks(store: Store, { source, keys }: SharedObjects)
     return undefined
   } catch (error) {
     if (!(error instanceof HoldfastError) || error.retryable) throw error
+    const advice = store.name.startsWith('azure:') ? 'Take only full backups in this repository' : LOCK_PERMISSIONS_HINT
+    isLocked ||= error.details?.['isLocked'] === true
     // Many stores and policies without object lock also refuse the request for its configuration.
-    return isLocked || isActive((await store.head(keys[0]))?.lock) ? error.message : undefined
+    return isLocked || isActive((await store.head(keys[0]))?.lock) ? `${error.message}. ${advice}` : undefined
   }
 }
 
 const isActive = (lock?: ObjectLock): lock is ObjectLock => lock !== undefined && lock.until > new Date()
 
 /** Describes a refusal of `extendLocks` for a recovery point that is published nevertheless. */
-export const describeShortLock = (id: string, refusal: string): string =>
-  `the object lock of the base of ${id} ends too early: ${refusal}. ${LOCK_PERMISSIONS_HINT}`
-
-/** The advice for a refusal that `extendLocks` has reported. */
-export const LOCK_PERMISSIONS_HINT = 'Allow s3:GetBucketObjectLockConfiguration, s3:GetObjectRetention and s3:PutObjectRetention'
+export const describeShortLock = (id: string, refusal: string): string => `the object lock of the base of ${id} ends too early: ${refusal}`

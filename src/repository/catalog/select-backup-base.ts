@@ -10,7 +10,7 @@ import { chooseChunkBytes, IndexBuilder, loadChunkIndex } from '../delta/chunk-i
 import type { Deltas } from '../delta/chunk-writer.ts'
 import type { Store } from '../stores/store.ts'
 import type { Catalog } from './catalog.ts'
-import { extendLocks, LOCK_PERMISSIONS_HINT } from './extend-locks.ts'
+import { extendLocks } from './extend-locks.ts'
 import { checkStoredObjects } from './manifests.ts'
 
 /** A source of less than this size in bytes is always stored whole, unless its driver has incremental backups. */
@@ -96,7 +96,7 @@ async function openBase(catalog: Catalog, store: Store, backup: NewBackup, id: s
   const refusal = await extendLocks(store, { source, keys })
   if (refusal === undefined) return { base, deltas }
   const alternative = driver.usesDeltas ? `, or set sources.${source}.deltas.enabled to false` : ''
-  return { warning: `the object lock of ${id} would end too early: ${refusal}. ${LOCK_PERMISSIONS_HINT}${alternative}` }
+  return { warning: `the object lock of ${id} would end too early: ${refusal}${alternative}` }
 }
 
 /**

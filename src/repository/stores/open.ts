@@ -3,6 +3,7 @@ import { randomUUID } from 'node:crypto'
 import { chmod, mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { RepositoryConfig } from '../../config/schema.ts'
+import { isObjectStorage } from '../../config/schema/repositories.ts'
 import { resolveSecret } from '../../config/secrets.ts'
 import { errors, hasErrnoCode, ignoreErrorCodes } from '../../core/errors.ts'
 import { renameDurably, syncFolder, writeSynced } from './durable-files.ts'
@@ -26,7 +27,7 @@ import type { BackoffOptions } from './backoff.ts'
  * @param name - The name of the repository in the configuration, for error messages.
  */
 export async function openStore(name: string, config: RepositoryConfig, retryOptions?: BackoffOptions): Promise<Store> {
-  return guardWrites(await openUnguardedStore(config, retryOptions), { name, id: config.id, canBeUnmounted: config.type !== 's3' })
+  return guardWrites(await openUnguardedStore(config, retryOptions), { name, id: config.id, canBeUnmounted: !isObjectStorage(config) })
 }
 
 /** Opens a repository without checking its ID. Use it only to create, read or move that ID. */
@@ -35,12 +36,19 @@ export async function openUnguardedStore(config: RepositoryConfig, retryOptions?
 }
 
 async function openBackend(config: RepositoryConfig): Promise<Store> {
+  if (config.type === 'azure') return openAzureStore(config)
   if (config.asOf && config.type !== 's3') throw noVersionsError(`The ${config.type} repository ${config.path}`)
   if (config.type === 'folder') return createFolderStore(config.path)
   if (config.type === 'ssh') return (await import('./ssh.ts')).createSshStore(config)
   // Loaded lazily, because loading the AWS SDK takes longer than storing a small object.
   const { createS3Store } = await import('./s3.ts')
   return createS3Store({ ...config, credentials: await resolveS3Credentials(config) })
+}
+
+async function openAzureStore(config: Extract<RepositoryConfig, { type: 'azure' }>): Promise<Store> {
+  if (config.asOf) throw noVersionsError(`azure://${config.account}/${config.container}`)
+  const [accountKey, sasToken] = await Promise.all([config.accountKey, config.sasToken].map((value) => value && resolveSecret(value)))
+  return (await import('./azure.ts')).createAzureStore({ ...config, accountKey, sasToken })
 }
 
 async function resolveS3Credentials({ bucket, accessKeyId, secretAccessKey }: Extract<RepositoryConfig, { type: 's3' }>) {

@@ -89,8 +89,8 @@ const PROBES: Probe[] = [
       const sent = await uploadTwoParts(store, key)
       const crc32 = (await store.head(key))?.crc32
       if (crc32 === undefined)
-        return /^(folder|ssh):/.test(store.name)
-          ? pass('a folder has no checksums, so --depth list compares only sizes')
+        return /^(folder|ssh|azure):/.test(store.name)
+          ? pass('this type of store has no checksums, so --depth list compares only sizes')
           : fail('the store keeps no CRC32 of whole objects')
       return crc32 === computeCrc32(sent) ? pass('the store keeps the CRC32 of whole objects') : fail('the store returns a wrong CRC32')
     },

@@ -129,7 +129,8 @@ function repositoryMismatchError(location: string, { name, id }: ExpectedReposit
   const refuse = (reason: string, next: string) =>
     errors.repositoryMismatch(`Cannot write to the repository ${name}: ${reason}`, { object: name, next })
   const isBucket = location.startsWith('s3:')
-  const checkLocation = `${isBucket ? `look for hidden objects with "${formatUndeleteCommand(name)}"` : 'mount its disk'}, or correct repositories.${name}`
+  const otherAdvice = location.startsWith('azure:') ? 'look for deleted blobs' : 'mount its disk'
+  const checkLocation = `${isBucket ? `look for hidden objects with "${formatUndeleteCommand(name)}"` : otherAdvice}, or correct repositories.${name}`
   const attach = `holdfast repository attach ${name}`
   if (id === undefined && found === undefined)
     return refuse(`${location} is not initialized`, `${checkLocation}. To create a new repository: holdfast repository init ${name}`)

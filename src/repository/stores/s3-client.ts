@@ -1,7 +1,7 @@
 /** Configures the AWS S3 client, adapts its requests to S3-compatible stores, and translates its errors and object metadata. */
-import { readFileSync } from 'node:fs'
 import { S3Client, HeadObjectCommand, type HeadObjectCommandOutput } from '@aws-sdk/client-s3'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import { readCaFile, TLS_ERROR_CODE, TRANSIENT_STATUSES } from './http.ts'
 import { objectNotFoundError, type ObjectInfo } from './store.ts'
 import { isArchiveClass } from '../../core/storage-classes.ts'
 
@@ -75,7 +75,7 @@ export function createS3Client(options: S3Options, connectMs = CONNECT_MS): S3Cl
       connectionTimeout: connectMs,
       socketTimeout: options.idleMs ?? IDLE_MS,
       httpAgent: agent,
-      httpsAgent: { ...agent, ...(options.caFile ? { ca: readCa(options.caFile) } : {}) },
+      httpsAgent: { ...agent, ...(options.caFile ? { ca: readCaFile(options.caFile) } : {}) },
     },
   })
   if (hasUnsignedParts(options)) leaveBodiesUnsigned(client)
@@ -101,16 +101,6 @@ function leaveBodiesUnsigned(client: S3Client): void {
   )
 }
 
-function readCa(file: string): Buffer {
-  try {
-    return readFileSync(file)
-  } catch (error) {
-    throw errors.configInvalid(`Cannot read caFile ${file}: ${messageOf(error)}`, { object: file, cause: error })
-  }
-}
-
-const TRANSIENT_STATUSES = new Set([408, 429, 500, 502, 503, 504])
-const TLS_ERROR_CODE = /CERT|SELF_SIGNED|UNABLE_TO|ERR_SSL|EPROTO/
 const CLOCK_SKEW_ERRORS = new Set(['RequestTimeTooSkewed', 'RequestExpired'])
 
 /** Extracts the name, message, HTTP status and socket error code from an SDK error. */

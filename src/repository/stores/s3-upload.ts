@@ -8,7 +8,7 @@ import {
   ListPartsCommand,
   UploadPartCommand,
 } from '@aws-sdk/client-s3'
-import { Readable } from 'node:stream'
+import type { Readable } from 'node:stream'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, messageOf } from '../../core/errors.ts'
 import {
@@ -19,6 +19,7 @@ import {
   uploadNotFoundError,
   validateObjectKey,
 } from './store.ts'
+import { SLICE_BYTES, streamSlices } from './http.ts'
 import { parseS3Error, type S3Context } from './s3-client.ts'
 
 const MAX_ABORT_ATTEMPTS = 5
@@ -94,18 +95,9 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
   }
 }
 
-const SLICE_BYTES = 256 * 1024
-
-/**
- * Returns the body for one request, as a stream of slices if it is large and need not be signed. TLS encrypts each write as a whole, and
- * the connection retains a buffer of that size.
- */
+/** Returns the body for one request, as a stream of slices if it is large and need not be signed. */
 export function toRequestBody({ hasUnsignedParts }: S3Context, body: Buffer): Buffer | Readable {
-  return hasUnsignedParts && body.length > SLICE_BYTES ? Readable.from(splitIntoSlices(body), { objectMode: false }) : body
-}
-
-function* splitIntoSlices(body: Buffer): Generator<Buffer> {
-  for (let at = 0; at < body.length; at += SLICE_BYTES) yield body.subarray(at, at + SLICE_BYTES)
+  return hasUnsignedParts && body.length > SLICE_BYTES ? streamSlices(body) : body
 }
 
 function isUploadMissing(error: unknown): boolean {

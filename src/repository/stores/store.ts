@@ -139,6 +139,7 @@ export interface Store extends StoreReader {
   startUpload(key: string): Promise<MultipartUpload>
   /** The minimum size in bytes of every part of a multipart upload except the last. */
   readonly minPartBytes: number
+  /** Lists incomplete uploads. A store that discards them by itself lists none. */
   pendingUploads(prefix: string): AsyncIterable<PendingUpload>
   abortUpload(upload: { key: string; id: string }): Promise<void>
   /**

@@ -11,11 +11,17 @@ export function selectVersion({ versions, markers }: ObjectHistory, time: number
 }
 
 /** Creates the error for a repository that cannot be read as it was. */
-export const noVersionsError = (name: string) =>
-  errors.storeUnsupported(`${name} keeps no older versions: only an S3 bucket with versioning does`, {
+export function noVersionsError(name: string) {
+  if (name.startsWith('azure:'))
+    return errors.storeUnsupported(`--as-of and undelete are not supported for ${name}: Holdfast reads older versions only from S3`, {
+      object: name,
+      next: "restore the blobs with Azure's soft delete, versioning or point-in-time restore, or use a replica",
+    })
+  return errors.storeUnsupported(`${name} keeps no older versions: only an S3 bucket with versioning does`, {
     object: name,
     next: 'put the lost files back from a copy or a replica, or restore with --repository REPLICA and without --as-of; see docs/ransomware.md',
   })
+}
 
 /** Returns the version operations of a store. Throws STORE_UNSUPPORTED if its type has none. */
 export function requireVersions({ name, versions }: Store): VersionOperations {

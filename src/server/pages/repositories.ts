@@ -31,7 +31,12 @@ import { renderPage, sendHtml } from './layout.ts'
 import { withQuery } from './lists.ts'
 
 const MAX_REPLICAS_SHOWN = 10
-const TYPE_LABELS: Record<RepositoryConfig['type'], string> = { s3: 'S3 bucket', folder: 'Folder', ssh: 'Folder over SSH' }
+const TYPE_LABELS: Record<RepositoryConfig['type'], string> = {
+  s3: 'S3 bucket',
+  azure: 'Azure container',
+  folder: 'Folder',
+  ssh: 'Folder over SSH',
+}
 const PROBLEM_LABELS: Record<string, string> = {
   repositoryUnreachable: 'Unreachable',
   repositoryMismatch: 'Wrong repository',

@@ -227,9 +227,15 @@ describe('the commands that load the files', () => {
 })
 
 describe('--repository', () => {
-  it('accepts ssh, folder and s3 locations', () => {
+  it('accepts ssh, folder, s3 and azure locations', () => {
     expect(parseRepository('ssh://vault/srv/b')).toEqual({ type: 'ssh', host: 'vault', path: '/srv/b' })
     expect(parseRepository('ssh://me@vault:2222/srv/b')).toEqual({ type: 'ssh', user: 'me', host: 'vault', port: 2222, path: '/srv/b' })
+    expect(parseRepository('azure://acme/backups/a/b')).toMatchObject({
+      type: 'azure',
+      account: 'acme',
+      container: 'backups',
+      prefix: 'a/b',
+    })
     expect(parseRepository('folder:/srv/b')).toEqual({ type: 'folder', path: '/srv/b' })
     expect(parseRepository('s3://bucket/some/prefix')).toMatchObject({ type: 's3', bucket: 'bucket', prefix: 'some/prefix' })
   })

@@ -108,6 +108,8 @@ extra: 1
   it.each([
     ['type: s3, bucket', 'type: s3, bukket', 'repositories.hot.bukket', 'did you mean "bucket"?'],
     ['type: s3, bucket', 'type: s4, bucket', 'repositories.hot.type', 'must be one of s3, folder'],
+    ['type: s3, bucket', 'type: azure, account: acme, transitions: [], container', 'repositories.hot.transitions', 'unknown'],
+    ['type: s3, bucket', 'type: azure, account: acme, accountKey: a, sasToken: b, container', 'repositories.hot', 'set only one of'],
     ['driver: postgres-logical', 'driver: postgres-logicl', 'sources.orders.driver', 'did you mean "postgres-logical"?'],
     ['repository: hot', 'repository: hott', 'sources.orders.repository', 'no repository "hott"; did you mean "hot"?'],
     [

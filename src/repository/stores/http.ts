@@ -1,0 +1,27 @@
+/** Helpers for the stores that use HTTP: S3 and Azure. */
+import { readFileSync } from 'node:fs'
+import { Readable } from 'node:stream'
+import { errors, messageOf } from '../../core/errors.ts'
+
+/** The HTTP statuses after which a request is retried. */
+export const TRANSIENT_STATUSES = new Set([408, 429, 500, 502, 503, 504])
+/** Matches Node's error codes for a failed TLS handshake. */
+export const TLS_ERROR_CODE = /CERT|SELF_SIGNED|UNABLE_TO|ERR_SSL|EPROTO/
+
+/** Reads the setting `caFile`. Throws CONFIG_INVALID if the file cannot be read. */
+export function readCaFile(file: string): Buffer {
+  try {
+    return readFileSync(file)
+  } catch (error) {
+    throw errors.configInvalid(`Cannot read caFile ${file}: ${messageOf(error)}`, { object: file, cause: error })
+  }
+}
+
+export const SLICE_BYTES = 256 * 1024
+
+/** Streams a request body in slices. TLS encrypts each write as a whole, and the connection retains a buffer of that size. */
+export const streamSlices = (body: Buffer): Readable => Readable.from(splitIntoSlices(body), { objectMode: false })
+
+function* splitIntoSlices(body: Buffer): Generator<Buffer> {
+  for (let at = 0; at < body.length; at += SLICE_BYTES) yield body.subarray(at, at + SLICE_BYTES)
+}
