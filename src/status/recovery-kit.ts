@@ -13,7 +13,7 @@ import type { CatalogProvider } from './list-points.ts'
 /** The command that ends the reminder. */
 export const EXPORT_KIT_COMMAND = 'holdfast keys export'
 
-const LOCATION_SETTING = /^(type|endpoint|bucket|prefix|host|port|path)$/
+const LOCATION_SETTING = /^(type|endpoint|bucket|account|container|prefix|host|port|path)$/
 const CREDENTIAL_SETTING = /key|secret|token|password|identityFile/i
 const MAX_WAIT_MS = 3_000
 

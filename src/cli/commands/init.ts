@@ -58,7 +58,7 @@ export function addInitCommands(program: CliCommand): void {
     .handle(runRepositoryAttach)
   repository
     .command('move <name> <url>')
-    .description('move all history to s3://bucket/prefix, ssh://host/path or folder:/path')
+    .description('move all history to an s3://, azure://, ssh:// or folder: URL')
     .option(...SET_OPTION)
     .option('--no-wait', 'switch without waiting for running backups, which then fail')
     .handle(runMove)

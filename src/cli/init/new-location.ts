@@ -26,6 +26,7 @@ export interface NewLocation {
 /** The environment variable of each secret setting, by type of store. */
 const SECRET_VARIABLES: Record<string, Record<string, string>> = {
   s3: { accessKeyId: 'AWS_ACCESS_KEY_ID', secretAccessKey: 'AWS_SECRET_ACCESS_KEY' },
+  azure: { sasToken: 'AZURE_STORAGE_SAS_TOKEN', accountKey: 'AZURE_STORAGE_KEY' },
 }
 
 /**
@@ -39,7 +40,9 @@ export function parseNewLocation(url: string, pairs: string[] = []): NewLocation
   const extra = Object.entries(parseNameValuePairs(pairs, '--set', 'checksums=false')).map(([key, value]) => [key, parse(value)])
   const variables = Object.entries(SECRET_VARIABLES[parsed.type] ?? {})
   const hasOwnSecrets = variables.some(([key]) => extra.some(([given]) => given === key))
-  const secrets = hasOwnSecrets ? [] : variables.filter(([, variable]) => process.env[variable])
+  // Azure takes only one of its two secrets.
+  const isUsed = (key: string) => parsed.type !== 'azure' || key in parsed
+  const secrets = hasOwnSecrets ? [] : variables.filter(([key, variable]) => process.env[variable] && isUsed(key))
   if (parsed.type === 's3' && !hasOwnSecrets) requireLastingAwsCredentials(secrets.length > 0)
   const given = { ...parsed, ...Object.fromEntries([...secrets.map(([key, variable]) => [key, `\${env:${variable}}`]), ...extra]) }
   const { data: config, error } = repositorySchema.safeParse(given)

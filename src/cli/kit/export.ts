@@ -91,7 +91,7 @@ async function collectKit(config: Config, configFile: string): Promise<{ kit: Re
     if (!content && isEssential) warnings.push(`cannot read ${description}. Make it available, and export again`)
   }
   for (const [name, repository] of Object.entries(config.repositories)) {
-    const hasLogin = repository.type === 'folder' || Object.keys(repository).some((key) => /Key|^identityFile$/.test(key))
+    const hasLogin = repository.type === 'folder' || Object.keys(repository).some((key) => /Key|^(identityFile|sasToken)$/.test(key))
     if (!hasLogin) notHeld.push(`the login for the repository ${name}, which comes from this machine's environment`)
     if (repository.type === 'ssh' && !repository.knownHostsFile) notHeld.push(`the SSH host key of the repository ${name}`)
   }
