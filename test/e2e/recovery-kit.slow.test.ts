@@ -105,7 +105,7 @@ it('recovers a deleted installation from its kit, and backs it up again', { time
 
   const { code, output } = await start(home, uid, ...recover, '--repository', 'hot=../hot', '--to', 'uploads=../uploads').ended
   expect(code, output).toBe(0)
-  expect(output).toMatch(/created without a password: app\b/)
+  expect(output.match(/\w+ was created without a password/g)).toEqual(['app was created without a password'])
   expect(output).toContain(`cd ${home} && holdfast up`)
   const sql = "select count(*)::int as n, (select tableowner from pg_tables where tablename = 'invoices') as owner from invoices"
   expect(await fresh.query(sql, 'orders')).toEqual([{ n: 100, owner: 'app' }])

@@ -11,6 +11,7 @@ import { omissionWarnings } from '../../core/omissions.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records.ts'
 import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
+import { formatMissingPassword } from '../../drivers/postgres-logical/load/roles-and-database.ts'
 import { identifyDatabase } from '../../drivers/postgres-logical/restore-target.ts'
 import { loadDriver } from '../../drivers/registry.ts'
 import { openSource } from '../../drivers/source.ts'
@@ -63,7 +64,10 @@ export async function recoverSource(job: SourceRecovery): Promise<SourceOutcome>
   }
   if (target === 'keep') return resumeSchedules().then(() => end('kept', 'kept as it is'))
   if (target === 'skip') return end('skipped', 'skipped')
-  if (!point) return end('failed', `FAILED: no readable repository has ${job.id ?? 'a recovery point of it'}`)
+  if (!point) {
+    const next = job.id && `list its recovery points in the recovered folder: holdfast point list ${source}`
+    return end('failed', `FAILED: no readable repository has ${job.id ?? 'a recovery point of it'}`, next)
+  }
   if (job.blocker) return end('skipped', `skipped, because ${job.blocker} must be restored first`)
   if (target === undefined && getSourceConfig(job.config, source).driver === 'postgres-logical')
     return end('skipped', 'skipped, because no server was named', "add --server 'host=HOST user=ADMIN', with the password in PGPASSWORD")
@@ -194,7 +198,8 @@ async function reconnectSource({ name, recovered }: SourceRecovery, server: stri
       await queryRows(client, "select set_config('holdfast.role', $1, false), set_config('holdfast.password', $2, false)", user, password)
       await client.query(SET_PASSWORD_SQL)
     })
-    result.notes.push(`the role ${user} then got the password that Holdfast's configuration has for it`)
+    const others = result.notes.filter((note) => note !== formatMissingPassword(user))
+    result.notes = [...others, `the role ${user} got the password that Holdfast's configuration has for it`]
   }
   await queryValue(connection, 'select 1')
 }

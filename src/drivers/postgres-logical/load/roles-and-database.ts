@@ -49,7 +49,7 @@ export async function loadRoles(load: LoadJob, chosen?: NewRoles): Promise<strin
   return warnings
 }
 
-/** Returns a note about those of the new roles `names` that may log in, but whose password the backup does not have. */
+/** Returns a note about each of the new roles `names` that may log in, but whose password the backup does not have. */
 export async function describeMissingPasswords({ manifest, artifacts }: LoadJob, names: readonly string[]): Promise<string[]> {
   if (names.length === 0 || !findArtifact(manifest, 'globals')) return []
   const roles = ((await readPart(manifest, artifacts, 'globals')).match(STATEMENT) ?? []).flatMap((statement) => {
@@ -57,8 +57,12 @@ export async function describeMissingPasswords({ manifest, artifacts }: LoadJob,
     const isWithoutPassword = / LOGIN\b/.test(attributes) && !statement.includes(" PASSWORD '")
     return isWithoutPassword && names.includes(unquoteIdentifier(role)) ? unquoteIdentifier(role) : []
   })
-  return roles.length > 0 ? [`these roles were created without a password: ${roles.join(', ')}. Set each in psql: \\password NAME`] : []
+  return roles.map(formatMissingPassword)
 }
+
+/** Returns the note about a role that was created without its password. */
+export const formatMissingPassword = (role: string): string =>
+  `the role ${role} was created without a password. Set it in psql: \\password ${quoteIdentifier(role)}`
 
 /**
  * Creates the database and loads it from the recovery point's pg_dump archive or imported SQL script. Returns warnings about
