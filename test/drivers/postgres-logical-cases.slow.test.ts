@@ -75,10 +75,14 @@ describe('backup of a busy server', () => {
     }
   })
 
-  it('holds table locks in only one session and locks no index', async () => {
+  // Like a worker of `pg_dump -j`, the session for pages locks the large tables a second time.
+  it.each([
+    { skipPages: false, holders: 1, twice: [] },
+    { skipPages: true, holders: 2, twice: ['wide'] },
+  ])('locks $twice in a second session, and no index, with skipPages: $skipPages', async ({ skipPages, holders, twice }) => {
     await cluster.query(`create table wide as select repeat('x', 1000) as a from generate_series(1, 4000)`, 'shop')
     onTestFinished(async () => void (await cluster.query('drop table wide', 'shop')))
-    const driver = driverOf({ parts: ['database'] })
+    const driver = driverOf({ parts: ['database'], skipPages })
     let locks: Promise<unknown> | undefined
     // The dump is not read further until the locks are read, so pg_dump is blocked within the table.
     const capture: Source['backup'] = (context, request, sink) =>
@@ -86,9 +90,11 @@ describe('backup of a busy server', () => {
         ...sink,
         openChunked(part) {
           locks = cluster.query(
-            `select count(distinct l.pid)::int as holders, count(*) filter (where c.relkind = 'i')::int as indexes
-             from pg_locks l join pg_stat_activity a using (pid) join pg_class c on c.oid = l.relation
-             where a.application_name like 'holdfast%' and l.relation >= 16384`,
+            `with held as (select pid, relname::text, relkind, mode
+               from pg_locks l join pg_stat_activity a using (pid) join pg_class c on c.oid = l.relation
+               where a.application_name like 'holdfast%' and l.relation >= 16384)
+             select count(distinct pid)::int as holders, count(*) filter (where relkind = 'i')::int as indexes, array_agg(distinct mode) as modes,
+               array(select relname from held group by relname having count(*) > 1) as twice from held`,
             'shop',
           )
           const writer = sink.openChunked(part)
@@ -97,7 +103,7 @@ describe('backup of a busy server', () => {
         },
       })
     await takePoint({ ...driver, backup: capture }, repository, nextRequest())
-    expect(await locks).toEqual([{ holders: 1, indexes: 0 }])
+    expect(await locks).toEqual([{ holders, indexes: 0, modes: ['AccessShareLock'], twice }])
   })
 })
 

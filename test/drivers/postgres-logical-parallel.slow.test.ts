@@ -130,29 +130,33 @@ describe('a parallel dump', () => {
     expect(await cluster.query('select count(*)::int from credits', 'bank')).toEqual([{ count: 1502 }])
   })
 
-  it('locks all tables in the main process, and only its own tables in an additional process', async () => {
-    const driver = parallelDriver()
-    let locks: Promise<unknown> | undefined
-    const backup: Source['backup'] = (context, request, sink) =>
-      driver.backup(context, request, {
-        ...sink,
-        openChunked(part) {
-          locks ??= cluster.query(
-            `select string_agg(distinct relname || ' ' || mode, ', ') as locks from pg_locks l join pg_class c on c.oid = l.relation
+  it.each([false, true])(
+    'locks all tables in the main process, and only its own in each other session, with skipPages: %s',
+    async (skipPages) => {
+      const driver = parallelDriver({ skipPages })
+      let locks: Promise<unknown> | undefined
+      const backup: Source['backup'] = (context, request, sink) =>
+        driver.backup(context, request, {
+          ...sink,
+          openChunked(part) {
+            locks ??= cluster.query(
+              `select string_agg(distinct relname || ' ' || mode, ', ') as locks from pg_locks l join pg_class c on c.oid = l.relation
              where c.relnamespace = 'public'::regnamespace group by pid order by count(*) desc`,
-            'bank',
-          )
-          const writer = sink.openChunked(part)
-          const drain = writer.drain.bind(writer)
-          return Object.assign(writer, { drain: async () => locks?.then(drain) })
-        },
-      })
-    await takePoint({ ...driver, backup }, repository, nextRequest())
-    expect(await locks).toEqual([
-      { locks: 'credits AccessShareLock, debits AccessShareLock, notes AccessShareLock' },
-      { locks: 'credits AccessShareLock' },
-    ])
-  })
+              'bank',
+            )
+            const writer = sink.openChunked(part)
+            const drain = writer.drain.bind(writer)
+            return Object.assign(writer, { drain: async () => locks?.then(drain) })
+          },
+        })
+      await takePoint({ ...driver, backup }, repository, nextRequest())
+      expect(await locks).toEqual([
+        { locks: 'credits AccessShareLock, debits AccessShareLock, notes AccessShareLock' },
+        ...(skipPages ? [{ locks: 'credits AccessShareLock, debits AccessShareLock' }] : []),
+        { locks: 'credits AccessShareLock' },
+      ])
+    },
+  )
 
   it('fails and leaves no session if an additional process is killed midway', async () => {
     const binDir = await programsFor({ additional: `${POSTGRES_BIN}/pg_dump "$@" | head -c 1000000; kill -KILL $$` })

@@ -155,6 +155,19 @@ it('reads everything in a database that was copied from its template again', asy
   expect((await backUpAndCompare(cluster, 'copy', { base })).differences).toEqual([])
 })
 
+it('says why it reads a table whose name pg_dump cannot match exactly', async () => {
+  await cluster.query(`create database latin template template0 encoding 'LATIN1' locale 'C'`)
+  await cluster.query(`${SCHEMA}; alter table other rename to "größe"`, 'latin')
+  const { manifest: base } = await backUpAndCompare(cluster, 'latin')
+  await cluster.query(`update t set note = 'é' where id = 9`, 'latin')
+  const { differences, pages } = await backUpAndCompare(cluster, 'latin', { base })
+  expect({ differences, ...pages }).toMatchObject({
+    differences: [],
+    readPages: 2,
+    readWhole: { 'public."größe"': expect.stringContaining('not ASCII') },
+  })
+})
+
 it('reads everything in a second attempt', async () => {
   const { database, base } = await startCase()
   const { pages } = await backUpAndCompare(cluster, database, { base, attempt: 2 })

@@ -34,6 +34,7 @@ const observe = (state: State): Observations => ({ ...emptyObservations(), at: A
 /** The reason, the observations, the health of the installation, the health of the source, and the exit code. */
 const CASES: [HealthReason['code'] | 'none', State, Health, Health | undefined, number][] = [
   ['none', {}, 'recoverable', 'recoverable', 0],
+  ['pagesViolated', source({ pageViolation: { base: 'p1', foundBy: 'p3', tables: ['public.t'] } }), 'failing', 'failing', 3],
   ['sourceShrank', source({ shrink: SHRINK }), 'failing', 'failing', 3],
   ['backupFailed', source({ failedBackup: 'backup/orders/1' }), 'failing', 'failing', 3],
   ['verificationFailed', source({ failed: ['p2'] }), 'failing', 'failing', 3],

@@ -28,6 +28,8 @@ export interface PagedTable {
 export interface PageSession {
   client: Client
   horizon: string
+  /** The conditions that all tables have in common. */
+  shared: IndexedTable['conditions']
   tables: PagedTable[]
   /** The reason why a large table is read whole, by its name. */
   readWhole: Map<string, string>
@@ -127,9 +129,7 @@ export async function openPageSession(
   const { config, info } = job
   const minBytes = getSplitSizes(config).own
   const isPlain = (table: SourceRelation) => table.kind === 'r' && table.extension === null && !(info.replica && table.isUnlogged)
-  const byOid = new Map(
-    relations.filter((table) => isPlain(table) && isSelected(table) && hasExactPattern(table)).map((table) => [table.oid, table]),
-  )
+  const byOid = new Map(relations.filter((table) => isPlain(table) && isSelected(table)).map((table) => [table.oid, table]))
   const sizes = await listRelations(monitor, {}, [...byOid.keys()])
   const large = sizes.flatMap(({ oid, bytes }) => (bytes >= minBytes && byOid.get(oid)) || [])
   if (large.length === 0) return undefined
@@ -154,7 +154,7 @@ export async function openPageSession(
     large.map(({ oid }) => oid),
     PLAIN_EXTENSIONS,
   )
-  const session: PageSession = { client, horizon, tables: [], readWhole: new Map() }
+  const session: PageSession = { client, horizon, shared, tables: [], readWhole: new Map() }
   for (const { oid, file, pages, definition, types, obstacle } of rows) {
     const relation = byOid.get(oid) as SourceRelation
     const own = {
@@ -163,7 +163,8 @@ export async function openPageSession(
       'one of its types has changed': digest(types),
     }
     const extension = UNSAFE_EXTENSIONS.find((name) => name in info.extensions)
-    const reason = obstacle ?? (extension && `the database uses the extension ${extension}`)
+    const naming = hasExactPattern(relation) ? undefined : 'its name is not ASCII, and the database is not UTF8'
+    const reason = obstacle ?? naming ?? (extension && `the database uses the extension ${extension}`)
     if (reason) session.readWhole.set(relation.name, reason)
     else session.tables.push({ relation, pages, conditions: { ...shared, ...own } })
   }
@@ -174,10 +175,16 @@ export async function openPageSession(
 const MAX_TRANSACTIONS = 1_000_000_000n
 
 /** Returns the entry of a table in an earlier index, or the reason why the rule does not hold for it. */
-export function matchIndex(index: PageIndex, { horizon }: PageSession, { relation, conditions }: PagedTable): IndexedTable | string {
+export function matchIndex(
+  index: PageIndex,
+  { horizon, shared }: PageSession,
+  { relation, conditions }: PagedTable,
+): IndexedTable | string {
   const indexed = index.tables.find(({ oid }) => oid === relation.oid)
-  if (!indexed) return 'the full backup has no page index for it'
-  const changed = Object.keys(conditions).find((reason) => conditions[reason] !== indexed.conditions[reason])
+  const findChange = (now: PagedTable['conditions'], before = now) => Object.keys(now).find((reason) => now[reason] !== before[reason])
+  if (!indexed && index.candidates.includes(relation.oid)) return 'the full backup could not map its rows to pages'
+  if (!indexed) return findChange(shared, index.tables[0]?.conditions) ?? 'the full backup has no page index for it'
+  const changed = findChange(conditions, indexed.conditions)
   const distance = BigInt(horizon) - BigInt(index.horizon)
   return changed ?? (distance > MAX_TRANSACTIONS ? 'the full backup is a billion transactions old' : indexed)
 }
