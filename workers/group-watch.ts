@@ -1,21 +1,16 @@
 /** The background tasks of a worker for failover groups: keeping `watchGroups` running, and completing the fences of its own hosts. */
-import { setTimeout as delay } from 'node:timers/promises'
 import { type Client, WorkflowExecutionAlreadyStartedError } from '@temporalio/client'
 import { getOtherSiteName, resolveSite } from '../activities/failover/resolve-site.ts'
 import type { Config, FailoverGroupConfig } from '../src/config/schema.ts'
 import { type CompletedFence, WATCH_GROUPS } from '../src/contract/group-watch.ts'
 import { CONTROL_QUEUE } from '../src/contract/queues-and-roles.ts'
-import { messageOf } from '../src/core/errors.ts'
 import { completePendingFence } from '../src/failover/watch/complete-fence.ts'
 import { PROBE_INTERVAL_MS, probeSite } from '../src/failover/watch/probe.ts'
 import { logger } from '../src/observability/logger.ts'
-import { until } from '../src/process/wait.ts'
-import { connectClient } from '../src/temporal/connection.ts'
 import { isRecentObservation, readGroupObservations } from '../src/temporal/group-watch.ts'
+import { RESTART_INTERVAL_MS, repeat, withNewClient } from './background-tasks.ts'
 
 const log = logger('groups')
-/** How often a control worker checks that `watchGroups` was not terminated. */
-const RESTART_INTERVAL_MS = 30_000
 
 /**
  * Starts the tasks. They do not use the worker's connection, because a host must fence its server even if Temporal is unreachable, and
@@ -39,19 +34,6 @@ export function startGroupWatch(config: Config, roles: { control: boolean; hosts
   return async () => {
     stopping.abort()
     await Promise.all(tasks)
-  }
-}
-
-/** Runs `task` now and then periodically, until `signal` aborts. A failure is logged once, and retried after five seconds. */
-async function repeat(name: string, everyMs: number, signal: AbortSignal, task: () => Promise<unknown>): Promise<void> {
-  let lastError: string | undefined
-  while (!signal.aborted) {
-    const startedAt = performance.now()
-    const error = await task().then(() => undefined, messageOf)
-    if (error !== undefined && error !== lastError) log.warn({ error }, `cannot ${name}`)
-    lastError = error
-    const pauseMs = (error === undefined ? everyMs : PROBE_INTERVAL_MS) - (performance.now() - startedAt)
-    await delay(Math.max(0, pauseMs), undefined, { signal }).catch(() => {})
   }
 }
 
@@ -80,14 +62,4 @@ async function startRecordFence({ workflow }: Client, fence: CompletedFence): Pr
     .catch((error: unknown) => {
       if (!(error instanceof WorkflowExecutionAlreadyStartedError)) throw error
     })
-}
-
-/** Calls Temporal on a new connection. Throws PROCESS_TIMEOUT after five seconds. */
-async function withNewClient<T>({ temporal }: Config, call: (client: Client) => Promise<T>): Promise<T> {
-  const connectAndCall = async () => {
-    const client = await connectClient(temporal)
-    const calling = client.withDeadline(Date.now() + PROBE_INTERVAL_MS, () => call(client))
-    return { result: await calling.finally(() => client.connection.close()) }
-  }
-  return (await until(connectAndCall, { timeoutMs: PROBE_INTERVAL_MS, label: `Temporal at ${temporal.address}` })).result
 }

@@ -18,6 +18,8 @@ import { createFirstBackupQueue } from '../src/temporal/first-backups.ts'
 import { readNotices, writeNotice } from '../src/temporal/notices.ts'
 import { toFailure } from '../src/temporal/runs/convert-failure.ts'
 import { planSchedules, reconcileSchedules } from '../src/temporal/schedules.ts'
+import { ignoreOutputErrors, keepLivenessProbe, repeat } from './background-tasks.ts'
+import { createSelfCheck, SELF_CHECK_INTERVAL_MS } from './self-check.ts'
 import { openServices } from './services.ts'
 import { installRuntime, parseRoles, type RunningWorker, startWorker, type WorkerRoles } from './worker.ts'
 
@@ -27,13 +29,14 @@ interface Installation {
   temporal: EmbeddedServer
   worker: RunningWorker
   page: RunningWebServer
+  listProblems(): string[]
 }
 
 /**
  * Runs until SIGINT or SIGTERM, and applies each change of the configuration file.
  *
  * @throws BUSY if another `holdfast up` uses the state directory, or a port is in use.
- * @throws TEMPORAL_UNREACHABLE if the Temporal server exits.
+ * @throws TEMPORAL_UNREACHABLE if the Temporal server does not start.
  */
 export async function up(options: UpOptions): Promise<void> {
   const stopping = new AbortController()
@@ -72,19 +75,24 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
       report(`Cannot update the schedules: ${toFailure(error).message}\n  next: holdfast apply`),
     )
   signal.throwIfAborted()
+  ignoreOutputErrors()
   installRuntime()
   const worker = await startWorker(config, listAllRoles(config))
   cleanups.push(worker.stop)
   signal.throwIfAborted()
-  const page = await startWebServer({ ...options.page, ...openPageContext(config, uiUrl) })
+  const getConfig = (): Config => installation.config
+  const selfCheck = createSelfCheck({ getConfig, temporal, stateDir, report })
+  const listProblems = () => selfCheck.problems
+  const page = await startWebServer({ ...options.page, ...openPageContext(config, uiUrl), listProblems })
   cleanups.push(page.stop)
   await lock.announce(page.url)
   signal.throwIfAborted()
-  const installation = { config, temporal, worker, page }
+  const installation = { config, temporal, worker, page, listProblems }
   await (rejection ? recordRejection(installation, options, rejection) : recordAppliedConfig(installation, options, text))
   await options.onReady({ config, pageUrl: page.url, stateFile, uiUrl, sandboxProblem })
 
-  const getConfig = () => installation.config
+  const checking = Promise.all([keepLivenessProbe(config, signal), repeat('check itself', SELF_CHECK_INTERVAL_MS, signal, selfCheck.check)])
+  cleanups.push(async () => void (await checking))
   const hasRecoveryPoint = async (source: string) => (await countRecoveryPoints(getConfig(), source)) > 0
   const queueFirstBackups = createFirstBackupQueue({ client, getConfig, hasRecoveryPoint, report, signal })
   const backUpNewSources = () => options.hasSchedules && queueFirstBackups()
@@ -96,18 +104,18 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
     for await (const _ of changes) if (await reload(installation, options)) backUpNewSources()
   })()
   cleanups.push(() => applying)
-  await Promise.race([stopped, applying, worker.ended, temporal.exited.then((error) => Promise.reject(error))])
+  await Promise.race([stopped, applying, worker.ended, temporal.ended])
 }
 
 /** Applies the configuration file to the running parts, and reports the outcome. Returns false if the old configuration stays. */
 async function reload(installation: Installation, options: UpOptions): Promise<boolean> {
   const { configFile, hasSchedules, report } = options
-  const { temporal, worker, page } = installation
+  const { temporal, worker, page, listProblems } = installation
   try {
     const { config, text } = await loadConfigVersion(configFile)
     requireSameServer(installation.config, config)
     // The web server goes first, because it can refuse a configuration.
-    await page.reload(openPageContext(config, temporal.uiUrl))
+    await page.reload({ ...openPageContext(config, temporal.uiUrl), listProblems })
     await worker.reload(config, listAllRoles(config))
     installation.config = config
     await recordAppliedConfig(installation, options, text)

@@ -2,7 +2,7 @@
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
 import { ApplicationFailure, CancelledFailure } from '@temporalio/common'
 import { CompleteAsyncError, Context } from '@temporalio/activity'
-import { asFailure, HoldfastError, messageOf } from '../../src/core/errors.ts'
+import { asFailure, explainFullDisk, HoldfastError, messageOf } from '../../src/core/errors.ts'
 
 /**
  * Converts an error to an `ApplicationFailure` with the same code, affected object and advice for the operator. An unknown error becomes a
@@ -27,7 +27,7 @@ export class ErrorInterceptor implements ActivityInboundCallsInterceptor {
       // A cancelled driver throws its own kind of error, but Temporal must see a cancellation.
       const { cancellationSignal } = Context.current()
       if (cancellationSignal.aborted && cancellationSignal.reason instanceof CancelledFailure) throw cancellationSignal.reason
-      throw toFailure(error)
+      throw toFailure(error instanceof ApplicationFailure ? error : explainFullDisk(error))
     }
   }
 }

@@ -7,6 +7,7 @@ import { lstat, mkdir, readFile } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { join } from 'node:path'
 import { errors, messageOf } from '../../src/core/errors.ts'
+import { requireResponsive } from '../../src/filesystem/mounts.ts'
 import { logger } from '../../src/observability/logger.ts'
 import { withFolderLock } from '../../src/process/state-lock.ts'
 import { writeDurably } from '../../src/repository/stores/durable-files.ts'
@@ -65,6 +66,7 @@ export async function ensureStateDir(disk: ScratchDisk): Promise<void> {
 async function openScratchDisk(root: string): Promise<ScratchDisk> {
   const disk = { root, stateDir: join(root, WORKER_STATE_DIR), name: '' }
   const file = join(disk.stateDir, 'name')
+  await requireResponsive(root, 'STALLED')
   await ensureStateDir(disk)
   await withFolderLock(disk.stateDir, async () => {
     const stored = (await readFile(file, 'utf8').catch(ifMissing(''))).trim()

@@ -11,6 +11,7 @@ import { hostOfQueue } from '../../src/contract/queues-and-roles.ts'
 import { messageOf } from '../../src/core/errors.ts'
 import { isMarkedDir } from '../../src/drivers/kit/scratch-dir.ts'
 import { removeServerDir } from '../../src/drivers/kit/scratch-server.ts'
+import { requireResponsive } from '../../src/filesystem/mounts.ts'
 import { logger } from '../../src/observability/logger.ts'
 import { writeDurably } from '../../src/repository/stores/durable-files.ts'
 import { ifMissing } from '../../src/repository/stores/missing-files.ts'
@@ -54,6 +55,7 @@ export async function runOnScratchDisk(
   const { source = '', id, instance } = input ?? {}
   const disk = disks.get(source)
   if (!disk || !workflowExecution) return activity()
+  await requireResponsive(disk.root, 'STALLED')
   const backupId = BACKUP_ACTIVITIES.includes(activityType) ? id : undefined
   const committed = activityType === 'commitRestore' ? instance : undefined
   const entry = { temporal: identifyTemporal(services), ...workflowExecution, source, backupId, committed }

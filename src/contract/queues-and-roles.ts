@@ -69,3 +69,6 @@ export type OperationKind = keyof typeof PRIORITY
 /** Roles for the web UI, the API and agents. Each role includes the permissions of the roles before it. */
 export const ROLES = ['viewer', 'operator', 'approver', 'admin'] as const
 export type Role = (typeof ROLES)[number]
+
+/** The type and the ID of the workflow whose timers show that Temporal runs workflows. */
+export const LIVENESS_PROBE = 'livenessProbe'

@@ -232,6 +232,15 @@ export function ignoreErrno(...codes: string[]): (error: unknown) => undefined {
   }
 }
 
+/** Converts the error of a system call, a program or a database to SPACE_SHORT if a disk was full. Returns any other error unchanged. */
+export function explainFullDisk(error: unknown): unknown {
+  if (error instanceof HoldfastError && error.code !== 'PROCESS_FAILED') return error
+  const isFull = /no space left on device|disk quota exceeded|database or disk is full/i.test(messageOf(error))
+  return isFull || hasErrnoCode(error, 'ENOSPC', 'EDQUOT')
+    ? errors.spaceShort(`A disk is full: ${messageOf(error)}`, { cause: error })
+    : error
+}
+
 /** Returns the message of an `Error`, or any other thrown value as a string. */
 export function messageOf(error: unknown): string {
   return error instanceof Error ? error.message : String(error)

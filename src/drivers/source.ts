@@ -7,6 +7,7 @@ import { dirname } from 'node:path'
 import { amendError, errors, hasErrorCode, HoldfastError, messageOf } from '../core/errors.ts'
 import { createSilentContext, type DriverContext } from '../core/progress.ts'
 import type { Manifest } from '../core/records.ts'
+import { requireResponsive } from '../filesystem/mounts.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { ConfirmedJob, Driver, InPlace, LiveTarget, RestoreOption } from './driver.ts'
@@ -46,7 +47,7 @@ export interface NewInstanceRequest {
 
 /** Binds a driver to a source. No connection is opened until a method of the result is called. */
 export function openSource<C extends { driver: string }>(driver: Driver<C>, source: SourceContext<C>) {
-  const runJob = createJobRunner(source)
+  const [runJob, runLiveJob] = [createJobRunner(source), createJobRunner(source, { usesLiveData: true })]
   const bindJobs = <T extends object>(capability: T | undefined) =>
     bind<T, DriverContext>(capability, (method, context: DriverContext, ...rest) => runJob(context, (job) => method(job, ...rest)))
   const destroy = async ({ dir }: { dir: string }) => {
@@ -66,10 +67,10 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
     isIntoName: driver.isIntoName,
     /** Throws INPUT_INVALID unless a restore to a new instance supports the options. */
     requireOptions,
-    preflight: (context: DriverContext) => runJob(context, driver.preflight),
+    preflight: (context: DriverContext) => runLiveJob(context, driver.preflight),
     mark: async (context: DriverContext, label: string) => runJob(context, async (job) => driver.mark?.(job, label)),
     backup: (context: DriverContext, request: BackupRequest, sink: ArtifactSink) =>
-      runJob(context, (job) => driver.backup({ ...job, request, sink })),
+      runLiveJob(context, (job) => driver.backup({ ...job, request, sink })),
     /** Removes the leftovers of an earlier attempt, and restores to a new instance. A failed restore leaves nothing behind. */
     async restore(context: DriverContext, manifest: Manifest, artifacts: ArtifactSource, request: NewInstanceRequest) {
       const { dir, options = {}, to, promote, depth } = request
@@ -106,7 +107,7 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
 }
 
 function openInPlace<C extends { driver: string }>(source: SourceContext<C>, driver: Driver<C>, inPlace: InPlace<C, unknown>) {
-  const runJob = createJobRunner(source)
+  const runJob = createJobRunner(source, { usesLiveData: true })
   const runStep = <T>(
     { context, options = {}, artifacts, ...rest }: InPlaceRequest,
     confirm: string,
@@ -179,10 +180,16 @@ function openInPlace<C extends { driver: string }>(source: SourceContext<C>, dri
   }
 }
 
-/** Returns a function that builds a job for the source and runs an operation with that job. Any error after an abort becomes CANCELLED. */
-function createJobRunner<C>(source: SourceContext<C>) {
+/**
+ * Returns a function that builds a job for the source and runs an operation with that job. Any error after an abort becomes CANCELLED.
+ *
+ * @param usesLiveData - If true, the operation fails with SOURCE_UNREACHABLE if the source's local path does not answer.
+ */
+function createJobRunner<C>(source: SourceContext<C>, { usesLiveData = false } = {}) {
+  const { root, path = root } = source.config as { root?: string; path?: string }
   return async <T>({ signal, onProgress, requireCurrent }: DriverContext, operation: (job: Job<C>) => Promise<T>): Promise<T> => {
     try {
+      if (usesLiveData && path) await requireResponsive(path, 'SOURCE_UNREACHABLE')
       return await operation({ ...source, signal, onProgress, requireCurrent })
     } catch (error) {
       if (!signal.aborted || hasErrorCode(error, 'CANCELLED')) throw error

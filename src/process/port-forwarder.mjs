@@ -8,6 +8,7 @@ import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { rmSync } from 'node:fs'
 import { connect, createServer } from 'node:net'
+import { constants } from 'node:os'
 
 const [side, routes, program, ...args] = process.argv.slice(2)
 const { isFromOwner } = side === 'host' ? await import('./socket-owner.mjs') : {}
@@ -24,7 +25,7 @@ for (const [from, to] of JSON.parse(routes)) {
   await once(server.listen({ ...from, writableAll: true }), 'listening').catch(exitWithError)
 }
 const child = spawn(program, args, { stdio: 'inherit' })
-child.on('error', exitWithError).on('exit', (code) => process.exit(code ?? 1))
+child.on('error', exitWithError).on('exit', (code, signal) => process.exit(code ?? 128 + constants.signals[signal]))
 for (const signal of ['SIGINT', 'SIGTERM']) process.on(signal, () => child.kill(signal))
 
 function exitWithError(error) {

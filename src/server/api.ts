@@ -40,6 +40,8 @@ export interface WebContext {
   services: OpenedServices
   /** Returns the shared Temporal client. Throws TEMPORAL_UNREACHABLE if the connection fails. */
   client(): Promise<Client>
+  /** Returns the problems of the process that make the health route fail. They are shown without a sign-in. */
+  listProblems?(): string[]
 }
 
 /** Registers all API routes, the OpenAPI document and the interactive documentation at /api/docs. */

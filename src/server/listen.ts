@@ -21,7 +21,7 @@ const LOOPBACK = '127.0.0.1'
 const KEEP_ALIVE_MS = 72_000
 
 /** The parts of the web server that a reload replaces. */
-export interface WebSettings extends Pick<WebContext, 'services' | 'config'> {
+export interface WebSettings extends Pick<WebContext, 'services' | 'config' | 'listProblems'> {
   /** Called when no request uses `services` any more. */
   onClose?(): Promise<void>
 }
@@ -108,7 +108,7 @@ function formatUrl({ address, family, port }: AddressInfo, scheme: string): stri
 }
 
 /** Creates the routes for one version of the configuration. `close` waits for the requests in progress. */
-async function createRequestHandler({ services, config, onClose }: WebSettings, host: string, hasTls: boolean) {
+async function createRequestHandler({ services, config, listProblems, onClose }: WebSettings, host: string, hasTls: boolean) {
   const { proxy, oidc, tokensFile } = config.access
   const canAct = proxy !== undefined || oidc !== undefined || (await readTokens(tokensFile)).length > 0
   const isBehindProxy = proxy !== undefined || oidc?.redirectUrl.startsWith('https:') === true
@@ -117,7 +117,7 @@ async function createRequestHandler({ services, config, onClose }: WebSettings, 
   const state = createOverviewCache(createOverviewCollector({ config, services, client: client.connected }))
   // Warm the cache, so that the first visitor does not wait.
   state.read().catch(() => {})
-  const routes = await createWebServer({ state, config, services, client: client.connected })
+  const routes = await createWebServer({ state, config, services, listProblems, client: client.connected })
   await routes.ready()
   const responses = new Set<ServerResponse>()
   return {

@@ -46,7 +46,10 @@ export async function createWebServer(context: WebContext): Promise<FastifyInsta
     const { contentType, text } = await renderMetrics(await context.state.read())
     return reply.type(contentType).send(text)
   })
-  server.get('/healthz', { config: { open: true } }, async () => ({ ok: true }))
+  server.get('/healthz', { config: { open: true } }, async (_, reply) => {
+    const problems = context.listProblems?.() ?? []
+    return problems.length === 0 ? { ok: true } : reply.code(503).send({ ok: false, problems })
+  })
   return server
 }
 

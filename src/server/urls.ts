@@ -21,8 +21,9 @@ export const runApiPath = (run: string): string => `/api/v1${runPagePath(run)}`
 export const DEFAULT_WEB_PORT = 8600
 
 /** The filter that hides Holdfast's internal runs in the Temporal UI: the locks, the check for incidents and the probes. */
-const OPERATOR_RUNS_FILTER =
-  '`WorkflowType`!="resourceLock" AND `WorkflowType`!="notify" AND `WorkflowType`!="watchGroups" AND `WorkflowType`!="expectedRecords"'
+const OPERATOR_RUNS_FILTER = ['resourceLock', 'notify', 'watchGroups', 'expectedRecords', 'livenessProbe']
+  .map((type) => `\`WorkflowType\`!="${type}"`)
+  .join(' AND ')
 
 /** Returns the URL of a run in the Temporal UI at `ui`. Without `run`, returns the URL of the list of runs, without internal runs. */
 export function temporalUiUrl(ui: string, namespace: string, run?: string): string {

@@ -8,6 +8,7 @@ import { hasErrorCode, messageOf } from '../core/errors.ts'
 import { newestFirst } from '../core/select-point.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 import { readCertificateExpiries } from './certificates.ts'
+import { inspectDisks } from './disks.ts'
 import { createDrillInspector } from './drills.ts'
 import { SWITCH_WORKFLOWS } from './failover-groups.ts'
 import { assessHealth, type Overview } from './health.ts'
@@ -126,6 +127,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       groups: temporalState.groups.map((group) => addSiteLoss(config, group, sources)),
       drills: await inspectDrills(now, { runs, firstStarts: firstDrillStarts }),
       certificates,
+      disks: client && (await inspectDisks(config)).filter(({ state }) => state !== 'ok'),
       problems: listing.problems,
       isRepositoryOnly: client ? undefined : true,
     })

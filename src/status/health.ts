@@ -6,6 +6,7 @@
  */
 import { formatUndeleteCommand, listMissingKeys } from '../contract/expected-records.ts'
 import type { IncidentKind } from '../contract/notify.ts'
+import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import { formatDuration, formatTimeSpan, parseDurationSeconds, plural } from '../core/format.ts'
 import { describeViolation } from '../core/page-report.ts'
 import { quoteShellArg } from '../core/shell.ts'
@@ -13,6 +14,7 @@ import { acceptShrinkCommand, describeShrink } from '../core/shrink.ts'
 import { describeSites } from '../failover/watch/observe.ts'
 import { runName } from '../temporal/runs/format.ts'
 import { SCHEDULE_PREFIX } from '../temporal/schedules.ts'
+import { formatDiskProblem } from './disks.ts'
 import { hasObservedProblem, isGroupReady } from './failover-groups.ts'
 import type { Observations, Remedy, SourceFacts } from './overview.ts'
 import { failedRuns, getRunSeriesKey, isManualRun, listUnprotectedSources } from './failed-runs.ts'
@@ -68,6 +70,8 @@ export const REASONS = {
   recordsUntrusted: { health: 'degraded', kind: 'records', topic: 'records' },
   keyCheckFailed: { health: 'failing', kind: 'failing', topic: 'keys' },
   temporalUnreachable: { health: 'unknown', kind: 'schedule', topic: 'temporal' },
+  temporalStalled: { health: 'failing', kind: 'schedule', topic: 'temporal' },
+  diskLow: { health: 'degraded', kind: 'repository', topic: 'disk' },
   temporalNotChecked: { health: 'unknown', kind: 'schedule', topic: 'temporal' },
   workerMissing: { health: 'degraded', kind: 'schedule', topic: 'worker' },
   scheduleMissing: { health: 'degraded', kind: 'schedule', topic: 'schedules' },
@@ -364,13 +368,18 @@ function* repositoryReasons({ sources, unreachable, mismatched = [], repositorie
 }
 
 function* temporalReasons(observed: Observations, all: readonly string[]): Generator<ScopedReason> {
-  const { temporal: detail, isRepositoryOnly, queues, keys } = observed
+  const { temporal: detail, isRepositoryOnly, queues, keys, stalledSince } = observed
   const unknown = 'so failed backups, schedules and workers are unknown'
   if (isRepositoryOnly)
     yield { code: 'temporalNotChecked', text: `Only the repositories were read, ${unknown}`, command: 'holdfast status', affects: all }
   if (detail !== undefined) {
     const text = `Temporal cannot be reached, ${unknown}`
     yield { code: 'temporalUnreachable', text, detail, command: 'holdfast doctor --only temporal', affects: all }
+  }
+  if (stalledSince && queues.some(({ queue, workers }) => queue === CONTROL_QUEUE && workers > 0)) {
+    const text = 'Temporal answers, but runs no workflows'
+    const detail = `Its last progress was at ${stalledSince}. Check its log, its disk and its clock`
+    yield { code: 'temporalStalled', text, detail, command: 'holdfast doctor --only temporal', affects: all }
   }
   for (const { queue, roles, sources } of queues.filter(({ workers }) => workers === 0)) {
     const text = `No worker is running for the task queue ${queue}`
@@ -389,7 +398,11 @@ function* temporalReasons(observed: Observations, all: readonly string[]): Gener
   }
 }
 
-function* noticeReasons({ notices: { stateLost, configRejected } = {} }: Observations): Generator<ScopedReason> {
+function* noticeReasons({ notices: { stateLost, configRejected, stateDiskLow } = {}, disks = [] }: Observations): Generator<ScopedReason> {
+  const stateDisk = stateDiskLow ? [{ use: 'the state folder', path: 'state', state: 'low', detail: stateDiskLow } as const] : []
+  const command = 'holdfast doctor --only disks'
+  for (const disk of [...stateDisk, ...disks])
+    yield { code: 'diskLow', subject: disk.path, text: formatDiskProblem(disk), detail: disk.detail, command, affects: [] }
   if (stateLost) {
     const text = 'Temporal lost its state, including any pauses of backups and their retention'
     yield { code: 'stateLost', text, detail: stateLost, command: 'holdfast apply', affects: [] }

@@ -6,6 +6,7 @@ import { isFutureDated } from '../core/select-point.ts'
 import type { PointSummary } from '../core/records.ts'
 import type { RepositoryUsage } from '../core/quota.ts'
 import type { CertificateExpiry } from './certificates.ts'
+import type { DiskStatus } from './disks.ts'
 import type { DrillStatus } from './drills.ts'
 import type { GroupOverview, WaitingRun } from './failover-groups.ts'
 import type { KeyCheckStatus } from './key-check.ts'
@@ -95,6 +96,10 @@ export interface Observations {
   keys?: KeyCheckStatus
   /** The problems that `holdfast up` has recorded. Absent if Temporal was not read. */
   notices?: Notices
+  /** The ISO time since which Temporal has run nothing, although it answers. */
+  stalledSince?: string
+  /** The local folders whose disks are nearly full or unusable. */
+  disks?: DiskStatus[]
   certificates: CertificateExpiry[]
   /** The repository records that are damaged or have an invalid signature. */
   problems: { key: string; code?: string; message: string }[]

@@ -18,6 +18,7 @@ import { findLastKeyCheck } from './key-check.ts'
 import type { Observations } from './overview.ts'
 import { createKeyedCache } from './cache.ts'
 import { readGroupObservations } from '../temporal/group-watch.ts'
+import { findStall } from '../temporal/liveness.ts'
 import { readNotices } from '../temporal/notices.ts'
 import { planSchedules } from '../temporal/schedules.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
@@ -57,7 +58,10 @@ const MAX_FAILURES = 50
 type Readiness = WorkflowResult<'evaluateReadiness'>
 
 interface TemporalState
-  extends Pick<Observations, 'runs' | 'failures' | 'groups' | 'waiting' | 'schedules' | 'queues' | 'keys' | 'notices' | 'temporal'> {
+  extends Pick<
+    Observations,
+    'runs' | 'failures' | 'groups' | 'waiting' | 'schedules' | 'queues' | 'keys' | 'notices' | 'stalledSince' | 'temporal'
+  > {
   /** The time of the next backup, by source. */
   next: Map<string, string>
   /** The earliest start that the schedule of each drill remembers, by the name of the drill. */
@@ -96,11 +100,12 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
     const ended = await listRuns(client, `${FAILED_RUNS_QUERY} AND StartTime > '${new Date(now - WEEK_MS).toISOString()}'`, MAX_FAILURES)
     const failures = ended.filter(({ outcome }) => outcome !== 'cancelled' && outcome !== 'skipped')
     const summaries = await Array.fromAsync(client.schedule.list())
-    const [schedules, queues, keys, notices] = await Promise.all([
+    const [schedules, queues, keys, notices, stalledSince] = await Promise.all([
       inspectSchedules(client, config, summaries, now),
       inspectQueues(client, config, now),
       findLastKeyCheck(client),
       readNotices(client),
+      findStall(client),
     ])
     const [checkedGroups, waiting] = await Promise.all([
       Promise.all(Object.keys(config.failoverGroups).map((group) => inspectGroup(client, group, runs))),
@@ -109,7 +114,19 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
     const observations = checkedGroups.length > 0 ? await readGroupObservations(client) : {}
     const groups = checkedGroups.map((group) => addObservation(group, observations[group.group], Date.now()))
     const firstDrillStarts = findFirstDrillStarts(config, summaries)
-    return { runs, failures, next: nextBackups(summaries), firstDrillStarts, schedules, queues, keys, notices, groups, waiting }
+    return {
+      runs,
+      failures,
+      next: nextBackups(summaries),
+      firstDrillStarts,
+      schedules,
+      queues,
+      keys,
+      notices,
+      stalledSince,
+      groups,
+      waiting,
+    }
   }
 
   return async (now) => {

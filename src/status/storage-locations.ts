@@ -1,12 +1,11 @@
 /** Describes where repositories are, and finds sources whose backups would be lost together with their data. */
-import { statfs } from 'node:fs/promises'
 import { hostname, networkInterfaces } from 'node:os'
-import { setTimeout as delay } from 'node:timers/promises'
 import { listSourceRepositories } from '../config/lookup.ts'
 import type { Config, RepositoryConfig, SourceConfig } from '../config/schema.ts'
 import { isObjectStorage } from '../config/schema/repositories.ts'
 import { resolveSecret } from '../config/secrets.ts'
 import { usesPgbackrest } from '../drivers/postgres-physical/config.ts'
+import { inspectFileSystem } from '../filesystem/mounts.ts'
 import { resolveParameters } from '../postgres/connection-parameters.ts'
 import { parseConnection } from '../postgres/conninfo.ts'
 
@@ -36,16 +35,10 @@ export async function findSourcesWithoutRemoteCopy({ sources, repositories }: Co
   return found.flat()
 }
 
-/** The `statfs` types of NFS, SMB, CIFS, SMB2, Ceph, Lustre and FUSE, as listed in statfs(2) and linux/magic.h. */
-const NETWORK_FILE_SYSTEMS = [0x6969, 0x517b, 0xff534d42, 0xfe534d42, 0xc36400, 0xbd00bd0, 0x65735546]
-/** A mount that takes longer to answer is assumed to be a network file system that hangs. */
-const MOUNT_TIMEOUT_MS = 5_000
-
 async function isLocalRepository(repository: RepositoryConfig): Promise<boolean> {
   if (repository.type === 'ssh') return isThisMachine(repository.host)
   if (isObjectStorage(repository)) return repository.endpoint !== undefined && isThisMachine(new URL(repository.endpoint).hostname)
-  const mount = await Promise.race([statfs(repository.path), delay(MOUNT_TIMEOUT_MS, undefined, { ref: false })])
-  return mount !== undefined && !NETWORK_FILE_SYSTEMS.includes(mount.type)
+  return (await inspectFileSystem(repository.path)) === 'local'
 }
 
 /** Returns true if the data of a source is on this machine, judging by its address. Throws if a secret cannot be resolved. */

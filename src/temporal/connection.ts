@@ -18,8 +18,11 @@ import { findListenerUid } from '../process/socket-owner.mjs'
 const CANCELLED = 1
 const NOT_FOUND = 5
 
-/** By default, gRPC shares sockets within a process, so a new connection would wait for the backoff of an attempt from during a partition. */
-const OWN_SOCKET = { 'grpc.use_local_subchannel_pool': 1 }
+/**
+ * By default, gRPC shares sockets within a process, so a new connection would wait for the backoff of an attempt from during a partition.
+ * That backoff would grow to two minutes.
+ */
+const CHANNEL_OPTIONS = { 'grpc.use_local_subchannel_pool': 1, 'grpc.max_reconnect_backoff_ms': 5_000 }
 
 const CONNECT_TIMEOUT_MS = 10_000
 
@@ -48,7 +51,7 @@ export async function openConnection(options: ConnectionOptions): Promise<Connec
   const connection = Connection.lazy({
     ...options,
     connectTimeout: CONNECT_TIMEOUT_MS,
-    channelArgs: OWN_SOCKET,
+    channelArgs: CHANNEL_OPTIONS,
     interceptors: [retryUntilClosed],
   })
   // After a failure, `Connection.connect` would leave a channel that reconnects forever.

@@ -2,11 +2,15 @@
  * Runs the Temporal server of `holdfast up`: a child process with its state in a SQLite file. The server has no authentication, so it runs in
  * a sandbox, whose ports only this user and root can reach.
  */
+import { once } from 'node:events'
 import { mkdir, readFile, rm, writeFile } from 'node:fs/promises'
+import { createServer } from 'node:net'
 import { join } from 'node:path'
+import { setTimeout as delay } from 'node:timers/promises'
 import type { Client } from '@temporalio/client'
-import { errors, type HoldfastError } from '../core/errors.ts'
+import { errors, type HoldfastError, hasErrorCode, messageOf } from '../core/errors.ts'
 import { quoteShellArg } from '../core/shell.ts'
+import { requireFreeSpace } from '../drivers/kit/free-space.ts'
 import { markerEnv, stopMarked } from '../process/find-processes.ts'
 import { run, startDaemon } from '../process/run.ts'
 import { findSandboxProblem, type SandboxProblem, sandboxed } from '../process/sandbox.ts'
@@ -20,6 +24,7 @@ import { registerSearchAttributes } from './search-attributes.ts'
 const LOOPBACK = '127.0.0.1'
 const STARTUP_TIMEOUT_MS = 120_000
 const SHUTDOWN_TIMEOUT_MS = 10_000
+const RESTART_PAUSE_MS = 10_000
 const DAY_SECONDS = 86_400
 /** How long finished runs are kept. The status must still show the failure of a weekly verification. */
 const RETENTION_DAYS = 14
@@ -49,14 +54,19 @@ export interface EmbeddedServer {
   uiUrl?: string
   /** Set if the server runs without a sandbox, so that every local user can connect. */
   sandboxProblem?: SandboxProblem
-  /** Resolves with an error to report when the server has exited. */
-  exited: Promise<HoldfastError>
+  /** Resolves once the server was stopped. Rejects with BUSY if another program took the port while the server was down. */
+  ended: Promise<void>
+  /** Returns why the server is down, or why it was restarted since the last call. */
+  takeFailure(): string | undefined
+  /** Stops a server that hangs, so that it is started again. */
+  restart(): void
   /** Closes the client and stops the server. */
   stop(): Promise<void>
 }
 
 /**
- * Starts the server, and waits until its namespace is ready for Holdfast's workflows. The kernel stops the server if this process dies.
+ * Starts the server, waits until its namespace is ready for Holdfast's workflows, and starts it again whenever it exits. The kernel stops
+ * the server if this process dies.
  *
  * @throws CONFIG_INVALID if the address is not 127.0.0.1.
  * @throws BUSY if a port is in use.
@@ -64,12 +74,76 @@ export interface EmbeddedServer {
  * @throws TEMPORAL_UNREACHABLE if the server exits during start-up.
  */
 export async function startEmbeddedServer(options: EmbeddedServerOptions): Promise<EmbeddedServer> {
+  const stopping = new AbortController()
+  const signal = AbortSignal.any([options.signal, stopping.signal])
+  const stopped = once(stopping.signal, 'abort')
+  await rm(getLogFile(options), { force: true })
+  let server = await startServer(options)
+  const { client, stateFile, uiUrl, sandboxProblem } = server
+  let failure: string | undefined
+  let isDown = false
+  let restarting: Promise<void> | undefined
+  const supervise = async () => {
+    for (;;) {
+      const exit = await Promise.race([server.exited, stopped])
+      if (signal.aborted) return
+      failure ??= messageOf(exit)
+      isDown = true
+      while (isDown && !signal.aborted)
+        try {
+          await Promise.all([restarting, server.stop()])
+          server = await startServer({ ...options, signal })
+          await server.client.connection.close()
+          isDown = false
+        } catch (error) {
+          if (hasErrorCode(error, 'BUSY')) throw error
+          failure = messageOf(error)
+          await holdPort(parseLoopbackPort(options.address), signal)
+        }
+    }
+  }
+  const ended = supervise()
+  // The caller may not be waiting yet.
+  ended.catch(() => {})
+  return {
+    ...{ client, stateFile, uiUrl, sandboxProblem, ended },
+    takeFailure() {
+      const last = failure
+      if (!isDown) failure = undefined
+      return last
+    },
+    restart() {
+      if (isDown) return
+      failure ??= 'The Temporal server made no progress'
+      restarting = server.stop().catch(() => {})
+    },
+    async stop() {
+      stopping.abort()
+      await Promise.allSettled([ended, client.connection.close()])
+      await server.stop()
+    },
+  }
+}
+
+/** Waits before the next start. Meanwhile, no other user can take the port and send tasks to the worker. */
+async function holdPort(port: number, signal: AbortSignal): Promise<void> {
+  const placeholder = createServer((socket) => socket.destroy()).listen(port, LOOPBACK)
+  // The next start reports a port that is in use.
+  await once(placeholder, 'listening')
+    .then(() => delay(RESTART_PAUSE_MS, undefined, { signal }))
+    .catch(() => {})
+  placeholder.close()
+}
+
+const getLogFile = ({ stateDir }: EmbeddedServerOptions): string => join(stateDir, 'temporal.log')
+
+async function startServer(options: EmbeddedServerOptions) {
   const { address, namespace, stateDir, uiPort, signal } = options
   const port = parseLoopbackPort(address)
   const program = await ensureTemporal({ signal })
   // The server gets a folder of its own, because the state directory may also have the configuration and the keys.
   const dir = join(stateDir, 'temporal')
-  const [stateFile, logFile] = [join(dir, 'temporal.db'), join(stateDir, 'temporal.log')]
+  const [stateFile, logFile] = [join(dir, 'temporal.db'), getLogFile(options)]
   // The server of a killed `holdfast up` may still be shutting down.
   await stopMarked(stateFile)
   await requireFreePort(port, 'if it is a Temporal server, use holdfast worker; otherwise change temporal.address in holdfast.yaml')
@@ -82,7 +156,6 @@ export async function startEmbeddedServer(options: EmbeddedServerOptions): Promi
     ...(uiPort ? ['--ui-port', String(uiPort)] : ['--headless']),
     ...Object.entries(DYNAMIC_CONFIG).flatMap(([name, value]) => ['--dynamic-config-value', `${name}=${value}`]),
   ]
-  await rm(logFile, { force: true })
   const sandboxProblem = await findSandboxProblem()
   // Only the server is marked. A signal to the sandbox's own processes would kill the server before it has shut down.
   const variables = Object.entries({ GOGC, ...markerEnv(stateFile) }).map((entry) => entry.join('='))
@@ -90,12 +163,12 @@ export async function startEmbeddedServer(options: EmbeddedServerOptions): Promi
   const sandbox = { dir, listens, readable: [program], keepsRoot: true }
   const daemon = await startDaemon(await sandboxed({ program: 'env', args: [...variables, program, ...args] }, sandbox), { logFile })
   const stop = () => stopMarked(stateFile, SHUTDOWN_TIMEOUT_MS).finally(daemon.stop)
-  const exited = daemon.exited.then(() => serverExitedError(stateFile, logFile))
+  const exited = daemon.exited.then((code) => serverExitedError(code, stateFile, logFile))
   try {
     const client = await connectWhenReady(options, exited)
     await rm(incompleteMarker(stateFile), { force: true })
     const uiUrl = uiPort ? `http://${LOOPBACK}:${uiPort}` : undefined
-    return { client, stateFile, uiUrl, sandboxProblem, exited, stop: () => client.connection.close().finally(stop) }
+    return { client, stateFile, uiUrl, sandboxProblem, exited, stop }
   } catch (error) {
     await stop()
     throw error
@@ -144,6 +217,8 @@ async function checkStateFile(file: string): Promise<void> {
   const { stdout } = await run({ program: process.execPath, args: ['--eval', QUICK_CHECK, file] })
   const verdict = stdout.trim().split('\n').at(-1)
   if (verdict === 'ok') return
+  // SQLite cannot open a sound file on a full disk.
+  await requireFreeSpace(file, 1e6, 'start Temporal')
   throw errors.integrity(`Cannot use Temporal's state file ${file}: ${verdict}`, { object: file, next: describeReset(file) })
 }
 
@@ -159,7 +234,9 @@ async function connectWhenReady({ address, namespace, signal }: EmbeddedServerOp
   const connect = async () => {
     if (failure) throw failure
     // Another user may have taken the port first, and could then send tasks to the worker.
-    if (findListenerUid(port) !== process.getuid?.()) return undefined
+    const owner = findListenerUid(port)
+    if (owner === undefined) return undefined
+    if (owner !== process.getuid?.()) await requireFreePort(port, 'stop that program, and start holdfast up again')
     const client = await connectClient({ address, namespace }).catch(() => undefined)
     if (!client) return undefined
     try {
@@ -186,9 +263,13 @@ async function prepareNamespace(client: Client): Promise<void> {
   await registerSearchAttributes(client)
 }
 
-async function serverExitedError(stateFile: string, logFile: string): Promise<HoldfastError> {
-  const lastLine = (await readFile(logFile, 'utf8').catch(() => '')).trim().split('\n').at(-1)
-  return errors.temporalUnreachable(`The Temporal server exited. The last line of its log is: ${lastLine}`, {
+/** Quotes the log only if it has a fatal error. Its other lines say nothing about the exit. */
+async function serverExitedError(code: number | null, stateFile: string, logFile: string): Promise<HoldfastError> {
+  const log = await readFile(logFile, 'utf8').catch(() => '')
+  const fatal = log.match(/^(Error|panic|fatal error):.*|^.*level=(FATAL|PANIC).*/gim)?.at(-1)
+  // The sandbox reports a signal as an exit code above 128.
+  const ending = code === null || code > 128 ? 'was killed' : `exited with code ${code}${code && fatal ? `: ${fatal}` : ''}`
+  return errors.temporalUnreachable(`The Temporal server ${ending}`, {
     object: logFile,
     next: `read ${logFile}. If it blames the database, ${describeReset(stateFile)}`,
   })

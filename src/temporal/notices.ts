@@ -10,6 +10,8 @@ export interface Notices {
   stateLost?: string
   /** Explains why the configuration file is not in use. */
   configRejected?: string
+  /** Names the state folder if its disk is nearly full. */
+  stateDiskLow?: string
 }
 
 const KEY_PREFIX = 'holdfast.'
@@ -17,7 +19,7 @@ const KEY_PREFIX = 'holdfast.'
 /** Returns the notices of the client's namespace. */
 export async function readNotices({ workflowService, options: { namespace } }: Client): Promise<Notices> {
   const data = (await workflowService.describeNamespace({ namespace })).namespaceInfo?.data
-  return { stateLost: data?.[`${KEY_PREFIX}stateLost`], configRejected: data?.[`${KEY_PREFIX}configRejected`] }
+  return Object.fromEntries(['stateLost', 'configRejected', 'stateDiskLow'].map((name) => [name, data?.[KEY_PREFIX + name]]))
 }
 
 /** Sets one notice. Temporal keeps the other keys of the metadata. */

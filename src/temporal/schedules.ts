@@ -7,6 +7,7 @@ import { listReplicaTargets } from '../config/lookup.ts'
 import type { Config, SourceConfig } from '../config/schema.ts'
 import { type Calendar, parseCalendar, findClockChanges, findMovedRuns, longestInterval } from '../core/schedule-calendar.ts'
 import { shiftCalendar } from '../core/calendar-shift.ts'
+import { errors } from '../core/errors.ts'
 import { parseDurationSeconds } from '../core/format.ts'
 import { kindOfSchedule } from '../core/ids.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
@@ -155,32 +156,60 @@ type ScheduleChanges = Record<'create' | 'update' | 'delete' | 'unchanged', stri
  */
 const HASH_MEMO_KEY = 'holdfastSchedule'
 
+/** The memo key for the installation that a schedule belongs to: short hashes of its repository IDs and signing keys. */
+const OWNER_MEMO_KEY = 'holdfastOwner'
+
+/** An installation may replace its keys or its repositories, so it counts as the same while any of these values remains. */
+const identifyInstallation = ({ repositories, signing }: Config): string[] =>
+  [...Object.values(repositories).flatMap(({ id }) => id ?? []), ...Object.values(signing.publicKeys)]
+    .map((value) => hash('sha256', value).slice(0, 8))
+    .sort()
+
+const getOwner = ({ action }: ScheduleDescription): string[] => (action.memo?.[OWNER_MEMO_KEY] as string[] | undefined) ?? []
+
 /**
  * Applies the configured schedules and returns the changes. With `dryRun`, only computes them.
  *
  * A paused schedule stays paused. An obsolete schedule is deleted only if it has the Holdfast prefix and uses the control task queue.
+ *
+ * @throws CONFIG_INVALID, before any change, if another installation has schedules in the namespace and `takeOver` is false.
  */
-export async function reconcileSchedules(client: Client, config: Config, { dryRun }: { dryRun: boolean }): Promise<ScheduleChanges> {
-  const desired = planSchedules(config)
-  const changes: ScheduleChanges = { create: [], update: [], delete: [], unchanged: [] }
+export async function reconcileSchedules(
+  client: Client,
+  config: Config,
+  { dryRun, takeOver = false }: { dryRun: boolean; takeOver?: boolean },
+): Promise<ScheduleChanges> {
+  const [desired, owner] = [new Map(planSchedules(config).map((schedule) => [schedule.id, schedule])), identifyInstallation(config)]
   const listed = new Map((await Array.fromAsync(client.schedule.list())).map((summary) => [summary.scheduleId, summary]))
-  for (const schedule of desired) {
-    const { definition, digest } = buildDefinition(schedule)
-    const isReplaced = isFarBehind(schedule, listed.get(schedule.id))
-    if (isReplaced && !dryRun) await client.schedule.getHandle(schedule.id).delete().catch(ignoreMissingSchedule)
-    const existing = isReplaced ? undefined : await describeSchedule(client, schedule.id)
-    const change = !existing ? 'create' : existing.action.memo?.[HASH_MEMO_KEY] === digest ? 'unchanged' : 'update'
-    changes[change].push(schedule.id)
-    if (dryRun || change === 'unchanged') continue
-    if (change === 'create') await client.schedule.create({ scheduleId: schedule.id, ...definition })
-    else await updateSchedule(client, schedule.id, definition)
+  const replaced = [...desired.values()].flatMap((schedule) => (isFarBehind(schedule, listed.get(schedule.id)) ? schedule.id : []))
+  const existing = new Map<string, ScheduleDescription>()
+  // The listing is eventually consistent. It may lack new schedules, and include deleted ones.
+  for (const id of [...new Set([...desired.keys(), ...listed.keys()])].sort()) {
+    const found = id.startsWith(SCHEDULE_PREFIX) && !replaced.includes(id) && (await describeSchedule(client, id))
+    if (!found || (!desired.has(id) && found.action.taskQueue !== CONTROL_QUEUE)) continue
+    if (!takeOver && getOwner(found).length > 0 && !getOwner(found).some((value) => owner.includes(value))) throw foreignScheduleError(id)
+    existing.set(id, found)
   }
-  for (const id of await findObsoleteSchedules(client, desired)) {
-    changes.delete.push(id)
-    if (!dryRun) await client.schedule.getHandle(id).delete().catch(ignoreMissingSchedule)
+  const remove = (id: string) => client.schedule.getHandle(id).delete().catch(ignoreMissingSchedule)
+  const changes: ScheduleChanges = { create: [], update: [], delete: [...existing.keys()].filter((id) => !desired.has(id)), unchanged: [] }
+  for (const [id, schedule] of desired) {
+    const [{ definition, digest }, found] = [buildDefinition(schedule, owner), existing.get(id)]
+    const change = !found ? 'create' : found.action.memo?.[HASH_MEMO_KEY] === digest ? 'unchanged' : 'update'
+    changes[change].push(id)
+    if (dryRun) continue
+    if (replaced.includes(id)) await remove(id)
+    if (!found) await client.schedule.create({ scheduleId: id, ...definition })
+    else if (change === 'update' || getOwner(found).join() !== owner.join()) await updateSchedule(client, id, definition)
   }
+  if (!dryRun) for (const id of changes.delete) await remove(id)
   return changes
 }
+
+const foreignScheduleError = (id: string) =>
+  errors.configInvalid(`The schedule ${id} belongs to another installation, whose workers would also take the tasks of this one`, {
+    object: 'temporal.namespace',
+    next: 'give each installation its own temporal.namespace. If the other one is gone: holdfast apply --take-over',
+  })
 
 /** A week of runs, for a schedule that runs every minute. */
 const MAX_MISSED_RUNS = 10_000
@@ -201,25 +230,13 @@ async function updateSchedule({ schedule }: Client, id: string, definition: Sche
     .update(({ state }) => ({ ...definition, state: state.paused ? { paused: true, note: state.note } : { note } }))
 }
 
-async function findObsoleteSchedules(client: Client, desired: DesiredSchedule[]): Promise<string[]> {
-  const keep = new Set(desired.map(({ id }) => id))
-  const found: string[] = []
-  for await (const { scheduleId } of client.schedule.list()) {
-    if (!scheduleId.startsWith(SCHEDULE_PREFIX) || keep.has(scheduleId)) continue
-    // The listing is eventually consistent and may include deleted schedules.
-    const existing = await describeSchedule(client, scheduleId)
-    if (existing?.action.taskQueue === CONTROL_QUEUE) found.push(scheduleId)
-  }
-  return found.sort()
-}
-
 /** Returns the description of a Temporal schedule, or undefined if the schedule does not exist. */
 const describeSchedule = ({ schedule }: Client, id: string): Promise<ScheduleDescription | undefined> =>
   schedule.getHandle(id).describe().catch(ignoreMissingSchedule)
 
 type ScheduleDefinition = Omit<ScheduleOptions<ScheduleOptionsStartWorkflowAction<Workflow>>, 'scheduleId'>
 
-function buildDefinition(schedule: DesiredSchedule): { definition: ScheduleDefinition; digest: string } {
+function buildDefinition(schedule: DesiredSchedule, owner: string[]): { definition: ScheduleDefinition; digest: string } {
   const { workflowType, workflowId, input, summary, calendar, timezone, jitter, catchupWindow } = schedule
   const starts = shiftCalendar(calendar, schedule.leadSeconds ?? 0)
   const changes = starts.map((start) => clockChangeSpec({ calendar: start, timezone }))
@@ -233,7 +250,7 @@ function buildDefinition(schedule: DesiredSchedule): { definition: ScheduleDefin
   }
   // Hashes the complete definition, so that a Holdfast version with different settings also updates existing schedules.
   const digest = hash('sha256', canonicalize(options) ?? '').slice(0, 32)
-  return { definition: { ...options, action: { ...options.action, memo: { [HASH_MEMO_KEY]: digest } } }, digest }
+  return { definition: { ...options, action: { ...options.action, memo: { [HASH_MEMO_KEY]: digest, [OWNER_MEMO_KEY]: owner } } }, digest }
 }
 
 const DAY_MS = 86_400_000

@@ -1,6 +1,4 @@
 /** Tests `holdfast up` through one installation's life: first start, reloads, a kill, and the loss of Temporal's state. */
-import { spawn } from 'node:child_process'
-import { once } from 'node:events'
 import { chmod, mkdir, mkdtemp, open, readdir, readFile, readlink, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { createServer } from 'node:net'
 import { tmpdir } from 'node:os'
@@ -11,15 +9,14 @@ import { findProgram } from '../../scripts/toolbox/find.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { listMarkedPids } from '../../src/process/find-processes.ts'
 import { run } from '../../src/process/run.ts'
-import { isPortOpen, until } from '../../src/process/wait.ts'
+import { isPortOpen } from '../../src/process/wait.ts'
 import type { Overview } from '../../src/status/health.ts'
 import { connectClient } from '../../src/temporal/connection.ts'
 import { answer, holdfast, inTerminal, refusal } from '../support/cli.ts'
 import { getPostponedCalendar } from '../support/postpone-schedules.ts'
+import { spawnServer, startServer, WAIT } from '../support/up.ts'
 
-const ENTRY = join(import.meta.dirname, '../../workers/holdfast.ts')
 const CALENDAR = getPostponedCalendar()
-const WAIT = { timeout: 120_000, interval: 200 }
 
 let dir: string
 let file: string
@@ -52,29 +49,8 @@ const listSchedules = async () => (await answer<{ unchanged: string[] }>(['apply
 
 const listTemporalPids = () => listMarkedPids(join(dir, 'state/temporal/temporal.db'))
 
-function spawnUp(...args: string[]) {
-  const child = spawn(process.execPath, [ENTRY, ...upArgs(), ...args], { env: { ...process.env, HOLDFAST_LOG_LEVEL: '' } })
-  const closed = once(child, 'close')
-  let output = ''
-  for (const stream of [child.stdout, child.stderr])
-    stream.on('data', (chunk) => {
-      output += chunk
-    })
-  const waitFor = (text: string) => expect.poll(() => output, WAIT).toContain(text)
-  const stop = (signal: NodeJS.Signals) => {
-    child.kill(signal)
-    return closed.then(([code]) => code)
-  }
-  return { pid: child.pid, output: () => output, waitFor, stop, closed, getExitCode: () => child.exitCode }
-}
-
-async function startUp(...args: string[]) {
-  const started = spawnUp(...args)
-  const { output, getExitCode } = started
-  await until(() => output().includes('Ctrl-C') || getExitCode() !== null, { timeoutMs: 180_000, label: 'holdfast up to be ready' })
-  expect(getExitCode(), output()).toBeNull()
-  return started
-}
+const spawnUp = (...args: string[]) => spawnServer([...upArgs(), ...args])
+const startUp = (...args: string[]) => startServer([...upArgs(), ...args])
 
 beforeAll(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-up-'))
@@ -307,11 +283,14 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     expect(await readPage()).toContain('Holdfast has no sandbox on')
   })
 
-  it('exits with an error if Temporal dies', async () => {
+  it('restarts Temporal if it dies', async () => {
     const [temporalPid] = await listTemporalPids()
     process.kill(Number(temporalPid), 'SIGKILL')
-    expect(await up.closed).toEqual([8, null])
-    expect(up.output()).toContain('The Temporal server exited')
+    await up.waitFor('The Temporal server was killed')
+    await expect.poll(async () => (await fetch(`${pageUrl()}/healthz`)).status, WAIT).toBe(200)
+    await answer(['backup', 'resumed', '--config', file])
+    expect(await up.stop('SIGTERM'), up.output()).toBe(0)
+    expect(await listTemporalPids()).toEqual([])
   })
 
   it('refuses a Temporal address on another machine', async () => {

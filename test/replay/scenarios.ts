@@ -190,6 +190,14 @@ function recoveries(): Scenario[] {
           .then(() => {}),
       ends: 'CANCELLED',
     },
+    {
+      name: 'livenessProbe',
+      type: 'livenessProbe',
+      input: {},
+      fakes: {},
+      meanwhile: async (run) => void (await run.cancel()),
+      ends: 'CANCELLED',
+    },
     { name: 'watchGroups', type: 'watchGroups', input: {}, fakes: { probeGroups: async () => undefined } },
     {
       name: 'recordFence',

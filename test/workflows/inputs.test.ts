@@ -41,6 +41,7 @@ test('every workflow that an operator starts has a schema and an example', () =>
       'readWindows',
       'recordFence',
       'watchGroups',
+      'livenessProbe',
       'expectedRecords',
       'writeDeferredRecord',
       'rehearseSwitch',

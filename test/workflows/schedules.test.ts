@@ -248,6 +248,26 @@ describe('reconcileSchedules', { timeout: 300_000 }, () => {
     await listed(['holdfast/of/another-installation', 'holdfast/orders/full', 'of-somebody-else'])
   })
 
+  it('changes nothing if another installation has schedules in the namespace, unless it takes over', async () => {
+    const first = config('schedules: { full: { calendar: "Sun 02:00" }, retention: { calendar: hourly } }')
+    const withKeys = (...keys: string[]) => ({
+      ...config('schedules: { full: { calendar: "Mon 02:00" } }'),
+      repositories: {},
+      signing: { ...first.signing, publicKeys: Object.fromEntries(keys.map((key) => [key, key])) },
+    })
+    await reconcileSchedules(client, first, { dryRun: false })
+    await listed(['holdfast/orders/full', 'holdfast/orders/retention'])
+    const refusal = { code: 'CONFIG_INVALID', next: expect.stringContaining('--take-over') }
+    await expect(reconcileSchedules(client, withKeys('a'), { dryRun: false })).rejects.toMatchObject(refusal)
+    expect((await reconcileSchedules(client, first, { dryRun: true })).unchanged).toHaveLength(2)
+
+    await reconcileSchedules(client, withKeys('a'), { dryRun: false, takeOver: true })
+    await expect(reconcileSchedules(client, first, { dryRun: true })).rejects.toMatchObject(refusal)
+    // An installation stays the same while it replaces its keys one by one.
+    for (const keys of [['a', 'b'], ['b']])
+      expect(await reconcileSchedules(client, withKeys(...keys), { dryRun: false })).toMatchObject({ unchanged: ['holdfast/orders/full'] })
+  })
+
   it('reports a schedule as missed if it does not exist or was due, but not before its first run time', async () => {
     const hourly = config('schedules: { retention: { calendar: hourly }, full: { calendar: hourly } }')
     await reconcileSchedules(client, config('schedules: { retention: { calendar: hourly } }'), { dryRun: false })

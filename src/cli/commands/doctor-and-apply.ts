@@ -19,13 +19,14 @@ export function addSetupCommands(program: CliCommand): void {
     .description('check everything that the configuration names, and print the problems')
     .option('--all', 'also print the checks that passed, and hints', false)
     .option('--bare', 'list only what a recovery from a total loss needs, and what is missing', false)
-    .option('--only <area>', `check only ${DOCTOR_AREAS.join(', ')}`, collectRepeated)
+    .option('--only <area>', `one of ${DOCTOR_AREAS.join(', ')}`, collectRepeated)
     .handle((context, { bare, only, all }) => (bare ? checkPrerequisites(context) : checkInstallation(context, all, only)))
   program
     .command('apply')
     .description('create and update the Temporal schedules from the configuration')
     .option('--dry-run', 'show what would change', false)
     .option('--no-schedules', 'create only the search attributes, as after a total loss')
+    .option('--take-over', 'replace the schedules of an installation that no longer exists', false)
     .handle(applyConfig)
 }
 
@@ -42,10 +43,12 @@ async function checkPrerequisites({ options, output }: CommandContext): Promise<
   return prerequisites.some(({ isPresent }) => isPresent === false) ? EXIT.degraded : EXIT.ok
 }
 
-function applyConfig(context: CommandContext, { dryRun, schedules }: OptionValues): Promise<void> {
+function applyConfig(context: CommandContext, { dryRun, schedules, takeOver }: OptionValues): Promise<void> {
   return withTemporalClient(context, async (client, config) => {
     const searchAttributes = await registerSearchAttributes(client, { dryRun })
-    const changes = schedules ? await reconcileSchedules(client, config, { dryRun }) : { create: [], update: [], delete: [], unchanged: [] }
+    const changes = schedules
+      ? await reconcileSchedules(client, config, { dryRun, takeOver })
+      : { create: [], update: [], delete: [], unchanged: [] }
     const hasAcknowledgedStateLoss = schedules && !dryRun && Boolean((await readNotices(client)).stateLost)
     if (hasAcknowledgedStateLoss) await writeNotice(client, 'stateLost', '')
     const byDefault = listDefaultRetentionRules(config)

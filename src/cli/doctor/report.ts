@@ -3,7 +3,7 @@ import { plural } from '../../core/format.ts'
 import { toFailure } from '../../temporal/runs/convert-failure.ts'
 
 /** The groups of checks that `doctor --only` can select. */
-export const DOCTOR_AREAS = ['config', 'secrets', 'tools', 'repositories', 'temporal', 'sources', 'servers'] as const
+export const DOCTOR_AREAS = ['config', 'secrets', 'tools', 'disks', 'repositories', 'temporal', 'sources', 'servers'] as const
 export type DoctorArea = (typeof DOCTOR_AREAS)[number]
 
 export interface DoctorCheck {

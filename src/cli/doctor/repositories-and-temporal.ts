@@ -8,13 +8,22 @@ import { type Store, tolerateDeniedCleanup } from '../../repository/stores/store
 import type { DoctorRecorder } from './report.ts'
 import { checkUrlTls, checkTemporalTls } from './tls.ts'
 import type { Client } from '@temporalio/client'
+import { inspectDisk, inspectDisks } from '../../status/disks.ts'
 import { describeMissingSandboxes, inspectQueues } from '../../status/task-queues.ts'
 import { connectClient, connectionSettings } from '../../temporal/connection.ts'
+import { findStall } from '../../temporal/liveness.ts'
 import { reconcileSchedules } from '../../temporal/schedules.ts'
 import { listMissingSearchAttributes } from '../../temporal/runs/control.ts'
 
 /** The retry policy for repository checks. The user is waiting, and two attempts are enough to tell an outage from a transient error. */
 const RETRY_POLICY = { attempts: 2, firstPauseMs: 500 }
+
+/** Checks the free space of the folders on this machine that Holdfast writes to. */
+export async function checkDisks(config: Config, recorder: DoctorRecorder, _services: unknown, stateDir?: string): Promise<void> {
+  const stateDisk = stateDir ? [await inspectDisk('the state folder', stateDir)] : []
+  for (const { use, state, detail } of [...stateDisk, ...(await inspectDisks(config))])
+    recorder.record(use, 'free space', { ok: state === 'ok', detail, next: 'free up space there, or move the folder to another disk' })
+}
 
 /** Checks that each repository is reachable, uses TLS, and provides the storage guarantees that Holdfast relies on. */
 export async function checkRepositories({ repositories, pruneHost }: Config, recorder: DoctorRecorder): Promise<void> {
@@ -96,6 +105,9 @@ async function checkWorkers(client: Client, config: Config, recorder: DoctorReco
   for (const { queue, roles, workers } of queues)
     if (workers > 0) recorder.pass(queue, 'worker', `${workers} running`)
     else recorder.fail(queue, 'worker', 'no worker polls this task queue', `start one: holdfast worker --roles ${roles}`)
+  const since = await findStall(client)
+  const next = 'check the log, the disk and the clock of the Temporal server, and restart it and the control workers'
+  if (since) recorder.fail(config.temporal.namespace, 'progress', `Temporal has run no workflow since ${since}`, next)
   const exposure = describeMissingSandboxes(queues)
   if (exposure) recorder.record('workers', 'sandbox', exposure)
 }

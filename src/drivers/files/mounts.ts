@@ -45,7 +45,7 @@ export async function compareMounts(root: string, selection: FileSelection, prev
     omissions.add(UNMOUNTED, missing.map(formatPath))
     omissions.add(COVERED, mounts.filter((mount) => !read.includes(mount) && !stillExpected.includes(mount)).map(formatPath))
   }
-  return { mounts: mounts.map(toText), missingMounts: missing.map(toText) }
+  return { mounts: mounts.map(toText), missingMounts: [...missing, ...(selection.silentMounts ?? [])].map(toText) }
 }
 
 /** Copies a file or a tree with all attributes. The paths go through stdin, because they need not be valid UTF-8. */

@@ -4,23 +4,30 @@ import { tmpdir } from 'node:os'
 import { basename, dirname, join, relative } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import type { OmissionReason } from '../../core/omissions.ts'
+import { findMount, listSilentMounts, readMountTable } from '../../filesystem/mounts.ts'
 import { isAccessiblePath } from '../../repository/stores/missing-files.ts'
 import { REPOSITORY_ID_KEY } from '../../repository/stores/repository-id.ts'
 import type { SourceContext } from '../job.ts'
-import { listMountPoints, readMountTable } from '../kit/directory-swap.ts'
+import { listMountPoints } from '../kit/directory-swap.ts'
 import { hasOwnMarker, isPgBackRestKey, isPrivateFolder, listOwnFolders, NO_OWN_STORAGE } from '../kit/own-storage.ts'
 import type { FilesSourceConfig } from './config.ts'
-import { type BytePath, formatPath, isWithin, joinBytePath, listAncestors, toFsPath, toText } from './paths.ts'
+import { type BytePath, formatPath, fromText, isWithin, joinBytePath, listAncestors, toFsPath, toText } from './paths.ts'
 import { createFileSelection, type FileSelection, isSelectedByName, type WalkReport } from './selection.ts'
 
 /** Matches what Holdfast stores directly in a repository or a scratch directory, except for restored instances. */
 const OWN_NAME = /^(holdfast|\.?holdfast-[^.]*|holdfast-repository\.json|\.uploads)$/
 
+const SILENT_MOUNT: OmissionReason = {
+  cause: 'unavailable',
+  reason: 'mounted file systems that do not answer',
+  next: 'Check their servers, or exclude their folders',
+}
+
 const listNames = (root: string, folder: BytePath): Promise<string[]> =>
   readdir(toFsPath(root, folder), { encoding: 'latin1' }).catch(() => [])
 
 /**
- * Returns the selection of a source, without Holdfast's own storage.
+ * Returns the selection of a source, without Holdfast's own storage and without the mounts that do not answer.
  *
  * @throws SOURCE_UNFIT if the root is inside a repository.
  */
@@ -33,7 +40,14 @@ export async function openFileSelection({ config, ownStorage = NO_OWN_STORAGE }:
       next: 'to copy backups to a second place, add replicas to their sources',
     })
   const folders = await listOwnFolders(ownStorage)
-  for (const mount of await listMountPoints(config.root)) if (await isInRepository(mount, { isResolved: true })) folders.push(mount)
+  const [selection, resolvedRoot = ''] = [createFileSelection(config), roots[1]]
+  const toTreePath = (mount: string) => fromText(relative(resolvedRoot, mount))
+  const isRead = (mount: string) =>
+    ![...listAncestors(toTreePath(mount)), toTreePath(mount)].some((path) => selection.findExclusion(path, 'folder'))
+  const silentMounts = (await listSilentMounts(resolvedRoot, isRead)).map(toTreePath)
+  for (const mount of await listMountPoints(config.root))
+    if (isRead(mount) && !silentMounts.includes(toTreePath(mount)) && (await isInRepository(mount, { isResolved: true })))
+      folders.push(mount)
   // The root and the system's temporary folder are never left out as a whole.
   const shared = [...folders, tmpdir(), ...((await listNames(config.root, '.')).includes(REPOSITORY_ID_KEY) ? roots : [])]
   const isOwnPath = (path: string, has: (name: string) => boolean) =>
@@ -41,7 +55,9 @@ export async function openFileSelection({ config, ownStorage = NO_OWN_STORAGE }:
     (shared.includes(dirname(path)) && OWN_NAME.test(basename(path))) ||
     ['archive.info', 'backup.info'].some((name) => isPgBackRestKey(ownStorage, join(path, name)) && has(name))
   return {
-    ...createFileSelection(config),
+    ...selection,
+    silentMounts,
+    findExclusion: (path, type) => (silentMounts.includes(path) ? SILENT_MOUNT : selection.findExclusion(path, type)),
     isOwnStorage: (path, has) => hasOwnMarker(has) || roots.some((root) => isOwnPath(join(root, toText(path)), has)),
   }
 }
@@ -50,7 +66,7 @@ export async function openFileSelection({ config, ownStorage = NO_OWN_STORAGE }:
 async function isInRepository(folder: string, { isResolved = false } = {}): Promise<boolean> {
   const path = isResolved ? folder : await realpath(folder).catch(() => folder)
   const mounts = await readMountTable()
-  const mount = mounts.toSorted((a, b) => a.path.length - b.path.length).findLast((candidate) => isWithin(path, candidate.path))
+  const mount = findMount(mounts, path)
   if (!mount) return false
   const origin = join(mount.origin, relative(mount.path, path))
   for (const { index } of origin.matchAll(/\/holdfast(?=\/|$)/g)) {

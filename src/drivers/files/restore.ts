@@ -2,8 +2,9 @@
 import { basename } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { silentMountError } from '../../filesystem/mounts.ts'
 import type { InPlace, RestoreDiff } from '../driver.ts'
-import type { RestoredInstance, RestoreJob, RestoreOutput } from '../job.ts'
+import type { Job, RestoredInstance, RestoreJob, RestoreOutput } from '../job.ts'
 import { recordChange } from '../kit/confirm-in-place.ts'
 import { reportSkippedItems } from '../kit/skipped-items.ts'
 import type { FilesSourceConfig } from './config.ts'
@@ -11,7 +12,7 @@ import { createComparison, listChanges } from './diff.ts'
 import { extractTree, findLostPaths, getTreePath, requireSpace, streamIndex } from './extract.ts'
 import { openFileSelection } from './own-folders.ts'
 import { compilePatterns, formatPath, isWithin, matchPathOrAncestor } from './paths.ts'
-import { SELECT_ALL } from './selection.ts'
+import { type FileSelection, SELECT_ALL } from './selection.ts'
 import { identifyDestination, inspectDestination, removeEmptyKeptDir, removeStagingDir, stageTree } from './staging.ts'
 import { commitStagedTree, requireEmpty, resolveMode } from './swap.ts'
 
@@ -77,11 +78,14 @@ async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string): Pr
 export const inPlace: InPlace<FilesSourceConfig, string> = {
   restoreOptions: ['parts', 'mode'],
   identify: async ({ config }) => identifyDestination(await inspectDestination(config.root)),
-  check: async ({ config, manifest }) => requireSpace((await inspectDestination(config.root)).workDir, manifest),
+  async check(job) {
+    await openLiveSelection(job)
+    return requireSpace((await inspectDestination(job.config.root)).workDir, job.manifest)
+  },
 
   async diff(job) {
     const { root } = await inspectDestination(job.config.root)
-    const comparison = await createComparison(job, root, await openFileSelection(job), () => streamIndex(job))
+    const comparison = await createComparison(job, root, await openLiveSelection(job), () => streamIndex(job))
     const diff: RestoreDiff = { target: root, added: 0, changed: 0, removed: 0, same: 0, changes: [] }
     for await (const { change, entry, reason } of listChanges(comparison)) {
       if (change === 'kept' || (change === 'removed' && resolveMode(job.options) !== 'replace')) continue
@@ -95,6 +99,14 @@ export const inPlace: InPlace<FilesSourceConfig, string> = {
     return { database: destination.root, staged: await stageTree(job, destination), bytes: job.manifest.sizeBytes }
   },
 
-  commit: async (job, token) => commitStagedTree(job, job.config.root, await openFileSelection(job), token),
+  commit: async (job, token) => commitStagedTree(job, job.config.root, await openLiveSelection(job), token),
   rollback: async ({ config, manifest }) => removeStagingDir(await inspectDestination(config.root), manifest.id),
+}
+
+/** Returns the selection of the live tree. Throws SOURCE_UNREACHABLE for a mount that does not answer, because a restore would write to it. */
+async function openLiveSelection(job: Job<FilesSourceConfig>): Promise<FileSelection> {
+  const selection = await openFileSelection(job)
+  const [silent] = selection.silentMounts ?? []
+  if (silent !== undefined) throw silentMountError(`${job.config.root}/${formatPath(silent)}`, 'SOURCE_UNREACHABLE')
+  return selection
 }

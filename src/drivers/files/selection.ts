@@ -31,6 +31,8 @@ export interface FileSelection {
   findExclusion(path: BytePath, type: TarMemberType | undefined): OmissionReason | undefined
   /** True if the path is Holdfast's own storage. `has` tells whether it is a directory with a file of that name. */
   isOwnStorage?(path: BytePath, has: (name: string) => boolean): boolean
+  /** The mount points that `findExclusion` excludes because they do not answer. */
+  silentMounts?: BytePath[]
   /** True if the file's content must be scanned for secrets. */
   isScanned(path: BytePath): boolean
   /** The accepted range of modification times, in nanoseconds since the Unix epoch. */

@@ -4,10 +4,11 @@
  * A crash between the renames leaves no directory at the live path. A journal file therefore records the swap, so that a retry can finish
  * it or a rollback can undo it. An empty live directory is overwritten and not kept.
  */
-import { lstat, mkdir, readdir, readFile, realpath } from 'node:fs/promises'
+import { lstat, mkdir, readdir, realpath } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
+import { readMountTable } from '../../filesystem/mounts.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { openJournal, renameDurably } from '../../repository/stores/durable-files.ts'
@@ -244,17 +245,6 @@ export async function listMountPoints(path: string): Promise<string[]> {
   const root = await realpath(path).catch(ifMissing(undefined))
   if (root === undefined) return []
   return (await readMountTable()).map((mount) => mount.path).filter((mount) => mount === root || mount.startsWith(`${root}/`))
-}
-
-/** Lists all mounts. `origin` is the directory of the file system `device` that appears at `path`. See proc_pid_mountinfo(5). */
-export async function readMountTable(): Promise<{ device: string; origin: string; path: string }[]> {
-  const lines = (await readFile('/proc/self/mountinfo', 'utf8').catch(ifMissing(''))).split('\n')
-  // Paths have octal escapes for white space.
-  const decode = (field = '') => field.replace(/\\([0-7]{3})/g, (_, code: string) => String.fromCharCode(Number.parseInt(code, 8)))
-  return lines.map((line) => {
-    const [, , device = '', origin, path] = line.split(' ')
-    return { device, origin: decode(origin), path: decode(path) }
-  })
 }
 
 /** Throws SOURCE_UNFIT if the live directory is or contains a mount point. A rename would fail, or take the mount to the old directory. */

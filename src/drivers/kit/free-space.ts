@@ -6,12 +6,17 @@ import { formatBytes } from '../../core/format.ts'
 import { ifMissing } from '../../repository/stores/missing-files.ts'
 
 /**
- * Returns the free space at `path` that an unprivileged user can use, in bytes. If the path is missing, uses its nearest existing ancestor.
+ * Returns the size of the file system at `path`, and the free space that an unprivileged user can use, in bytes. Without a free inode, no
+ * space is free. If the path is missing, uses its nearest existing ancestor.
  */
-export async function readFreeBytes(path: string): Promise<number> {
+export async function readDiskSpace(path: string): Promise<{ free: number; total: number }> {
   const stats = await statfs(path).catch(ifMissing(undefined))
-  return stats ? stats.bavail * stats.bsize : readFreeBytes(dirname(path))
+  if (!stats) return readDiskSpace(dirname(path))
+  return { free: stats.files > 0 && stats.ffree === 0 ? 0 : stats.bavail * stats.bsize, total: stats.blocks * stats.bsize }
 }
+
+/** Returns the free space at `path` in bytes. See {@link readDiskSpace}. */
+export const readFreeBytes = async (path: string): Promise<number> => (await readDiskSpace(path)).free
 
 /**
  * Checks that the file system of `path` has at least `bytes` of free space.

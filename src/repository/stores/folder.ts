@@ -9,6 +9,7 @@ import { createReadStream } from 'node:fs'
 import { link, mkdir, open, readdir, readFile, rename, rm, rmdir, stat, writeFile } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
 import { type ErrorCode, hasErrnoCode, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
+import { inspectFileSystem, silentMountError } from '../../filesystem/mounts.ts'
 import { run } from '../../process/run.ts'
 import { syncFolder, writeSynced } from './durable-files.ts'
 import {
@@ -33,37 +34,47 @@ export async function createFolderStore(path: string): Promise<Store> {
   const root = resolve(path)
   const name = `folder:${root}`
   const mountHint = 'mount the disk that holds it. To create a new repository: holdfast repository init <name>'
+  const requireResponsive = createMountGuard(root)
+  await requireResponsive()
   await stat(root).catch(failedTo('open', root, mountHint))
-  const toFilePath = (key: string) => {
+  const toFilePath = async (key: string) => {
     validateObjectKey(key)
+    await requireResponsive()
     return join(root, key)
   }
 
   return {
     name,
     minPartBytes: 1,
-    list: (prefix) => walkFolder(root, prefix.slice(0, prefix.lastIndexOf('/') + 1), prefix),
+    async *list(prefix) {
+      await requireResponsive()
+      yield* walkFolder(root, prefix.slice(0, prefix.lastIndexOf('/') + 1), prefix)
+    },
 
     async head(key) {
-      const stats = await stat(toFilePath(key)).catch(ifMissing(undefined)).catch(failedTo('read', key))
+      const stats = await stat(await toFilePath(key))
+        .catch(ifMissing(undefined))
+        .catch(failedTo('read', key))
       return stats?.isFile() ? { key, size: stats.size, modified: stats.mtime } : undefined
     },
 
     async get(key, { signal, start = 0 } = {}) {
-      const file = await open(toFilePath(key)).catch(ifMissing(undefined)).catch(failedTo('read', key))
+      const file = await open(await toFilePath(key))
+        .catch(ifMissing(undefined))
+        .catch(failedTo('read', key))
       if (!file) throw objectNotFoundError(name, key)
       if ((await file.stat()).isFile()) return createReadStream('', { fd: file, start, signal, highWaterMark: 256 * 1024 })
       await file.close()
       throw objectNotFoundError(name, key)
     },
 
-    put: async (key, body, { ifAbsent }) => putFile(root, toFilePath(key), body, ifAbsent).catch(failedTo('write', key)),
-    startUpload: async (key) => startUpload(root, name, key, toFilePath(key)),
+    put: async (key, body, { ifAbsent }) => putFile(root, await toFilePath(key), body, ifAbsent).catch(failedTo('write', key)),
+    startUpload: async (key) => startUpload(root, name, key, await toFilePath(key)),
     pendingUploads: (prefix) => listPendingUploads(root, prefix),
     abortUpload: ({ id }) => abortUpload(root, id),
 
     async delete(key) {
-      const target = toFilePath(key)
+      const target = await toFilePath(key)
       const isDeleted = await rm(target)
         .then(() => true, ifMissing(false))
         .catch(failedTo('delete', key))
@@ -73,6 +84,15 @@ export async function createFolderStore(path: string): Promise<Store> {
     },
 
     close() {},
+  }
+}
+
+/** Returns a function that throws STORE_UNREACHABLE if the file system of `root` does not answer. It checks at most once a second. */
+function createMountGuard(root: string): () => Promise<void> {
+  let last = { at: performance.now(), state: inspectFileSystem(root) }
+  return async () => {
+    if (performance.now() - last.at > 1_000) last = { at: performance.now(), state: inspectFileSystem(root) }
+    if ((await last.state) === 'silent') throw silentMountError(root, 'STORE_UNREACHABLE')
   }
 }
 

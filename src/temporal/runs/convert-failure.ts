@@ -1,6 +1,6 @@
 /** Converts any error, including Temporal and gRPC errors, to the `Failure` that users see. */
 import { ApplicationFailure, CancelledFailure, TerminatedFailure, WorkflowFailedError, WorkflowNotFoundError } from '@temporalio/client'
-import { ERRORS, type ErrorCode, HoldfastError, messageOf, readFailureParts } from '../../core/errors.ts'
+import { ERRORS, type ErrorCode, explainFullDisk, HoldfastError, messageOf, readFailureParts } from '../../core/errors.ts'
 import { missingNamespace } from '../connection.ts'
 import { type Failure, createFailure as failure } from './plain-failure.ts'
 
@@ -17,7 +17,8 @@ export function toFailure(error: unknown): Failure {
     const next = 'list the runs in progress: holdfast status'
     return failure('NOT_FOUND', `There is no run ${error.workflowId}, or it has ended`, { object: error.workflowId, next })
   }
-  const rootCause = missingNamespace(error) ?? findRootCause(error)
+  const cause = missingNamespace(error) ?? findRootCause(error)
+  const rootCause = cause instanceof ApplicationFailure ? cause : explainFullDisk(cause)
   if (rootCause instanceof HoldfastError) return failure(rootCause.code, rootCause.message, rootCause)
   if (rootCause instanceof ApplicationFailure && isErrorCode(rootCause.type)) {
     const { reason, ...parts } = readFailureParts(rootCause)

@@ -62,6 +62,7 @@ export const EXEMPT_WORKFLOWS: Readonly<Record<string, string>> = {
   recordFence: 'only removes a file and writes an audit record, and retries both without a limit',
   writeDeferredRecord: 'only writes an audit record, and retries without a limit',
   expectedRecords: 'has no activities, and never ends; it runs during the crashes of every scenario',
+  livenessProbe: 'has no activities, and never ends',
   watchGroups: 'only reads, and never ends; it runs during the crashes of every scenario with a failover group',
   resourceLock: 'runs no activity; every other scenario acquires and releases locks during its crashes',
 }

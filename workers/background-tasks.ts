@@ -1,0 +1,53 @@
+/** Helpers for the periodic tasks of a worker process that run outside of Temporal. */
+import { setTimeout as delay } from 'node:timers/promises'
+import type { Client } from '@temporalio/client'
+import type { Config } from '../src/config/schema.ts'
+import { CONTROL_QUEUE, LIVENESS_PROBE } from '../src/contract/queues-and-roles.ts'
+import { messageOf } from '../src/core/errors.ts'
+import { logger } from '../src/observability/logger.ts'
+import { until } from '../src/process/wait.ts'
+import { connectClient } from '../src/temporal/connection.ts'
+
+const log = logger('worker')
+const RETRY_MS = 5_000
+const CALL_TIMEOUT_MS = 5_000
+/** How often a control worker checks that its internal workflows were not terminated. */
+export const RESTART_INTERVAL_MS = 30_000
+
+/** Runs `task` now and then periodically, until `signal` aborts. A failure is logged once, and retried after five seconds. */
+export async function repeat(name: string, everyMs: number, signal: AbortSignal, task: () => Promise<unknown>): Promise<void> {
+  let lastError: string | undefined
+  while (!signal.aborted) {
+    const startedAt = performance.now()
+    const error = await task().then(() => undefined, messageOf)
+    if (error !== undefined && error !== lastError && !signal.aborted) log.warn({ error }, `cannot ${name}`)
+    lastError = error
+    const pauseMs = (error === undefined ? everyMs : RETRY_MS) - (performance.now() - startedAt)
+    await delay(Math.max(0, pauseMs), undefined, { signal }).catch(() => {})
+  }
+}
+
+/** Calls Temporal on a new connection. Throws PROCESS_TIMEOUT after five seconds. */
+export async function withNewClient<T>({ temporal }: Config, call: (client: Client) => Promise<T>): Promise<T> {
+  const connectAndCall = async () => {
+    const client = await connectClient(temporal)
+    const calling = client.withDeadline(Date.now() + CALL_TIMEOUT_MS, () => call(client))
+    return { result: await calling.finally(() => client.connection.close()) }
+  }
+  return (await until(connectAndCall, { timeoutMs: CALL_TIMEOUT_MS, label: `Temporal at ${temporal.address}` })).result
+}
+
+/** Keeps the workflow `livenessProbe` running until `signal` aborts. The first start replaces an old run, which is overdue after a stop. */
+export function keepLivenessProbe(config: Config, signal: AbortSignal): Promise<void> {
+  let policy: 'TERMINATE_EXISTING' | 'USE_EXISTING' = 'TERMINATE_EXISTING'
+  return repeat(`start ${LIVENESS_PROBE}`, RESTART_INTERVAL_MS, signal, async () => {
+    const options = { workflowId: LIVENESS_PROBE, taskQueue: CONTROL_QUEUE, workflowIdConflictPolicy: policy }
+    await withNewClient(config, ({ workflow }) => workflow.start(LIVENESS_PROBE, options))
+    policy = 'USE_EXISTING'
+  })
+}
+
+/** Keeps the process alive if its output cannot be written, for example to a log file on a full disk. */
+export function ignoreOutputErrors(): void {
+  for (const stream of [process.stdout, process.stderr]) stream.removeAllListeners('error').on('error', () => {})
+}

@@ -1,0 +1,101 @@
+/**
+ * Watches the parts of `holdfast up` that the workflow `notify` depends on: Temporal and the disks. Notifications go out directly, and
+ * their state is in memory.
+ */
+import type { Config } from '../src/config/schema.ts'
+import type { IncidentThread } from '../src/contract/notify.ts'
+import { messageOf } from '../src/core/errors.ts'
+import { listDueMessages, updateThreads } from '../src/notify/due-messages.ts'
+import type { Incident } from '../src/notify/incidents.ts'
+import { send } from '../src/notify/send.ts'
+import { formatDiskProblem, inspectDisk, inspectDisks } from '../src/status/disks.ts'
+import type { EmbeddedServer } from '../src/temporal/embedded-server.ts'
+import { findStall, MAX_STALL_MS } from '../src/temporal/liveness.ts'
+import { writeNotice } from '../src/temporal/notices.ts'
+import { withNewClient } from './background-tasks.ts'
+
+export const SELF_CHECK_INTERVAL_MS = 10_000
+/** The number of failed checks in a row after which Temporal counts as failing. One slow answer is not an outage. */
+const FAILURES_UNTIL_ALARM = 3
+const FAILURES_UNTIL_RESTART = MAX_STALL_MS / SELF_CHECK_INTERVAL_MS
+
+export interface SelfCheckOptions {
+  getConfig(): Config
+  temporal: Pick<EmbeddedServer, 'restart' | 'takeFailure'>
+  stateDir: string
+  report(line: string): void
+  /** Returns the current time in epoch milliseconds. */
+  now?(): number
+}
+
+/** Creates the self-check. The caller runs `check` periodically. `problems` has the titles of the problems that the last check found. */
+export function createSelfCheck({ getConfig, temporal, stateDir, report, now = Date.now }: SelfCheckOptions) {
+  const notify = createNotifier(report)
+  let failures = 0
+  let diskNotice: string | undefined
+
+  async function checkTemporal(notice: string): Promise<Incident[]> {
+    const problem = await withNewClient(getConfig(), async (client) => {
+      const since = await findStall(client, now())
+      if (since) return `It answers, but has run nothing since ${since}`
+      if (notice !== diskNotice) await writeNotice(client, 'stateDiskLow', notice)
+      diskNotice = notice
+      return undefined
+    }).catch(messageOf)
+    failures = problem ? failures + 1 : 0
+    if (failures > 0 && failures % FAILURES_UNTIL_RESTART === 0) temporal.restart()
+    const exit = temporal.takeFailure()
+    if (problem && (exit || failures >= FAILURES_UNTIL_ALARM)) {
+      failures = Math.max(failures, FAILURES_UNTIL_ALARM)
+      return [createIncident('temporal', 'Temporal runs no workflows', exit ?? problem)]
+    }
+    return exit ? [{ ...createIncident('temporal', 'Temporal was restarted', exit), endedAt: new Date().toISOString() }] : []
+  }
+
+  const selfCheck = {
+    problems: [] as string[],
+    async check(): Promise<void> {
+      const [state, others] = await Promise.all([inspectDisk('the state folder', stateDir), inspectDisks(getConfig())])
+      const incidents = [
+        ...[state, ...others]
+          .filter((disk) => disk.state === 'unusable')
+          .map((disk) => createIncident(`disk${disk.path}`, formatDiskProblem(disk), disk.detail)),
+        ...(await checkTemporal(state.state === 'ok' ? '' : `${stateDir} is running out of space`)),
+      ]
+      selfCheck.problems = incidents.flatMap(({ title, endedAt }) => (endedAt ? [] : title))
+      await notify(getConfig(), incidents)
+    },
+  }
+  return selfCheck
+}
+
+function createIncident(topic: string, title: string, detail: string): Incident {
+  const text = { summary: `${title}. ${detail}.`, impact: 'Backups and restores may fail, or not start.', commands: ['holdfast doctor'] }
+  return { id: `up/${topic}`, kind: 'schedule', state: title, title, text }
+}
+
+/** Returns a function that reports each change of the incidents, in the log and on the channels. A failed delivery is repeated by the next call. */
+function createNotifier(report: SelfCheckOptions['report']) {
+  let threads: IncidentThread[] = []
+  return async (config: Config, incidents: Incident[]): Promise<void> => {
+    const at = new Date().toISOString()
+    const open = threads.filter(({ endedAt }) => !endedAt)
+    for (const { id, text } of incidents) if (!open.some((thread) => thread.id === id)) report(text.summary)
+    for (const { id, title } of open) if (!incidents.some((incident) => incident.id === id)) report(`Resolved: ${title}`)
+    threads = updateThreads({ since: '', threads, ended: {} }, { at, incidents, isUnknown: () => false }, config.notifications).threads
+    // Nothing else reports these incidents, so they skip the delay of their severity.
+    const overdue = threads.map((thread) => ({ ...thread, since: new Date(0).toISOString() }))
+    const deliveries = listDueMessages(overdue, at, config.notifications).map(async (message) => {
+      const delivered = threads.find(({ key }) => key === message.key)?.delivered ?? {}
+      const isFirstAttempt = delivered[message.channel] === undefined
+      delivered[message.channel] ??= ''
+      try {
+        await send(config, message)
+        delivered[message.channel] = message.state
+      } catch (error) {
+        if (isFirstAttempt) report(`Cannot notify ${message.channel}: ${messageOf(error)}`)
+      }
+    })
+    await Promise.all(deliveries)
+  }
+}
