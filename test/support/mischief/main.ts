@@ -1,0 +1,75 @@
+/** `npm run mischief`: a model-based test that searches for a backup that is green and wrong. CONTRIBUTING.md describes it. */
+import { readFile } from 'node:fs/promises'
+import { parseArgs } from 'node:util'
+import fc from 'fast-check'
+import { messageOf } from '../../../src/core/errors.ts'
+import { type CommandResult, createInstallation, SOURCES } from './installation.ts'
+import { Oracle } from './oracle.ts'
+import { fillSources, type Step, stepArbitrary, toCommand } from './steps.ts'
+
+const USAGE = 'npm run mischief -- [--seed N] [--minutes M] [--replay FILE] [--verbose]'
+/** More than any machine completes. */
+const STEPS_PER_MINUTE = 1_000
+
+const { values } = parseArgs({
+  options: {
+    seed: { type: 'string', default: String(Date.now() % 1_000_000) },
+    minutes: { type: 'string', default: '10' },
+    replay: { type: 'string' },
+    verbose: { type: 'boolean' },
+    help: { type: 'boolean' },
+  },
+})
+const [seed, minutes] = [Number(values.seed), Number(values.minutes)]
+const startedAt = Date.now()
+const say = (line: string) => void process.stdout.write(`${((Date.now() - startedAt) / 1000).toFixed(0).padStart(5)} s  ${line}\n`)
+
+if (values.help || !Number.isInteger(seed) || !(minutes > 0) || process.getuid?.() !== 0) {
+  process.stdout.write(`${USAGE}\nIt needs root, to mount the disks that it fills.\n`)
+  process.exit(values.help ? 0 : 2)
+}
+
+const steps: Step[] = values.replay
+  ? ((await readFile(values.replay, 'utf8')).match(/^\{"action".*/gm)?.map((line) => JSON.parse(line)) ?? [])
+  : fc.sample(stepArbitrary, { seed, numRuns: Math.ceil(minutes * STEPS_PER_MINUTE) })
+let deadline = values.replay ? Number.POSITIVE_INFINITY : startedAt + minutes * 60_000
+for (const signal of ['SIGINT', 'SIGTERM'] as const)
+  process.on(signal, () => {
+    deadline = 0
+  })
+
+const oracle = new Oracle()
+const done: Step[] = []
+const cleanups: (() => unknown)[] = []
+
+function onCommand(args: string[], result: CommandResult): void {
+  const { error, value } = result
+  if (values.verbose && args[0] !== 'status' && args[1] !== 'list')
+    say(
+      `     ${args.join(' ')}: ${error ? `${error.code}: ${error.message}` : [value['outcome'], value['id'], value['warnings']].join(' ')}`,
+    )
+  oracle.observe(args, result)
+}
+
+try {
+  say(values.replay ? `replaying ${steps.length} steps` : `seed ${seed}, for ${minutes} minutes`)
+  oracle.installation = await createInstallation(onCommand, cleanups)
+  await fillSources(oracle)
+  await oracle.installation.start()
+  for (const source of SOURCES) {
+    const { isDone, text } = await oracle.installation.command('backup', source, '--verify', 'full')
+    if (!isDone) throw new Error(`The first backup of ${source} failed: ${text}`)
+  }
+  await oracle.check()
+  const onStart = (step: Step) => say(`${String(done.push(step)).padStart(4)} ${step.action} ${step.source} ${step.choice}`)
+  const commands = steps.map((step) => toCommand(step, onStart, () => Date.now() < deadline))
+  await fc.asyncModelRun(() => ({ model: oracle, real: undefined }), commands)
+  say(`${done.length} steps and ${oracle.comparisons} compared restores, without a failure`)
+} catch (error) {
+  process.exitCode = 1
+  say(`FAILED in step ${done.length}: ${messageOf(error)}`)
+  const lines = done.map((step) => JSON.stringify(step))
+  process.stdout.write(`To replay these steps, save them, and run: npm run mischief -- --replay FILE --verbose\n${lines.join('\n')}\n`)
+} finally {
+  for (const cleanUp of cleanups.toReversed()) await cleanUp()
+}
