@@ -1,5 +1,5 @@
 /** Tests restores of files: in place, into another folder, and of selected paths. */
-import { chmod, lstat, mkdir, readdir, readFile, rename, rm, stat, symlink, writeFile } from 'node:fs/promises'
+import { chmod, chown, lstat, mkdir, readFile, readdir, rename, rm, stat, symlink, writeFile } from 'node:fs/promises'
 import { createServer } from 'node:net'
 import { join } from 'node:path'
 import { describe, expect, it } from 'vitest'
@@ -159,6 +159,19 @@ describe('a restore in place', () => {
     expect(await swap()).not.toHaveProperty('keptAs')
     expect(await describeTree(root)).toBe(before)
   })
+
+  it.runIf(process.getuid?.() === 0).each([{}, { parts: ['a'] }])(
+    'gives a lost root its recorded owner and mode with %j',
+    async (options) => {
+      await put('a')
+      await chown(root, 4321, 4322)
+      await chmod(root, 0o750)
+      const manifest = await take()
+      await rm(root, { recursive: true })
+      await (await restoreOver(manifest, options)).swap()
+      expect(await stat(root)).toMatchObject({ uid: 4321, gid: 4322, mode: 0o40750 })
+    },
+  )
 
   it('keeps a root that is a symlink and restores into its target', async () => {
     await put('a')

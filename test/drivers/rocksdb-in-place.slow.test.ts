@@ -5,7 +5,7 @@ import type { Manifest } from '../../src/core/records.ts'
 import { type BoundInPlace, bindInPlace } from '../support/bound-in-place.ts'
 import type { StagedDirectory } from '../../src/drivers/kit/directory-swap.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { holdOpen, ldb, makeStore, type Store } from '../support/rocksdb.ts'
 
 let repository: Repository
@@ -142,6 +142,41 @@ describe('a RocksDB restore in place', () => {
     await live.commit(nested, confirm, staged)
     for (const name of ['.', 'CURRENT', 'nested', 'nested/file'])
       expect(await stat(join(store.path, name))).toMatchObject({ uid: 65534, gid: 65534 })
+  })
+
+  describe.runIf(process.getuid?.() === 0)('of a lost store', () => {
+    const owner = { uid: 4321, gid: 4322 }
+    let point: Manifest
+    beforeEach(async () => {
+      await chown(store.path, owner.uid, owner.gid)
+      await chmod(store.path, 0o750)
+      point = await takePoint(store.driver(), repository, nextRequest())
+      await rm(store.path, { recursive: true })
+    })
+    const restore = async () => live.commit(point, await live.fingerprint(), (await live.stage(point)).staged)
+    const expectOwnership = async (path: string, mode = 0o40750) => {
+      expect(await stat(path)).toMatchObject({ ...owner, mode })
+      expect(await stat(join(path, 'CURRENT'))).toMatchObject(owner)
+    }
+
+    it.each(['missing', 'empty'])('sets the recorded owner and mode if the folder is %s', async (state) => {
+      if (state === 'empty') await mkdir(store.path)
+      expect((await restore()).notes?.join()).not.toContain('chown')
+      await expectOwnership(store.path)
+    })
+
+    it('sets the recorded owner with --into, and keeps the copy private', async () => {
+      const into = join(store.dir, 'copy')
+      const dir = join(store.dir, 'scratch')
+      const { target } = await store.driver().restore(contextFor(), point, source(), { dir, options: { into } })
+      expect(failures(await store.driver().verify(contextFor(), point, target, { depth: 'restore', checks: [] }))).toEqual([])
+      await expectOwnership(into, 0o40700)
+    })
+
+    it('advises chown if the owner was not recorded', async () => {
+      point = { ...point, consistency: { time: point.consistency.time } }
+      expect((await restore()).notes?.join()).toContain(`chown -R <user> ${store.path}`)
+    })
   })
 
   it('recreates a deleted store', async () => {

@@ -94,6 +94,25 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with 
     ).rejects.toMatchObject(refusal)
   })
 
+  it('says where the restored WAL files belong if the store has a wal_dir', async () => {
+    const [walDir, into] = [join(dir, 'wal'), join(dir, 'restored')]
+    await mkdir(walDir)
+    await setOption('wal_dir', walDir)
+    await ldb(path, 'put', 'b', '2')
+    const manifest = await takePoint(driver(), repository, nextRequest())
+    await ldb(path, 'delete', 'b')
+    const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
+    const { notes } = await driver().restore(contextFor(), manifest, source, { dir: join(dir, 'scratch'), options: { into } })
+    expect(notes).toEqual([expect.stringMatching(`its WAL in ${walDir}.* move ${into}/\\*.log into it`)])
+
+    await rename(walDir, `${walDir}-old`)
+    await mkdir(walDir)
+    for (const file of await readdir(into)) if (file.endsWith('.log')) await rename(join(into, file), join(walDir, file))
+    path = into
+    await setOption('wal_dir', walDir)
+    expect(await ldb(into, 'get', 'b')).toBe('2\n')
+  })
+
   it.each(['no WAL file', 'only outdated WAL files'])('is refused if the worker sees %s in wal_dir', async (found) => {
     const walDir = join(dir, 'wal')
     await mkdir(walDir)

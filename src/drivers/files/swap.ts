@@ -191,7 +191,7 @@ async function swapWholeTree(job: SwapJob, { root, tree, keptDir }: SwapPaths, c
 
 async function swapFileByFile(job: SwapJob, paths: SwapPaths, comparison: TreeComparison): Promise<void> {
   const { root, keptDir } = paths
-  await mkdir(root, { recursive: true })
+  const isNewRoot = (await mkdir(root, { recursive: true })) !== undefined
   await mkdir(keptDir, { recursive: true, mode: 0o700 })
   await applyChanges(job, paths, comparison).catch((error: unknown) => {
     if (job.signal.aborted) throw error
@@ -202,7 +202,7 @@ async function swapFileByFile(job: SwapJob, paths: SwapPaths, comparison: TreeCo
       next: `fix the reported problem and start the restore again; the files that were replaced so far are in ${keptDir}`,
     })
   })
-  if (comparison.requested.isWhole && resolveMode(job.options) !== 'upsert') await applyRootModeAndOwner(comparison)
+  if (isNewRoot || (comparison.requested.isWhole && resolveMode(job.options) !== 'upsert')) await applyRootModeAndOwner(comparison)
   const usedMounts = comparison.mounts.filter((mount) => isSelectedByName(comparison.recorded, mount, 'folder'))
   for (const path of [root, ...usedMounts.map((mount) => `${root}/${toText(mount)}`)]) await syncFileSystem(path)
   await writeRunMarker(keptDir, basename(job.dir))

@@ -25,7 +25,7 @@ const UNCOMPARED_WARNING = 'the checkpoint was not compared with the source, whi
 
 export async function backup(job: RocksdbBackupJob): Promise<BackupOutput> {
   const { id, snapshot } = job.request
-  const { checkpoint: folder, at, walDir, isRawCopy, isUncompared } = snapshot as Checkpoint
+  const { checkpoint: folder, at, walDir, uid, gid, mode, isRawCopy, isUncompared } = snapshot as Checkpoint
   const files = await listStoreFiles(folder)
   const totalBytes = sumFileSizes(files)
   const failed = new AbortController()
@@ -37,7 +37,12 @@ export async function backup(job: RocksdbBackupJob): Promise<BackupOutput> {
   const checksum = computeDirectoryDigest(artifacts.map(({ part, contentBlake3 = '' }) => ({ name: part, blake3: contentBlake3 })))
   return {
     artifacts,
-    consistency: { time: at, snapshot: id, ...(walDir !== undefined && { walDir }) },
+    consistency: {
+      time: at,
+      snapshot: id,
+      ...(uid !== undefined && { ownership: { uid, gid, mode } }),
+      ...(walDir !== undefined && { walDir }),
+    },
     inventory: { folder: { files: files.length, bytes: totalBytes, checksum }, ...families },
     counts: families && { keys: sumFacts(families, 'column family ', 'estimated keys') },
     sizeBytes: totalBytes,

@@ -20,6 +20,10 @@ export type Checkpoint = {
   at: string
   /** The separate `wal_dir` of the store, if it has one. */
   walDir?: string
+  /** The owner and mode of the store's directory. Unknown for an imported checkpoint. */
+  uid?: number
+  gid?: number
+  mode?: number
   /** True if no checkpoint could be created, and the files of the closed store were copied instead. */
   isRawCopy?: true
   /** True if the check for missing writes was skipped, because the unflushed writes of the live store could not be counted reliably. */
@@ -51,7 +55,8 @@ export const snapshots: Snapshots<RocksdbSourceConfig> = {
       await mkdir(folder, { recursive: true, mode: 0o700 })
       const handle = { checkpoint, at: new Date().toISOString(), walDir: await separateWalDir(job.config.path) }
       const flags = await writeCheckpoint(job, attemptDir, kind)
-      await writeDurably(await findHandleFile(attemptDir), JSON.stringify({ ...handle, ...flags } satisfies Checkpoint))
+      const { uid, gid, mode } = await stat(job.config.path)
+      await writeDurably(await findHandleFile(attemptDir), JSON.stringify({ ...handle, ...flags, uid, gid, mode } satisfies Checkpoint))
       // A stale attempt may have finished first. Its checkpoint is also consistent, so keep it.
       await rename(attemptDir, checkpoint).catch(ignoreErrno('ENOTEMPTY', 'EEXIST'))
     }

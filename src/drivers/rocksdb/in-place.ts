@@ -1,5 +1,5 @@
 /** Restores a RocksDB store in place: stages and verifies it next to the live store, then swaps the directories and keeps the old one. */
-import { chown, lstat, readdir, rm } from 'node:fs/promises'
+import { lstat, readdir, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
@@ -23,7 +23,7 @@ import { requireFreeSpace } from '../kit/free-space.ts'
 import { requireNoOwnStorage } from '../kit/own-storage.ts'
 import { copySiteFiles, describeFiles, listSiteFiles } from '../kit/site-files.ts'
 import type { RocksdbSourceConfig } from './config.ts'
-import { downloadStore } from './restore.ts'
+import { applyOwnership, checkOwner, downloadStore, getRecordedOwnership } from './restore.ts'
 import { findLockHolders, statIfExists } from './store-directory.ts'
 import { checkStore } from './verify.ts'
 import { separateWalDir } from './wal.ts'
@@ -57,7 +57,7 @@ export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
     const staged = await stageDirectory(await toSwapTarget(job), job, async (dir) => {
       await downloadStore(job, dir)
       await requireVerified(job, dir)
-      await copyOwnership(job.config.path, dir)
+      await applyOwnership(dir, await chooseOwnership(job))
       return { path: dir }
     })
     return { database: job.config.path, bytes: job.manifest.sizeBytes, staged }
@@ -74,6 +74,7 @@ export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
     const notes = [
       ...(keptAs ? [`the old store is kept at ${keptAs}. To delete it: rm -r ${quoteShellArg(keptAs)}`] : []),
       ...describeFiles("the site's own files were kept", keptAs ? await listOwnFiles(job, keptAs) : []),
+      ...(keptAs ? [] : await checkOwner(job.manifest, path)),
       ...(service ? [] : [`you can now start the program that uses ${path}`]),
     ]
     const warnings = problem === undefined ? undefined : [`${path} was restored, but its application failed to start: ${problem}`]
@@ -145,10 +146,11 @@ async function requireVerified(job: InPlaceJob, folder: string): Promise<void> {
   })
 }
 
-/** Changes the owner of the restored files and directories to the owner of the old store. Does nothing unless the worker runs as root. */
-async function copyOwnership(path: string, folder: string): Promise<void> {
-  const old = await statIfExists(path)
-  if (!old || process.getuid?.() !== 0) return
-  // The top directory comes last, so that its new owner cannot replace an entry with a link while this runs.
-  for (const name of [...(await readdir(folder, { recursive: true })), '.']) await chown(join(folder, name), old.uid, old.gid)
+/**
+ * Returns the owner and mode of the live store, or those of the backup if the store is lost. An empty directory counts only if it was
+ * prepared for a user: `mkdir` and container runtimes create it as root's.
+ */
+async function chooseOwnership({ config: { path }, manifest }: InPlaceJob) {
+  const live = await statIfExists(path)
+  return live && (live.uid !== 0 || (await readdir(path)).length > 0) ? live : getRecordedOwnership(manifest)
 }

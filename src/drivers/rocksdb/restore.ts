@@ -1,9 +1,10 @@
 /** Restores a RocksDB recovery point to a private scratch directory or to the directory given by `--into`. */
-import { mkdir, readdir, readFile, rm, writeFile } from 'node:fs/promises'
+import type { Stats } from 'node:fs'
+import { chmod, chown, mkdir, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname, join, normalize } from 'node:path'
 import { Readable } from 'node:stream'
 import { errors } from '../../core/errors.ts'
-import type { Artifact } from '../../core/records.ts'
+import type { Artifact, Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { forEachConcurrently } from '../../process/concurrency.ts'
 import { renameDurably } from '../../repository/stores/durable-files.ts'
@@ -25,7 +26,36 @@ export async function restore(job: RestoreJob<RocksdbSourceConfig>): Promise<Res
   await (into === undefined ? downloadStore(job, path) : restoreInto(job, into))
   const connect = `${job.config.programs.ldb} --db=${quoteShellArg(path)} scan --max_keys=10`
   const kind = into === undefined ? 'scratch' : 'new-instance'
-  return { target: { kind, dir, connection: path, database: path, connect }, bytes: job.manifest.sizeBytes }
+  const { walDir } = job.manifest.consistency
+  const notes = into === undefined ? [] : await checkOwner(job.manifest, into)
+  if (walDir !== undefined)
+    notes.push(
+      `the store kept its WAL in ${walDir}. Before you start a program that sets wal_dir, move the old contents of that folder away, and move ${path}/*.log into it. Otherwise the program loses the newest writes, or replays later ones, without an error`,
+    )
+  return { target: { kind, dir, connection: path, database: path, connect }, bytes: job.manifest.sizeBytes, notes }
+}
+
+type Ownership = Pick<Stats, 'uid' | 'gid' | 'mode'>
+
+/** Returns the owner and mode that the store's directory had at the backup. An imported recovery point has none. */
+export const getRecordedOwnership = ({ consistency }: Manifest) => consistency['ownership'] as Ownership | undefined
+
+/** Sets the mode of a restored store's directory. If the worker runs as root, also sets the owner of the directory and its contents. */
+export async function applyOwnership(folder: string, ownership: Ownership | undefined): Promise<void> {
+  if (!ownership) return
+  const { uid, gid, mode } = ownership
+  const isRoot = process.getuid?.() === 0
+  // The top directory comes last, so that its new owner cannot replace an entry with a link while this runs.
+  if (isRoot) for (const name of await readdir(folder, { recursive: true })) await chown(join(folder, name), uid, gid)
+  await chmod(folder, mode & 0o7777)
+  if (isRoot) await chown(folder, uid, gid)
+}
+
+/** Returns a note for the operator unless the restored store has the owner that it had at the backup. */
+export async function checkOwner(manifest: Manifest, path: string): Promise<string[]> {
+  const { uid } = await stat(path)
+  if (uid === getRecordedOwnership(manifest)?.uid) return []
+  return [`${path} belongs to the user ID ${uid}. If your program runs as another user: chown -R <user> ${quoteShellArg(path)}`]
 }
 
 /**
@@ -41,6 +71,9 @@ async function restoreInto(job: RestoreJob<RocksdbSourceConfig>, into: string): 
   await mkdir(dirname(into), { recursive: true })
   await removeStagingDir(job)
   await downloadStore(job, stagingDir)
+  // The copy stays private, because its parent directory may be less protected than that of the store.
+  const recorded = getRecordedOwnership(job.manifest)
+  await applyOwnership(stagingDir, recorded && { ...recorded, mode: 0o700 })
   await syncFileSystem(stagingDir)
   await renameDurably(stagingDir, into)
 }
