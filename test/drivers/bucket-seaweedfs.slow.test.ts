@@ -2,7 +2,7 @@
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { PutBucketVersioningCommand, type S3Client } from '@aws-sdk/client-s3'
+import { PutBucketVersioningCommand, PutObjectCommand, type S3Client } from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { createShopClient, putObject } from '../../scripts/sources/bucket.ts'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
@@ -10,6 +10,7 @@ import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { bindInPlace } from '../support/bound-in-place.ts'
 import { driverOn } from '../support/bucket.ts'
 
 describe.skipIf(!lookUpProgram('weed'))('a SeaweedFS bucket', () => {
@@ -50,6 +51,18 @@ describe.skipIf(!lookUpProgram('weed'))('a SeaweedFS bucket', () => {
     for (const key of keys) if (!flat.includes(key)) await write(key)
   }
   const many = (count: number) => Array.from({ length: count }, (_, number) => `k${String(number).padStart(4, '0')}`)
+
+  it('says in the backup and after a restore in place that grants are not restored', async () => {
+    await fill('public', ['logo'])
+    await client.send(new PutObjectCommand({ Bucket: 'public', Key: 'logo', Body: 'logo', ACL: 'public-read' }))
+    const driver = driverOn(server, { bucket: 'public' })
+    const manifest = await takePoint(driver, repository, nextRequest())
+    expect(manifest.omissions).toMatchObject([{ cause: 'unsupported', names: ['grants of objects'] }])
+    await putObject(client, 'logo', { body: 'changed' }, 'public')
+    const live = bindInPlace(driver, repository, join(dir, 'public'))
+    const { notes } = await live.commit(manifest, await live.fingerprint(), (await live.stage(manifest)).staged)
+    expect(notes).toContainEqual(expect.stringContaining('public-read'))
+  })
 
   it.each([
     ['where a page ends between a key and those below it', 'border', [...many(999), 'q', 'q/a', 'q/b']],

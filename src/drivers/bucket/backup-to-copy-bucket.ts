@@ -11,7 +11,7 @@ import { createOmissions, type OmissionCollector, VANISHED } from '../../core/om
 import { mapOrdered } from '../../process/concurrency.ts'
 import type { BackupJob, BackupOutput, BackupRequest } from '../job.ts'
 import { filterItems, type JoinedRow } from '../kit/sorted-index.ts'
-import { describeBackup } from './backup.ts'
+import { describeBackup, recordAclOmission } from './backup.ts'
 import { type BucketClient, type BucketLocation, getS3ErrorName, ignoreMissingObject, isSameStore, withBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { describeCopyBucket } from './copy-bucket.ts'
@@ -55,6 +55,7 @@ async function syncBuckets(job: BackupJob<BucketSourceConfig>, sync: BucketSync)
   const time = new Date().toISOString()
   const warnings: string[] = []
   const base = await openBaseIndex(job.request, warnings)
+  await recordAclOmission(from, omissions)
   const selectAndRecord = recordingSelection(job, omissions)
   const isSelected = createKeyFilter(job)
   const copy = filterItems(listVersions(to), ({ isLatest, isDeleted }) => isLatest && !isDeleted)

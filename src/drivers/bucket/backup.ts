@@ -3,6 +3,7 @@
  * index line of an unchanged object from its full backup, without downloading the object.
  */
 import { json } from 'node:stream/consumers'
+import { GetBucketOwnershipControlsCommand } from '@aws-sdk/client-s3'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { hasErrorCode } from '../../core/errors.ts'
 import { parseSizeBytes } from '../../core/format.ts'
@@ -57,6 +58,7 @@ export function backUpToRepository(job: BucketBackupJob): Promise<BackupOutput> 
     const state = await loadState(job)
     const omissions = createOmissions()
     omissions.add(VANISHED, state.vanished?.names ?? [], state.vanished?.count)
+    await recordAclOmission(bucket, omissions)
     const isSelected = recordingSelection(job, omissions)
     const { lastKey } = state
     const remaining = filterItems(listObjects(bucket), ({ key }) => isSelected(key) && (!lastKey || compareKeys(key, lastKey) > 0))
@@ -193,6 +195,21 @@ async function loadState({ config, request: { previousCheckpoint }, sink }: Buck
   }
   const time = new Date().toISOString()
   return { scope, time, totals: createTotals(), downloadedBytes: 0, changedCount: 0, batches: 0, artifacts: [], chunkIndexes: [] }
+}
+
+/** The name under which a manifest lists the omitted ACLs. */
+export const OBJECT_GRANTS = 'grants of objects'
+
+/**
+ * Records that the backup lacks the ACLs of objects, unless the bucket is known to have ACLs disabled. Finding the objects that have grants
+ * would need another request for each object.
+ */
+export async function recordAclOmission({ name, send }: BucketClient, omissions: OmissionCollector): Promise<void> {
+  const command = new GetBucketOwnershipControlsCommand({ Bucket: name })
+  const response = await send('read the object ownership of', name, command).catch(() => undefined)
+  if (response?.OwnershipControls?.Rules?.[0]?.ObjectOwnership === 'BucketOwnerEnforced') return
+  const next = 'If objects have grants such as public-read, set them again after a restore, or use a bucket policy'
+  omissions.add({ cause: 'unsupported', reason: 'the bucket may use ACLs, which are not backed up', next }, [OBJECT_GRANTS])
 }
 
 /** Returns the fields of a backup's result that do not depend on where the objects are stored. */

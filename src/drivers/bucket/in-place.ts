@@ -7,12 +7,14 @@ import { appendFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { isDeepStrictEqual } from 'node:util'
 import { errors, HoldfastError } from '../../core/errors.ts'
+import { omissionLines } from '../../core/omissions.ts'
 import { forEachConcurrently } from '../../process/concurrency.ts'
 import type { RestoreDiff } from '../driver.ts'
 import type { RestoreJob } from '../job.ts'
 import { type ApplyOnce, commitOnce } from '../kit/commit-once.ts'
 import { recordChange } from '../kit/confirm-in-place.ts'
 import { filterItems, parseLines } from '../kit/sorted-index.ts'
+import { OBJECT_GRANTS } from './backup.ts'
 import { type BucketClient, getS3ErrorName, getVersioningStatus, isSameStore, withBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { getRecordedCopyBucket, requireStoredVersions, requireVersionedEntries } from './copy-bucket.ts'
@@ -144,7 +146,8 @@ async function applyRestore(job: InPlaceJob, bucket: BucketClient, applyOnce: Ap
 
   const withoutVersions = job.options.into === undefined ? 'are only in the safety backup' : 'are lost'
   const outcome = (await getVersioningStatus(bucket)) === 'Enabled' ? 'are kept in the bucket as older versions' : withoutVersions
-  return { database: bucket.name, notes: [`objects that were replaced or deleted ${outcome}`], warnings }
+  const grants = omissionLines(job.manifest.omissions?.filter(({ names }) => names.includes(OBJECT_GRANTS)))
+  return { database: bucket.name, notes: [`objects that were replaced or deleted ${outcome}`, ...grants], warnings }
 }
 
 /**
