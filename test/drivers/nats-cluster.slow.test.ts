@@ -29,7 +29,9 @@ beforeAll(async () => {
   const routes = ports.map((port) => `"nats://127.0.0.1:${port}"`).join(', ')
   servers = await Promise.all(
     ports.map((port, index) =>
-      startNats({ config: `server_name: n${index}\ncluster { name: trio, listen: "127.0.0.1:${port}", routes: [${routes}] }` }),
+      startNats({
+        config: `server_name: n${index}\ncluster { name: trio, listen: "127.0.0.1:${port}", routes: [${routes}] }`,
+      }),
     ),
   )
   const urls = servers.map(({ url }) => url)
@@ -121,4 +123,38 @@ it('restores every key of a replicated bucket that was overwritten during the ba
   await live.stage(manifest, options)
   await live.commit(manifest, await live.fingerprint(), null, { options })
   expect((await jsm.streams.info('KV_busy')).state).toMatchObject({ messages: keys, num_subjects: keys })
+})
+
+// This test comes last, because it destroys a server.
+it('backs up and restores the rest if a server is lost, and replaces an offline stream', async () => {
+  const isReady = (request: Promise<unknown>) => request.then(Boolean, () => false)
+  const impatient = await nc.jetstreamManager({ checkAPI: false })
+  await expect.poll(() => isReady(impatient.streams.add({ name: 'REST', num_replicas: 3 })), { timeout: 120_000 }).toBe(true)
+  for (const { config } of await jsm.streams.list().next()) if (config.name !== 'REST') await jsm.streams.delete(config.name)
+  await jsm.consumers.add('REST', { durable_name: 'replicated', ack_policy: AckPolicy.Explicit })
+  const lost = (await jsm.streams.add({ name: 'LOST' })).cluster?.leader ?? ''
+  const single = { durable_name: 'single', ack_policy: AckPolicy.Explicit, num_replicas: 1 }
+  while ((await jsm.consumers.add('REST', single)).cluster?.leader !== lost) await jsm.consumers.delete('REST', 'single')
+  const publish = (name: string, text: string) =>
+    expect.poll(() => isReady(nc.jetstream().publish(name, text, { msgID: text })), { timeout: 120_000 }).toBe(true)
+  for (const name of ['REST', 'LOST']) await publish(name, 'good')
+  const complete = await takePoint(driver, repository, nextRequest())
+  const live = bindInPlace(driver, repository, join(dir, 'offline'))
+  const earlier = await live.fingerprint()
+
+  await servers[Number(lost.slice(1))]?.stop()
+  await expect.poll(() => impatient.streams.info('LOST').catch(String), { timeout: 120_000 }).toMatch(/offline/)
+  await expect.poll(() => isReady(impatient.consumers.info('REST', 'replicated')), { timeout: 120_000 }).toBe(true)
+  await publish('REST', 'later')
+  const partial = await takePoint(driver, repository, nextRequest())
+  expect(partial.omissions).toMatchObject([{ cause: 'unavailable', names: ['LOST', 'REST/single'] }])
+  expect(Object.keys(partial.inventory ?? {})).toEqual(['stream REST', 'consumer REST/replicated'])
+  await live.stage(partial)
+  await live.commit(partial, await live.fingerprint())
+
+  await expect(live.check(complete, earlier)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+  expect((await live.preview(complete)).limits).toEqual([expect.stringMatching(/safety backup lacks .*: LOST$/)])
+  await live.commit(complete, await live.fingerprint())
+  for (const name of ['REST', 'LOST']) expect((await jsm.streams.info(name)).state.messages).toBe(1)
+  expect((await jsm.consumers.info('REST', 'single')).name).toBe('single')
 })

@@ -165,7 +165,7 @@ describe('a subject without a subscriber', () => {
 
   it('delays the restore journal until its new stream accepts the message', async () => {
     const job = { manifest: { source: 'late', id: 'point' } as Manifest }
-    const journal = { id: 'point', confirm: 'fingerprint', replaced: {} }
+    const journal = { id: 'point', confirm: 'fingerprint', replaced: {}, notes: [] }
     await nats.ask((js) => {
       const late = withRejections(js, (number) => number <= 2)
       return writeJournal(late, job, journal, 0)

@@ -9,10 +9,11 @@ import { type ConsumersRecord, STREAM_PARTS, streamFolderName, type StreamRecord
 import {
   type ConsumerInfo,
   findStream,
+  isOffline,
   isOlder,
   isPermanentConsumer,
   type JetStream,
-  listConsumers,
+  listAllConsumers,
   listStreams,
   listSubjects,
   type StreamInfo,
@@ -39,6 +40,12 @@ interface StreamBackup {
 const MAX_LISTED_DELETES = 100_000
 const MAX_LISTED_SUBJECTS = 1_000_000
 
+const OFFLINE_REASON = {
+  cause: 'unavailable',
+  reason: 'offline in the NATS cluster',
+  next: 'start the missing servers. If they are lost, restore the stream in place from an earlier recovery point with --part',
+} as const
+
 export function backup(job: NatsBackupJob): Promise<BackupOutput> {
   const time = new Date().toISOString()
   return withLiveServer(job, async (js) => {
@@ -48,12 +55,17 @@ export function backup(job: NatsBackupJob): Promise<BackupOutput> {
     const excluded = all.filter((info) => !selected.includes(info)).map((info) => info.config.name)
     const userStreams = excluded.filter((name) => !name.startsWith(JOURNAL_STREAM_PREFIX))
     omissions.add(excludedBy('streams'), userStreams)
+    const { offline = [], online = [] } = Object.groupBy(selected, (info) => (isOffline(info) ? 'offline' : 'online'))
+    const offlineNames = offline.map((info) => info.config.name)
+    omissions.add(OFFLINE_REASON, offlineNames)
     const streams: StreamBackup[] = []
     // Back up mirrors before their origins, so that no mirror in the recovery point is ahead of its origin.
-    for (const { name } of sortOriginsFirst(selected.map((info) => info.config)).reverse()) {
+    for (const { name } of sortOriginsFirst(online.map((info) => info.config)).reverse()) {
       const stream = await backUpOrOmitStream(job, js, name, omissions)
       if (stream) streams.push(stream)
     }
+    if (streams.length === 0 && offline.length > 0)
+      throw errors.sourceUnreachable(`Cannot back up ${js.name}: all streams are offline`, { object: js.name, next: OFFLINE_REASON.next })
     if (streams.length === 0)
       throw errors.sourceUnfit(`Cannot back up ${js.name}: it has no stream that the source includes`, { object: js.name })
     const artifacts = streams.flatMap((stream) => stream.artifacts)
@@ -80,7 +92,7 @@ async function backUpOrOmitStream(job: NatsBackupJob, js: JetStream, name: strin
     return undefined
   }
   try {
-    if (before) return await backUpStream(job, js, before)
+    if (before) return await backUpStream(job, js, before, omissions)
   } catch (error) {
     if (job.signal.aborted || (await findStream(js, name))?.created === before?.created) throw error
   }
@@ -97,14 +109,15 @@ async function backUpOrOmitStream(job: NatsBackupJob, js: JetStream, name: strin
  */
 const hasOwnReplicaCount = ({ config }: ConsumerInfo): boolean => Number(config['num_replicas'] ?? 0) > 1
 
-async function backUpStream(job: NatsBackupJob, js: JetStream, before: StreamInfo): Promise<StreamBackup> {
+async function backUpStream(job: NatsBackupJob, js: JetStream, before: StreamInfo, omissions: OmissionCollector): Promise<StreamBackup> {
   const { created, sources, cluster } = before
   const { name } = before.config
   const [folder, version] = [streamFolderName(name), getSnapshotVersion(js, before)]
   const part = (kind: keyof typeof STREAM_PARTS) => ({ part: `${folder}/${STREAM_PARTS[kind].file}`, role: STREAM_PARTS[kind].role })
   job.onProgress({ phase: `stream ${name}`, totalBytes: before.state.bytes })
-  const consumersBefore = await listConsumers(js, name)
-  const withoutConsumers = consumersBefore.some(hasOwnReplicaCount)
+  const { available: consumersBefore, offline } = await listAllConsumers(js, name)
+  // A snapshot with consumers needs an answer from each of them.
+  const withoutConsumers = offline.size > 0 || consumersBefore.some(hasOwnReplicaCount)
   const isExact = !isOlder(version, EXACT_SNAPSHOTS_VERSION)
   const canListSubjects = isExact && (before.state.num_subjects ?? 0) <= MAX_LISTED_SUBJECTS
   const subjectsBefore = canListSubjects ? new Set(await Array.fromAsync(listSubjects(js, name, '>'), ([subject]) => subject)) : undefined
@@ -117,7 +130,9 @@ async function backUpStream(job: NatsBackupJob, js: JetStream, before: StreamInf
   const digestLimit = parseSizeBytes(job.config.digestUpTo)
   const range = { ...state, last_seq: extension?.contiguousSeq ?? state.last_seq }
   const content = digestLimit > 0 && state.bytes <= digestLimit ? await digestStreamContent(job, js, name, range) : undefined
-  const consumersAfter = new Map((await listConsumers(js, name)).map((consumer) => [consumer.name, consumer]))
+  const listed = await listAllConsumers(js, name)
+  for (const consumer of new Set([...offline.keys(), ...listed.offline.keys()])) omissions.add(OFFLINE_REASON, [`${name}/${consumer}`])
+  const consumersAfter = new Map(listed.available.map((consumer) => [consumer.name, consumer]))
   const subjects = (state.num_subjects ?? 0) <= MAX_LISTED_SUBJECTS ? await digestSubjects(js, name) : undefined
   const after = await streamInfo(js, name, { deleted_details: (state.num_deleted ?? 0) <= MAX_LISTED_DELETES })
   if (after.created !== created)

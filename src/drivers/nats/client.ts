@@ -18,7 +18,6 @@ import {
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { explainNetworkError } from '../../process/network-errors.ts'
 import { run } from '../../process/run.ts'
-import { until } from '../../process/wait.ts'
 import type { Job } from '../job.ts'
 import type { NatsSourceConfig } from './config.ts'
 
@@ -118,6 +117,7 @@ export const API_ERRORS = {
   noMessage: 10037,
   noStorage: 10047,
   streamNotFound: 10059,
+  streamOffline: 10118,
   maxAckPending: 10121,
   maxBatch: 10125,
   exists: 10130,
@@ -190,38 +190,56 @@ export async function* listSubjects(js: JetStream, stream: string, filter: strin
   }
 }
 
-/** Lists all streams of the account. */
-export const listStreams = (js: JetStream): Promise<StreamInfo[]> => listAllPages(js, 'STREAM.LIST', 'streams')
+/** Replaces the creation time of an offline stream, so that a confirmation becomes invalid if a stream goes offline or comes back. */
+export const OFFLINE = 'offline'
+export const isOffline = ({ created }: StreamInfo): boolean => created === OFFLINE
 
-export const listConsumers = (js: JetStream, stream: string): Promise<ConsumerInfo[]> =>
+/** Lists all streams of the account. An offline stream appears empty, and of its configuration only the name may be known. */
+export async function listStreams(js: JetStream): Promise<StreamInfo[]> {
+  const { available, offline } = await listAllPages<StreamInfo>(js, 'STREAM.LIST', 'streams')
+  const state = { messages: 0, bytes: 0, first_seq: 0, last_seq: 0, first_ts: '' }
+  const unknown = { storage: 'file', retention: 'limits', max_age: 0, max_bytes: 0, num_replicas: 1 } as const
+  return [...available, ...[...offline].map(([name, info]) => ({ config: info?.config ?? { ...unknown, name }, state, created: OFFLINE }))]
+}
+
+/** Lists the available and the offline consumers of a stream. */
+export const listAllConsumers = (js: JetStream, stream: string): Promise<Listing<ConsumerInfo>> =>
   listAllPages(js, `CONSUMER.LIST.${stream}`, 'consumers')
+
+/** Lists the consumers of a stream that are available. */
+export const listConsumers = async (js: JetStream, stream: string): Promise<ConsumerInfo[]> =>
+  (await listAllConsumers(js, stream)).available
+
+interface Listing<T> {
+  available: T[]
+  /** The entries that no server answers for, by name. The cluster describes an entry only if it knows that all its servers are down. */
+  offline: Map<string, T | undefined>
+}
 
 /** How long to wait for a cluster to elect leaders, for example immediately after a restore. */
 const LEADERLESS_MS = 15_000
 
-/**
- * Reads all pages of a stream or consumer list. Retries while the cluster reports entries as `missing`, because those entries would
- * otherwise look deleted.
- */
-async function listAllPages<T>(js: JetStream, subject: string, field: 'streams' | 'consumers'): Promise<T[]> {
+/** Reads all pages of a stream or consumer list. Waits for entries that may only be electing a leader. */
+async function listAllPages<T extends { name?: string; config: { name?: string; durable_name?: unknown } }>(
+  js: JetStream,
+  subject: string,
+  field: 'streams' | 'consumers',
+): Promise<Listing<T>> {
   type Page = { total: number; missing?: string[] | null } & Record<typeof field, T[] | null>
-  let missing: string[] = []
-  const readAllPages = async (): Promise<T[] | undefined> => {
-    const all: T[] = []
-    for (;;) {
-      const page = await js.request<Page>(subject, { offset: all.length })
-      missing = page.missing ?? []
-      if (missing.length > 0) return undefined
-      const items = page[field] ?? []
-      all.push(...items)
-      if (items.length === 0 || all.length >= page.total) return all
+  const getName = ({ name, config }: T) => name || config.name || config.durable_name
+  for (const deadline = performance.now() + LEADERLESS_MS; ; await delay(200)) {
+    const { available, offline }: Listing<T> = { available: [], offline: new Map() }
+    const count = () => available.length + offline.size
+    for (let offset = -1, total = 1; offset < count() && count() < total; ) {
+      offset = count()
+      const page = await js.request<Page>(subject, { offset })
+      const items = new Map(page[field]?.map((item) => [getName(item), item]))
+      for (const name of page.missing ?? []) offline.set(name, items.get(name))
+      for (const [name, item] of items) if (name && !offline.has(name as string)) available.push(item)
+      total = page.total
     }
+    if ([...offline.values()].every(Boolean) || performance.now() > deadline) return { available, offline }
   }
-  return until(readAllPages, { timeoutMs: LEADERLESS_MS, everyMs: 200, label: subject }).catch((cause: unknown) => {
-    if (missing.length === 0) throw cause
-    const next = 'wait until the cluster has elected leaders for them'
-    throw errors.sourceUnreachable(`${subject}: no response for ${missing.join(', ')}`, { object: missing[0], next, cause })
-  })
 }
 
 /**

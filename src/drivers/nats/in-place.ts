@@ -5,8 +5,9 @@ import type { InPlace, LiveTarget } from '../driver.ts'
 import { requireChecksPassed } from '../kit/checks.ts'
 import { requireInSafetyBackup } from '../kit/confirm-in-place.ts'
 import { withServerDir } from '../kit/scratch-server.ts'
+import { describeFiles } from '../kit/site-files.ts'
 import { type NatsRestoreJob, readStoredStream, selectStreamsToRestore, type StreamArtifacts } from './artifacts.ts'
-import { type JetStream, listStreams, type NatsJob, type StreamInfo, withLiveServer } from './client.ts'
+import { isOffline, type JetStream, listStreams, type NatsJob, type StreamInfo, withLiveServer } from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
 import { createLastSequenceLookup, requireSafeFollowers } from './mirror-followers.ts'
 import { digestJson } from './inventory.ts'
@@ -36,7 +37,7 @@ export const inPlace: InPlace<NatsSourceConfig, null> = {
     withLiveServer(job, (js) =>
       replaceStreams(job, js, async () => {
         await job.requireConfirmed(await identifyStreams(job, js))
-        await checkPreconditions(job, js)
+        return checkPreconditions(job, js)
       }),
     ),
   rollback: (job) => withLiveServer(job, (js) => rollBackStreams(job, js)),
@@ -58,7 +59,8 @@ async function identifyStreams({ config }: NatsJob, js: JetStream): Promise<Live
   return { fingerprint, name: 'the set of live streams', condition: 'these are the streams to replace' }
 }
 
-async function checkPreconditions(job: Omit<NatsRestoreJob, 'dir'>, js: JetStream): Promise<void> {
+/** Throws if the restore cannot succeed. Returns notes for the preview and the result. */
+async function checkPreconditions(job: Omit<NatsRestoreJob, 'dir'>, js: JetStream): Promise<string[]> {
   const streams = selectStreamsToRestore(job)
   const names = streams.map(({ name }) => name)
   const live = await listStreams(js)
@@ -72,6 +74,29 @@ async function checkPreconditions(job: Omit<NatsRestoreJob, 'dir'>, js: JetStrea
   const kept = others.filter(({ config }) => !config.name.startsWith(JOURNAL_STREAM_PREFIX))
   await requireAccountLimits(js, await Array.fromAsync(streams, (stream) => readStoredStream(job, stream)), kept)
   await requireSpace(job.config.scratchDir ?? tmpdir(), streams)
+  const consumers = await listLostConsumers(job, js, replaced.map(nameOf))
+  return [
+    ...describeFiles('restart the clients of these consumers after the restore, or they miss messages without an error', consumers),
+    ...describeFiles('the safety backup lacks these offline streams, which the restore deletes', replaced.filter(isOffline).map(nameOf)),
+    ...describeFiles(
+      'these offline streams may miss or repeat messages if they copy from a restored stream',
+      kept.filter(isOffline).map(nameOf),
+    ),
+  ]
+}
+
+/**
+ * Lists the live consumers that the recovery point does not have as durable consumers, such as those of key-value watchers. Their clients
+ * keep their own position, and wait there although the restore sets the stream's sequence back.
+ */
+async function listLostConsumers({ manifest }: Pick<NatsRestoreJob, 'manifest'>, js: JetStream, streams: string[]): Promise<string[]> {
+  const names: string[] = []
+  for (const stream of streams) {
+    // Unlike CONSUMER.LIST, this needs no answer from the consumers, which may be offline.
+    const { consumers } = await js.request<{ consumers: string[] | null }>(`CONSUMER.NAMES.${stream}`)
+    names.push(...(consumers ?? []).map((consumer) => `${stream}/${consumer}`))
+  }
+  return names.filter((name) => !manifest.inventory?.[`consumer ${name}`])
 }
 
 function requireMode(mode: string | undefined, replaced: readonly StreamInfo[]): void {

@@ -206,13 +206,14 @@ export const RESTORE_MARKER_KEY = 'holdfast-restore'
 /**
  * Returns a copy of `config` that prevents a restored stream from gaining or losing messages before verification. The copy has a private
  * subject, no sources and no message expiry. The caller must update the stream to the original configuration afterwards.
+ *
+ * Message schedules stay enabled, because a file store never runs the schedules that it loaded while they were disabled.
  */
 export function isolateStreamConfig(config: StreamConfig, marker: string): StreamConfig {
-  const toDisable = ['allow_msg_ttl', 'allow_msg_schedules'].filter((field) => config[field] === true)
   return {
     // Keep `mirror`, because NATS does not allow a stream update to add it back.
     ...omitFields(config, ['sources', 'republish', 'subject_delete_marker_ttl']),
-    ...Object.fromEntries(toDisable.map((field) => [field, false])),
+    ...(config.allow_msg_ttl && { allow_msg_ttl: false }),
     max_age: 0,
     ...(!config.mirror && { subjects: [`_holdfast.${config.name}`] }),
     metadata: { ...config.metadata, [RESTORE_MARKER_KEY]: marker },
@@ -221,10 +222,10 @@ export function isolateStreamConfig(config: StreamConfig, marker: string): Strea
 
 /**
  * Adapts a stream's configuration for a test restore on a temporary single-node NATS server. The stream uses file storage and has no size
- * limit. Mirroring, its original subjects and message expiry are disabled, so that its content does not change.
+ * limit. Mirroring, its original subjects, schedules and message expiry are disabled, so that its content does not change.
  */
 export function toScratchStreamConfig(config: StreamConfig): StreamConfig {
-  const standalone = omitFields(config, ['mirror', 'mirror_direct', 'placement'])
+  const standalone = omitFields(config, ['mirror', 'mirror_direct', 'placement', 'allow_msg_schedules'])
   return { ...isolateStreamConfig(standalone, 'scratch'), storage: 'file', num_replicas: 1, max_bytes: -1 }
 }
 

@@ -8,7 +8,16 @@
  */
 import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { isOlder, type JetStream, listStreams, type StreamConfig, type StreamInfo, streamInfo, type StreamSource } from './client.ts'
+import {
+  isOffline,
+  isOlder,
+  type JetStream,
+  listStreams,
+  type StreamConfig,
+  type StreamInfo,
+  streamInfo,
+  type StreamSource,
+} from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
 
 /** First NATS version in which a stream detects that one of its source streams was recreated. */
@@ -28,12 +37,14 @@ export const createLastSequenceLookup =
  */
 const getOriginEnd = (source: StreamSource, restored: LastSequenceLookup) => (source.external ? undefined : restored(source.name))
 
+const listOnlineStreams = async (js: JetStream) => (await listStreams(js)).filter((info) => !isOffline(info))
+
 /**
  * Throws SOURCE_UNFIT if the restore would make a follower miss or duplicate messages. A follower is a NATS stream that copies messages
  * from one of the restored streams.
  */
 export async function requireSafeFollowers(js: JetStream, config: NatsSourceConfig, restored: LastSequenceLookup): Promise<void> {
-  for (const { config: follower, state } of await listStreams(js)) {
+  for (const { config: follower, state } of await listOnlineStreams(js)) {
     const { name, mirror, sources } = follower
     if (restored(name) !== undefined) continue
     const end = mirror && getOriginEnd(mirror, restored)
@@ -75,7 +86,7 @@ function findResumeObstacle(
 export async function repositionFollowers(js: JetStream, origin: string, restored: LastSequenceLookup): Promise<string[]> {
   const notes: string[] = []
   const onlyOrigin: LastSequenceLookup = (stream) => (stream === origin ? restored(origin) : undefined)
-  for (const { config: follower } of await listStreams(js)) {
+  for (const { config: follower } of await listOnlineStreams(js)) {
     const { name } = follower
     if (restored(name) !== undefined || !follower.sources?.some((source) => source.name === origin && !source.external)) continue
     const { config, sources } = await streamInfo(js, name)

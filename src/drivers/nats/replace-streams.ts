@@ -11,7 +11,16 @@ import { join } from 'node:path'
 import { amendError, errors, HoldfastError } from '../../core/errors.ts'
 import type { ConfirmedJob, InPlaceCommitResult } from '../driver.ts'
 import { type NatsRestoreJob, readStoredStream, selectStreamsToRestore, type StoredStream } from './artifacts.ts'
-import { findStream, isPermanentConsumer, type JetStream, listStreams, type StreamConfig, type StreamInfo } from './client.ts'
+import {
+  findStream,
+  isPermanentConsumer,
+  type JetStream,
+  listStreams,
+  OFFLINE,
+  type StreamConfig,
+  type StreamInfo,
+  streamInfo,
+} from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
 import { createLastSequenceLookup, type LastSequenceLookup, repositionFollowers, withResumeSequences } from './mirror-followers.ts'
 import { digestJson } from './inventory.ts'
@@ -36,8 +45,13 @@ const hasMarker = (job: CommitJob, info: StreamInfo | undefined, state: 'begun' 
 /**
  * Replaces the selected live streams with the streams from the recovery point. Resumes the work of an interrupted attempt.
  * @param checkPreconditions - Called before the first change, unless an earlier attempt has already started to replace streams.
+ *   Returns notes for the operator.
  */
-export async function replaceStreams(job: CommitJob, js: JetStream, checkPreconditions: () => Promise<void>): Promise<InPlaceCommitResult> {
+export async function replaceStreams(
+  job: CommitJob,
+  js: JetStream,
+  checkPreconditions: () => Promise<string[]>,
+): Promise<InPlaceCommitResult> {
   const { manifest, confirm } = job
   const stored = new Map<string, StoredStream>()
   for (const stream of selectStreamsToRestore(job)) stored.set(stream.name, await readStoredStream(job, stream))
@@ -51,25 +65,29 @@ export async function replaceStreams(job: CommitJob, js: JetStream, checkPrecond
     const live = (await listStreams(js)).filter((info) => stored.has(info.config.name))
     // An earlier attempt may have restored every stream and removed its journal.
     if (live.filter((info) => hasMarker(job, info, 'done')).length === names.length) return result
-    await checkPreconditions()
+    const notes = await checkPreconditions()
     await requireServerAccepts(
       js,
       streams.map((stream) => ({ ...stream, config: fitReplicas(js, stream.config) })),
       live,
     )
-    journal = { id: manifest.id, confirm, replaced: Object.fromEntries(live.map((info) => [info.config.name, info.created])) }
+    journal = { id: manifest.id, confirm, notes, replaced: Object.fromEntries(live.map((info) => [info.config.name, info.created])) }
     await writeJournal(js, job, journal, names.length - live.length)
   }
   const restored = createLastSequenceLookup(manifest, names)
-  const notes: string[] = []
+  const notes = [...journal.notes]
   for (const stream of streams) {
-    if (hasMarker(job, await findStream(js, stream.name), 'done')) continue
+    if (hasMarker(job, await findLiveStream(js, stream.name, journal), 'done')) continue
     notes.push(...(await replaceStream(job, js, stream, journal, restored)))
   }
   job.onProgress({ phase: 'clean up' })
   await removeJournal(js, job)
   return { ...result, notes: [...notes, ...result.notes] }
 }
+
+/** Like `findStream`, but also finds a stream that was offline when the restore was confirmed. */
+const findLiveStream = async (js: JetStream, name: string, { replaced }: RestoreJournal) =>
+  replaced[name] === OFFLINE ? (await listStreams(js)).find(({ config }) => config.name === name) : findStream(js, name)
 
 const fitReplicas = (js: JetStream, config: StreamConfig): StreamConfig =>
   js.cluster === undefined ? { ...config, num_replicas: 1 } : config
@@ -101,6 +119,9 @@ async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream
     notes.push(
       `the consumers ${recreated.join(', ')} of ${name} were missing from its snapshot, and were recreated at their last acknowledged message`,
     )
+  // The server skips messages whose own TTL has expired. For max_age it writes the markers when the stream is opened.
+  const expired = config['subject_delete_marker_ttl'] ? state.messages - (await streamInfo(js, name)).state.messages : 0
+  if (expired > 0) notes.push(`up to ${expired} keys of ${name} expired since the backup, and left no delete marker for its watchers`)
 
   const checks = await compareStream(job, js, { name, recreated }, { depth: 'restore', settleMs: 10_000 })
   const failures = checks.filter(({ ok }) => !ok).map((check) => `${check.name}: expected ${check.expected}, found ${check.actual}`)
@@ -138,12 +159,12 @@ async function releaseSubjects(js: JetStream, { name, subjects = [] }: StreamCon
  *
  * @throws STORE_CONFLICT if an application has recreated the stream since the operator confirmed the restore.
  */
-async function deleteReplaced(job: CommitJob, js: JetStream, name: string, { replaced }: RestoreJournal): Promise<void> {
-  const live = await findStream(js, name)
+async function deleteReplaced(job: CommitJob, js: JetStream, name: string, journal: RestoreJournal): Promise<void> {
+  const live = await findLiveStream(js, name, journal)
   if (!live) return
   // The API deletes by name, so compare the creation time immediately before deleting.
-  if (!hasMarker(job, live, 'begun') && live.created !== replaced[name])
-    throw errors.storeConflict(`Cannot replace ${name}: the stream was recreated after the restore was confirmed`, {
+  if (!hasMarker(job, live, 'begun') && live.created !== journal.replaced[name])
+    throw errors.storeConflict(`Cannot replace ${name}: the stream was recreated or came back online after the restore was confirmed`, {
       object: name,
       next: `stop the program that creates ${name}, delete the stream if it is not needed, and repeat the restore with the same confirmation`,
     })

@@ -21,6 +21,8 @@ export interface RestoreJournal {
    * time and is kept.
    */
   replaced: Record<string, string>
+  /** Notes about the live streams, which a retry could not find out again. */
+  notes: string[]
 }
 
 /** `dir` is missing or empty in the steps that run before staging. */
@@ -33,7 +35,7 @@ const openJournalFile = ({ dir }: JournalJob) => (dir ? openJournal<RestoreJourn
 /** Returns the journal that an earlier attempt wrote for this recovery point, if any. */
 export async function readJournal(js: JetStream, job: JournalJob): Promise<RestoreJournal | undefined> {
   const name = getStreamName(job)
-  const { state } = (await findStream(js, name)) ?? {}
+  const { state } = (await findStream(js, name).catch(ifApiError(API_ERRORS.streamOffline))) ?? {}
   const message = state?.messages ? await findMessage(js, name, { seq: state.last_seq }) : undefined
   const text = Buffer.from(message?.data ?? '', 'base64').toString('utf8')
   const journal = text ? (JSON.parse(text) as RestoreJournal) : await openJournalFile(job)?.read()

@@ -83,7 +83,10 @@ export async function compareStream(
   const { config, state } = await streamInfo(js, name, { deleted_details: facts['deletedDigest'] !== undefined })
   const exceptions = changed.length > 0 ? `, apart from ${changed.join(', ')}` : ''
   const checks = [
-    await checkStreamState(js, name, facts, state, config.mirror !== undefined, subjects),
+    // On the live server, due schedules add and remove messages at once. The exact comparison ran on the scratch server, which has none.
+    config['allow_msg_schedules']
+      ? rangeCheck(`last sequence of ${name}`, state.last_seq, facts['lastSeq'], Number.POSITIVE_INFINITY)
+      : await checkStreamState(js, name, facts, state, config.mirror !== undefined, subjects),
     equalCheck(`config ${name}`, `${facts['config']}${exceptions}`, `${configDigest(config)}${exceptions}`),
   ]
 
