@@ -171,7 +171,7 @@ describe('restoring Redis in place', () => {
   })
 
   it('warns and makes the server writable if the data cannot be compared', async () => {
-    const without = redisDriver(redisConfig(server.url, scratchDir, { programs: { cli: '/bin/false' } }))
+    const without = redisDriver(redisConfig(server.url, scratchDir, { programs: { server: '/bin/false' } }))
     const swapped = await live(without).commit(manifest, await live().fingerprint(), await stage())
     expect(swapped?.warnings).toEqual([
       expect.stringContaining(`holds recovery point ${manifest.id} and accepts writes, but could not be compared`),

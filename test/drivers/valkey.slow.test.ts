@@ -9,8 +9,7 @@ import { startValkey } from '../../scripts/toolbox/valkey.ts'
 import { createDoctorRecorder } from '../../src/cli/doctor/report.ts'
 import { checkTools } from '../../src/cli/doctor/tools.ts'
 import type { Config } from '../../src/config/schema.ts'
-import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { contextFor, describeDriver, failures, nextRequest, openRepository, takePoint } from '../conformance/driver.ts'
+import { describeDriver, nextRequest, openRepository, takePoint } from '../conformance/driver.ts'
 import { bindInPlace } from '../support/bound-in-place.ts'
 import { openHarness } from '../support/redis-harness.ts'
 import { ask, contentsOf, fillRedis, redisConfig, redisDriver } from '../support/redis.ts'
@@ -38,7 +37,7 @@ describe.each(PROGRAMS)('%s', (program) => {
     expect([await failed(programs.checkRdb), await failed('false')]).toEqual([[], ['false']])
   })
 
-  it('is restored in place with Valkey programs but not Redis ones; hash field expiry needs fetch: folder', async () => {
+  it('is restored in place with Valkey programs but not Redis ones', async () => {
     const server = await startValkey({ args: ['--repl-diskless-sync-delay', '0'] }, program)
     const dir = await mkdtemp(join(tmpdir(), 'hfv-'))
     const repository = await openRepository()
@@ -57,16 +56,6 @@ describe.each(PROGRAMS)('%s', (program) => {
       const swapped = await live.commit(manifest, confirm, (await live.stage(manifest)).staged)
       expect(swapped.warnings).toBeUndefined()
       expect(await contentsOf(server.url)).toBe(before)
-      if (program === 'valkey-8') return
-      // Only the newer version has hash field expiry, and its client cannot read it in a dump.
-      await ask(server.url, 'HEXPIRE', 'big hash', '86400', 'FIELDS', '1', 'field 7')
-      await expect(takePoint(driver, repository, nextRequest())).rejects.toMatchObject({ next: expect.stringContaining('fetch: folder') })
-      const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-      const fromFolder = redisDriver(redisConfig(server.url, dir, { programs, fetch: 'folder', host: 'here', dataDir: server.dir }))
-      const whole = await takePoint(fromFolder, repository, nextRequest())
-      const { target } = await fromFolder.restore(contextFor(), whole, source, { dir: join(dir, 'aside') })
-      expect(failures(await fromFolder.verify(contextFor(), whole, target, { depth: 'full', checks: [] }))).toEqual([])
-      await fromFolder.destroy({ dir: join(dir, 'aside') })
     } finally {
       await server.stop()
       for (const one of [dir, repository.dir]) await rm(one, { recursive: true, force: true })

@@ -192,8 +192,9 @@ export async function readCounters(client: RedisClient) {
     runId: info['run_id'],
     changes: Number(info['rdb_changes_since_last_save']),
     saves: Number(info['rdb_saves']),
-    // Expired and evicted keys are not counted in `changes`.
-    removedKeys: Number(info['expired_keys']) + Number(info['evicted_keys']),
+    // Expired and evicted keys are not counted in `changes`. A hash is removed with its last expired field.
+    removedKeys:
+      Number(info['expired_keys']) + Number(info['evicted_keys']) + Number(info['expired_fields'] ?? info['expired_subkeys'] ?? 0),
     isSaving: info['rdb_bgsave_in_progress'] === '1',
     libraries: Number(info['number_of_libraries']),
     keyspace,

@@ -23,7 +23,7 @@ export const driver: Driver<RedisSourceConfig> = {
   programs: ({ programs }) =>
     Object.values(programs).map((program) => ({
       program,
-      purpose: 'fetches, checks and loads RDB files',
+      purpose: 'checks, loads and inspects RDB files',
       readVersion:
         program === programs.checkRdb ? async (signal) => Object.values(await checkProgramVersion(program, signal))[0] : undefined,
     })),

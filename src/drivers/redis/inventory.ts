@@ -4,7 +4,7 @@
  */
 import type { DriverContext } from '../../core/progress.ts'
 import type { Inventory } from '../../core/records.ts'
-import { inDatabase, parseEngine, readInfo, readKeyspace, type RedisClient } from './client.ts'
+import { inDatabase, parseEngine, readInfo, readKeyspace, type RedisClient, type RedisInfo } from './client.ts'
 import { graphDigest } from './graph-export.ts'
 import { countGraph } from './graph-read.ts'
 import { digestLines, graphInventoryKey, type GraphName } from './manifest.ts'
@@ -85,6 +85,30 @@ async function listLibraries(client: RedisClient): Promise<string[]> {
  * is returned as `engine` (such as `7.0.15` or `valkey 8.1.1`).
  */
 async function digestContent(client: RedisClient): Promise<Inventory[string]> {
-  const { name, version } = parseEngine(await readInfo(client, 'server'))
-  return { digest: String(await client.call('DEBUG', 'DIGEST')), engine: name === 'redis' ? version : `${name} ${version}` }
+  const info = await readInfo(client, 'server', 'replication', 'keyspace')
+  const { name, version } = parseEngine(info)
+  const hasExpiringFields = Object.values(info).some((text) => /keys_with_volatile_items=[1-9]/.test(text))
+  const digest = await (hasExpiringFields ? digestWithExpiredFields(client, info) : client.call('DEBUG', 'DIGEST'))
+  return { digest: String(digest), engine: name === 'redis' ? version : `${name} ${version}` }
+}
+
+/**
+ * Valkey hides expired hash fields from `DEBUG DIGEST`, even on a replica, so its result would change over time. Only the import source of
+ * a master in import mode sees them. A transaction enters and leaves that state, so no other client can write, and no field is deleted.
+ *
+ * @see https://valkey.io/commands/client-import-source/
+ */
+async function digestWithExpiredFields(client: RedisClient, { role, master_host = '', master_port = '' }: RedisInfo): Promise<unknown> {
+  const commands = [
+    'REPLICAOF NO ONE',
+    'CONFIG SET import-mode yes',
+    'CLIENT IMPORT-SOURCE ON',
+    'DEBUG DIGEST',
+    'CLIENT IMPORT-SOURCE OFF',
+    'CONFIG SET import-mode no',
+    ...(role === 'master' ? [] : [`REPLICAOF ${master_host} ${master_port}`]),
+  ]
+  const replies = (await client.multi(commands.map((command) => ['call', ...command.split(' ')])).exec()) ?? []
+  for (const [error] of replies) if (error) throw error
+  return replies[commands.indexOf('DEBUG DIGEST')]?.[1]
 }

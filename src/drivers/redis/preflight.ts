@@ -31,7 +31,6 @@ export async function preflight(job: RedisJob): Promise<PreflightResult> {
     'redis-server program': (await programEngine(config.programs.server, signal)).version,
     ...(await checkProgramVersion(config.programs.checkRdb, signal)),
   }
-  const cli = await programEngine(config.programs.cli, signal)
   return withLiveServer(job, async (client, address) => {
     const info = await readInfo(client, 'server', 'memory', 'persistence', 'replication', 'cluster')
     const engine = parseEngine(info)
@@ -47,7 +46,7 @@ export async function preflight(job: RedisJob): Promise<PreflightResult> {
     if (config.acl) checks.push(await checkAclAccess(client))
 
     const moduleVersions = Object.fromEntries(Object.entries(modules).map(([name, version]) => [`module ${name}`, version]))
-    const versions = { [engine.name]: engine.version, ...rdbReaders, 'redis-cli': cli.version, ...moduleVersions }
+    const versions = { [engine.name]: engine.version, ...rdbReaders, ...moduleVersions }
     return { versions, estimateBytes: Number(info['used_memory']), checks }
   })
 }

@@ -1,17 +1,17 @@
 /** Obtains an RDB file through replication or from the server's data directory, and checks its integrity. */
-import { link, rename, rm, stat } from 'node:fs/promises'
+import { link, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { addAbortSignal } from 'node:stream'
 import { errors, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { sandboxedReader } from '../../process/sandbox.ts'
 import { until } from '../../process/wait.ts'
 import { copyLargeFile, watchRequest } from '../../process/watchdog.ts'
 import {
-  formatAddress,
   getWriteRefusal,
+  parseEngine,
   readInfo,
   type RedisClient,
-  type RedisEndpoint,
   type RedisJob,
   refusalError,
   resolveEndpoint,
@@ -27,26 +27,32 @@ export const rdbPath = (dir: string): string => join(dir, RDB_PART)
 export const linkOrCopy = (from: string, to: string): Promise<void> => link(from, to).catch(() => copyLargeFile(from, to))
 
 /**
- * Downloads the server's RDB file with `redis-cli --rdb`. The output goes to a file, because in a pipe `redis-cli` appends 40 bytes of
- * protocol data.
+ * Downloads the server's RDB file as a replica does. `valkey-cli --rdb` cannot be used: it does not announce a version, so Valkey 9 chooses
+ * an old file format, and ends the transfer at the first hash field with an expiry time.
  */
 export async function fetchByReplication(job: RedisJob, file: string): Promise<void> {
-  const { config, signal, onProgress } = job
+  const { signal, onProgress } = job
   const server = await resolveEndpoint(job)
   onProgress({ phase: 'fetch' })
-  const env: Record<string, string> = server.password ? { REDISCLI_AUTH: server.password } : {}
+  const download = async (client: RedisClient, address: string) => {
+    const { name, version } = parseEngine(await readInfo(client, 'server'))
+    // The transfer also works if the server rejects one of these options.
+    for (const option of [['capa', 'eof'], ['rdb-only', '1'], ...(name === 'valkey' ? [['version', version]] : [])])
+      await client.call('REPLCONF', ...option).catch(() => {})
+    // The client's parser would hold the whole file in memory.
+    const socket = addAbortSignal(signal, client.stream.pause().removeAllListeners('data'))
+    socket.write('SYNC\r\n')
+    await writeFile(file, readSyncReply(socket)).catch((cause: unknown) => {
+      signal.throwIfAborted()
+      const message = `Cannot read the data of ${address}: the RDB transfer was interrupted: ${messageOf(cause)}`
+      throw errors.processFailed(message, { object: address, cause, next: 'check the server log' })
+    })
+  }
   const reportSize = async () => onProgress({ phase: 'fetch', bytes: (await stat(file)).size })
   const progressTimer = setInterval(() => void reportSize().catch(() => {}), 1_000)
   try {
-    const transfer = run({ program: config.programs.cli, args: [...buildCliArgs(server), '--rdb', file], env }, { signal, accept: [0, 1] })
     // A running save counts as progress, because a replica receives nothing until the RDB is written.
-    const { stderr } = await watchRequest({ isWorking: () => withServer(server, isSaving, { commandTimeout: 15_000 }) }, transfer)
-    if (/Transfer finished with success/.test(stderr)) return
-    const address = formatAddress(server)
-    throw errors.processFailed(`Cannot read the data of ${address}: the RDB transfer was interrupted: ${stderr.trim().slice(-500)}`, {
-      object: address,
-      next: 'check the server log; for Valkey 9 with expiring hash fields, set fetch: folder',
-    })
+    await watchRequest({ isWorking: () => withServer(server, isSaving, { commandTimeout: 15_000 }) }, withServer(server, download))
   } catch (error) {
     // With repl-diskless-sync no, the server answers SYNC by saving to its disk.
     throw await explainFailedSave(job, error)
@@ -55,10 +61,36 @@ export async function fetchByReplication(job: RedisJob, file: string): Promise<v
   }
 }
 
-function buildCliArgs({ host, port, username, tls }: RedisEndpoint): string[] {
-  const option = (name: string, value: string | undefined) => (value ? [name, value] : [])
-  const secure = tls ? ['--tls', ...option('--cacert', tls.caFile), ...option('--cert', tls.certFile), ...option('--key', tls.keyFile)] : []
-  return ['-h', host, '-p', String(port), ...option('--user', username), ...secure]
+/**
+ * Yields the RDB file from the reply to `SYNC`. The reply starts with any number of newlines. Then comes `$<length>\r\n<file>`, or
+ * `$EOF:<mark>\r\n<file><mark>` for a diskless transfer.
+ *
+ * @throws Error if the reply is an error, or ends before the file does.
+ */
+export async function* readSyncReply(chunks: AsyncIterable<Buffer>): AsyncGenerator<Buffer> {
+  let pending = Buffer.alloc(0)
+  let mark: Buffer | undefined
+  let remaining = Number.POSITIVE_INFINITY
+  for await (const chunk of chunks) {
+    pending = Buffer.concat([pending, chunk])
+    if (!mark) {
+      const end = pending.indexOf('\r\n')
+      if (end < 0) continue
+      const header = pending.toString('latin1', 0, end).trim()
+      const [, length, text = ''] = /^\$(?:(\d+)|EOF:(.+))$/.exec(header) ?? []
+      if (!length && !text) throw new Error(header)
+      if (length) remaining = Number(length)
+      mark = Buffer.from(text, 'latin1')
+      pending = pending.subarray(end + 2)
+    }
+    // The last bytes are held back, because they may be the mark.
+    const data = pending.subarray(0, Math.min(remaining, Math.max(0, pending.length - mark.length)))
+    yield data
+    remaining -= data.length
+    pending = pending.subarray(data.length)
+    if (remaining === 0 || (mark.length > 0 && pending.equals(mark))) return
+  }
+  throw new Error('the server closed the connection')
 }
 
 async function isSaving(client: RedisClient): Promise<boolean> {
