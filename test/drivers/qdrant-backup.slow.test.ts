@@ -215,9 +215,29 @@ it('deferred points are recorded as an omission of the export, and the recovery 
   const optimizers_config = { prevent_unoptimized: true, indexing_threshold: 1, max_optimization_threads: 0 }
   await stage.client.createCollection('late', { vectors: { size: 4, distance: 'Dot' }, optimizers_config })
   await stage.client.upsert('late', { points: Array.from({ length: 70 }, (_, id) => ({ id, vector: [id, 1, 2, 3] })) })
+  await stage.configure({ timeouts: { snapshot: '20s' } })
   const manifest = await stage.point()
   expect(manifest.omissions).toMatchObject([{ cause: 'unavailable', names: ['6 points in the export of late'] }])
   expect(failures(await stage.verification(manifest))).toEqual([])
+  await (await stage.aside(manifest, { parts: ['late'] })).swap()
+  expect(await stage.client.getCollection('late')).toMatchObject({ points_count: 70, config: { optimizer_config: optimizers_config } })
+})
+
+it("keeps another client's snapshot that has replaced the backup's snapshot in the same second", async () => {
+  const sameSecond = { method: 'POST', path: '/collections/images/snapshots', snapshotTime: Date.now() }
+  await stage.server.fail(sameSecond)
+  const request = nextRequest()
+  await snapshot(request)
+  await stage.client.delete('images', { wait: true, points: [1] })
+  await stage.server.fail(sameSecond)
+  const other = await stage.client.createSnapshot('images')
+  await remove(request)
+  expect(await leftOn(stage.client)).toEqual([`images/${other?.name}`])
+})
+
+it('says so if the name of a collection is too long for its snapshot', async () => {
+  await fillPlain(stage.client, 'x'.repeat(240))
+  await expect(stage.point()).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: expect.stringContaining('shorter name') })
 })
 
 describe('updates that are acknowledged but still queued', () => {

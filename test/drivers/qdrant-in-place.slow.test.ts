@@ -11,6 +11,7 @@ import type { Manifest } from '../../src/core/records.ts'
 import type { InPlaceCommitResult } from '../../src/drivers/driver.ts'
 import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
 import { run } from '../../src/process/run.ts'
+import { failures } from '../conformance/driver.ts'
 import { startFlakyProxy } from '../support/flaky-proxy.ts'
 import { type Stage, useStage } from '../support/qdrant-stage.ts'
 import { aliasesOf, contentsOf, fillPlain, IS_REAL, isRealCluster, leftOn, PREFIX, REAL_KEY } from '../support/qdrant.ts'
@@ -129,7 +130,44 @@ describe('collections without aliases', () => {
   })
 })
 
+it('verifies and restores doubles whose last digit Qdrant changes, and detects other changes of them', async () => {
+  const write = (name: string, p: number) =>
+    client.upsert(name, { wait: true, points: [{ id: 1, vector: [1, 1, 1, 1], payload: { p, list: [{ q: -1.5e-30 }] } }] })
+  await write(IMAGES, 2.7e-55)
+  await stage.configure({ collections: { include: [IMAGES] } })
+  const manifest = await stage.point()
+  expect(failures(await stage.verification(manifest))).toEqual([])
+  for (const mode of [undefined, 'upsert'] as const) expect((await restore(manifest, { mode })).warnings).toBeUndefined()
+  const changed = failures(await stage.verification(manifest, (prefix) => write(`${prefix}${IMAGES}`, 2.70001e-55)))
+  expect(changed.map(({ name }) => name)).toEqual([`sample of ${IMAGES}`, `content of ${IMAGES}`])
+})
+
 describe('collections with aliases', () => {
+  it('get an alias back that has moved to another restored collection', async () => {
+    await alias(LIVE, DOCS)
+    const manifest = await stage.point()
+    await alias(LIVE, IMAGES)
+    const { limits, swap } = await stage.aside(manifest)
+    expect((await swap()).warnings).toBeUndefined()
+    expect(await aliasesOf(client, PREFIX)).toEqual([{ alias_name: LIVE, collection_name: expect.stringMatching(`^${DOCS}_restored_`) }])
+    expect(limits).toEqual([
+      `the alias ${LIVE} will point to the restored ${DOCS}, so its clients no longer see the current data of ${IMAGES}`,
+    ])
+  })
+
+  it('do not get a longer name with each restore', async () => {
+    await alias(LIVE, IMAGES)
+    await stage.configure({ collections: { include: [LIVE] } })
+    for (const _ of [1, 2]) expect((await restore(await stage.point())).database.split('_restored_')).toEqual([IMAGES, expect.any(String)])
+  })
+
+  it('name the alias that --into moves before anything is changed', async () => {
+    await alias(LIVE, IMAGES)
+    const { limits, remove } = await stage.aside(await stage.point(), { parts: [IMAGES], into: `${IMAGES}2` })
+    await remove()
+    expect(limits).toEqual([expect.stringContaining(`the alias ${LIVE} will point to ${IMAGES}2,`)])
+  })
+
   it('name the collection that loses its alias to a recreated collection', async () => {
     await alias(LIVE, DOCS)
     const manifest = await stage.point()

@@ -1,5 +1,6 @@
 /** Tests that every shard layout of a Qdrant cluster has a verified way back, on a stand-in with three nodes or the cluster in QDRANT_URL. */
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
+import { readPart } from '../../src/drivers/kit/manifest.ts'
 import { failures } from '../conformance/driver.ts'
 import { clientOf, contentsOf, IS_REAL, isRealCluster, leftOn, PREFIX, REAL_KEY, REAL_URLS } from '../support/qdrant.ts'
 import { type Stage, useStage } from '../support/qdrant-stage.ts'
@@ -52,7 +53,7 @@ describe.skipIf(IS_REAL && !(await isRealCluster()))('a collection of a cluster'
       .sort()
     return { replicas, contents: await Promise.all(stage.clients.map((client) => contentsOf(client, [NAME], PREFIX))) }
   }
-  const leftovers = async () => (await Promise.all(stage.clients.map((client) => leftOn(client, PREFIX)))).flat()
+  const leftovers = async () => (await Promise.all(stage.clients.map((client) => leftOn(client, PREFIX, stage.client)))).flat()
 
   it.each([
     ['several shards', () => fillAutomatic({ shard_number: 4 })],
@@ -92,6 +93,18 @@ describe.skipIf(IS_REAL && !(await isRealCluster()))('a collection of a cluster'
     const failed = failures(await stage.verification(await stage.point(), remove))
     expect(failed.map(({ name }) => name)).toEqual([`collection ${NAME}`, `sample of ${NAME}`, `content of ${NAME}`])
     expect(failed[1]?.actual).toContain('3 under shard key "7" is missing')
+  })
+
+  it('has the same settings in a backup, a verification and a restore, although the first node has no replica', async () => {
+    await fillAutomatic({ shard_number: 1 })
+    const field_schema = { type: 'text', stopwords: 'english' } as const
+    await stage.client.createPayloadIndex(NAME, { field_name: 'about', field_schema, wait: true })
+    const manifest = await stage.point()
+    expect(await readPart(manifest, stage.artifacts(), `collections/${NAME}/config`)).toContain('"stopwords":"english"')
+    expect((await (await stage.aside(manifest)).swap()).warnings).toBeUndefined()
+    expect(failures(await stage.verification(manifest))).toEqual([])
+    await stage.configure({ scratch: { url: stage.server.url, apiKey: IS_REAL ? REAL_KEY : undefined } })
+    expect(failures(await stage.verification(manifest))).toEqual([])
   })
 
   it('is verified if scratch.url names one node of a cluster', async () => {

@@ -118,7 +118,7 @@ describe('a cluster with several nodes', () => {
       'collections/images/snapshot.1',
     ])
     expect(consistency['nodes']).toHaveLength(2)
-    for (const client of stage.clients) expect(await leftOn(client)).toEqual([])
+    for (const client of stage.clients) expect(await leftOn(client, '', stage.client)).toEqual([])
   })
 
   it('cannot be backed up while a node is down, and nothing is left on the other nodes', async () => {

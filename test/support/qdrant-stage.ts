@@ -32,7 +32,10 @@ export interface Stage {
   /** Restores a recovery point, verifies it in full, and destroys the instance. `tamper` may change the restored collections. */
   verification(manifest: Manifest, tamper?: (prefix: string) => Promise<unknown>): Promise<VerificationCheck[]>
   /** Stages a restore in place. The returned `swap` commits it and may be called repeatedly. */
-  aside(manifest: Manifest, choice?: DriverRestoreOptions): Promise<{ swap(): Promise<InPlaceCommitResult>; remove(): Promise<void> }>
+  aside(
+    manifest: Manifest,
+    choice?: DriverRestoreOptions,
+  ): Promise<{ limits?: string[]; swap(): Promise<InPlaceCommitResult>; remove(): Promise<void> }>
   /** Lists the files in the snapshot directory, including those of deleted collections. */
   snapshotFiles(): Promise<string[]>
   /** Makes the next such request wait on the server until it is released. */
@@ -124,9 +127,9 @@ async function openStage(server: QdrantStandIn, repository: Repository, options:
       const confirm = await live.fingerprint(contextFor())
       const dir = join(scratchRoot, `restore-${++runs}`)
       const request = () => ({ context: contextFor(), manifest, artifacts: stage.artifacts(), dir, options: choice })
-      await live.check(request(), confirm)
+      const limits = await live.check(request(), confirm)
       const { staged } = await live.stage(request())
-      return { swap: () => live.commit(request(), confirm, staged), remove: () => live.rollback(request()) }
+      return { limits, swap: () => live.commit(request(), confirm, staged), remove: () => live.rollback(request()) }
     },
     async snapshotFiles() {
       const entries = await readdir(join(server.dir, 'snapshots'), { recursive: true, withFileTypes: true })

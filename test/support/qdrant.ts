@@ -126,9 +126,13 @@ export async function contentsOf(client: QdrantClient, wanted?: readonly string[
 export const aliasesOf = async (client: QdrantClient, prefix: string) =>
   (await client.getAliases()).aliases.filter(({ collection_name }) => collection_name.includes(prefix))
 
-/** Lists leftovers on a node: Holdfast's own collections, and all snapshots of collections and shards. */
-export async function leftOn(client: QdrantClient, prefix = ''): Promise<string[]> {
-  const names = await listOwn(client, prefix)
+/**
+ * Lists leftovers on a node: Holdfast's own collections, and all snapshots of collections and shards.
+ *
+ * @param first - The node through which collections are deleted. Other nodes still list a deleted collection for a moment.
+ */
+export async function leftOn(client: QdrantClient, prefix = '', first = client): Promise<string[]> {
+  const names = await listOwn(first, prefix)
   const left = names.filter((name) => name.startsWith('holdfast_'))
   for (const name of names) {
     const ofShards = (await listShards(client, name)).local.map(({ shard_id }) => client.listShardSnapshots(name, shard_id))

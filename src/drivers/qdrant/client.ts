@@ -140,6 +140,8 @@ export function createHttpError(url: string, action: string, status: number, ser
   if (status === 403) return errors.sourceUnfit(message, { ...options, next: 'use a key that may manage collections and snapshots' })
   if (status === 404) return errors.notFound(message, { ...options, next: 'check that the collection still exists' })
   if (/no space left|not enough.*space/i.test(serverMessage)) return errors.spaceShort(message, options)
+  if (/name too long/i.test(serverMessage))
+    return errors.sourceUnfit(message, { ...options, next: 'give the collection a shorter name: Qdrant uses it in the names of files' })
   if (/larger than rate limiter capacity/.test(serverMessage))
     return errors.sourceUnfit(message, { ...options, next: "raise the rate limit in the collection's strict_mode_config" })
   // Retryable: rate limits, timeouts, and errors of the server or a proxy.

@@ -104,14 +104,21 @@ export async function removeTemporaryCollection(server: QdrantServer, name: stri
   await deleteCollection(server, name)
 }
 
-/** Lists the names of the snapshots of a collection or shard. The list is empty if their owner was deleted: the API then hides them. */
-export async function listSnapshots(server: QdrantServer, { collection: collection_name, shard }: SnapshotOwner): Promise<string[]> {
+/** Returns the names from {@link listSnapshotFiles}. */
+export const listSnapshots = async (server: QdrantServer, owner: SnapshotOwner): Promise<string[]> =>
+  (await listSnapshotFiles(server, owner)).map(({ name }) => name)
+
+/** Lists the snapshots of a collection or shard. The list is empty if their owner was deleted: the API then hides them. */
+export async function listSnapshotFiles(
+  server: QdrantServer,
+  { collection: collection_name, shard }: SnapshotOwner,
+): Promise<SnapshotFile[]> {
   const action = `the snapshots of ${collection_name}`
   const listing =
     shard === undefined
       ? server.request(action, 'listSnapshots', { collection_name })
       : server.request(action, 'listShardSnapshots', { collection_name, shard_id: shard })
-  return ((await ignoreNotFound(listing)) ?? []).map(({ name }) => name)
+  return (await ignoreNotFound(listing)) ?? []
 }
 
 export function createSnapshot(server: QdrantServer, { collection: collection_name, shard }: SnapshotOwner): Promise<SnapshotFile> {

@@ -9,7 +9,7 @@ import type { QdrantSourceConfig } from './config.ts'
 import { collectionInventoryKey, exportInventoryKey } from './manifest.ts'
 import { digestPoints, listMismatches, MAX_MISMATCHES, parseJson, type QdrantPoint } from './sample-points.ts'
 import { describeSettings, diffSettings, formatDifferences, type SettingDifference } from './settings.ts'
-import { formatShardKey, getShardLayout, groupShards, type QdrantShard } from './shards.ts'
+import { formatShardKey, getShardLayout, groupShards, type QdrantShard, readCollectionSettings } from './shards.ts'
 import { getBackupVersion } from './version-compatibility.ts'
 
 type CompareJob = Pick<VerifyJob<QdrantSourceConfig>, 'config' | 'manifest' | 'depth' | 'onProgress'>
@@ -74,7 +74,7 @@ export async function listSettingDifferences(manifest: Manifest, copy: Collectio
   const countShards = (shards: readonly QdrantShard[]) =>
     Object.fromEntries(groupShards(isSplit ? [] : shards).map(({ key, shards: { length } }) => [formatShardKey(key), length]))
   const { shards } = await getShardLayout(nodes[0], name)
-  const actual = { ...describeSettings(await getCollectionInfo(nodes[0], name)), shards: countShards(shards) }
+  const actual = { ...describeSettings(await readCollectionSettings(nodes, name)), shards: countShards(shards) }
   const differences = diffSettings({ ...describeSettings(recorded), shards: countShards(recorded.shards) }, actual)
   const overridden = listOverriddenSettings(copy)
   // Another version has other settings, so only the structure is compared.

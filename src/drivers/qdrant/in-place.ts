@@ -46,8 +46,15 @@ import {
   NO_LIMITS,
   setLimits,
 } from './settings.ts'
-import { formatShardKey, getCluster, getShardLayout, groupShards, isRoutable } from './shards.ts'
-import { type CollectionPlan, deleteUploadedSnapshot, removeStagedCollections, stageCollections, stagingPrefix } from './stage.ts'
+import { formatShardKey, getCluster, getShardLayout, groupShards, isRoutable, readCollectionSettings } from './shards.ts'
+import {
+  type CollectionPlan,
+  deleteUploadedSnapshot,
+  planAliases,
+  removeStagedCollections,
+  stageCollections,
+  stagingPrefix,
+} from './stage.ts'
 import { requireCompatibleVersion } from './version-compatibility.ts'
 
 type CheckJob = Omit<QdrantRestoreJob, 'dir'>
@@ -68,6 +75,12 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
     if (isExportRestore(job)) for (const collection of collections) requireArtifact(manifest, collection, 'export')
     else requireCompatibleVersion(manifest, await getServerVersion(nodes[0]), nodes[0].url, collections)
     for (const collection of collections) await requireCompatibleTarget(job, nodes, collection)
+    return (await planAliases(job, await listUserAliases(nodes[0]))).flatMap(({ collection, moves }) =>
+      moves.map(
+        ({ alias_name, collection_name }) =>
+          `the alias ${alias_name} will point to ${options.into ?? `the restored ${collection}`}, so its clients no longer see the current data of ${collection_name}`,
+      ),
+    )
   },
 
   stage: stageCollections,
@@ -202,7 +215,7 @@ async function overwriteCollection(job: QdrantRestoreJob, copy: CollectionCopy, 
   }
   // A snapshot does not change the settings of an existing collection, and an update cannot unset them. Only a new collection has them all.
   const makeRoom = async () => {
-    const live = await ignoreNotFound(getCollectionInfo(first, name))
+    const live = await ignoreNotFound(readCollectionSettings(nodes, name))
     if (!live) return
     const hasSameSettings = diffSettings(describeSettings(copy.recorded), describeSettings(live)).length === 0
     if (!hasSameSettings || !findCollectionSnapshot(job, copy.collection)) await deleteCollection(first, name)

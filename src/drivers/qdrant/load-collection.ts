@@ -21,7 +21,7 @@ import {
   type QdrantPoint,
   toUpsertPoint,
 } from './sample-points.ts'
-import { applyReadFanOut, getDenseVectors } from './settings.ts'
+import { applyReadFanOut, getDenseVectors, getLimits } from './settings.ts'
 import { formatShardKey, getShardLayout, mapNodesByPeer, moveShardsToKnownNodes, waitUntilReady } from './shards.ts'
 import { type SnapshotUpload, uploadSnapshot } from './snapshot-transfer.ts'
 
@@ -63,8 +63,11 @@ export async function loadFromSnapshots(job: QdrantRestoreJob, copy: CollectionC
     await hooks.requireCurrent?.()
     await hooks.makeRoom?.()
   }
-  if (whole) await upload(job, nodes[0], whole, collection, { collection: name, beforeEnd: prepare })
-  else {
+  if (whole) {
+    await upload(job, nodes[0], whole, collection, { collection: name, beforeEnd: prepare })
+    // The snapshot has the source's settings. If its optimizer is paused, deferred points would never become ready.
+    await setCopyLimits(copy, { ...getLimits(copy.recorded.config), isDeferring: false })
+  } else {
     await prepare()
     await createCopy(copy, { keepsShardIds: true, onCreated: hooks.onCreated })
     await loadShards(job, copy, hooks)

@@ -26,7 +26,7 @@ export interface PointDigest extends PointReference {
 /** Order-independent digests of a collection's points. */
 export type CollectionContent = {
   points: number
-  /** Digest of the points' IDs and payloads. Vectors have a separate digest, because another server version may round them differently. */
+  /** Digest of the IDs and payloads, with doubles rounded. Vectors have a separate digest, because another server version may round them differently. */
   payloads: string
   vectors: string
 }
@@ -38,11 +38,24 @@ export function createContentDigest() {
   return {
     add({ vector, ...rest }: QdrantPoint) {
       points += 1
-      payloads.add(canonicalJson(rest))
+      payloads.add(JSON.stringify(sortKeys(rest), roundDouble))
       vectors.add(canonicalJson({ id: rest.id, shard_key: rest.shard_key, vector }))
     },
     content: (): CollectionContent => ({ points, payloads: payloads.hex(), vectors: vectors.hex() }),
   }
+}
+
+/** Doubles of a smaller magnitude count as zero, because they have few significant digits. */
+const NEGLIGIBLE = 1e-300
+
+/**
+ * A JSON replacer that rounds doubles to 24 bits, because Qdrant changes the last digit of some doubles whenever it parses them. Rounding in
+ * binary keeps short decimals away from the rounding boundaries. Numbers that JSON writes as integers stay exact.
+ */
+function roundDouble(_key: string, value: unknown): unknown {
+  if (typeof value !== 'number' || (Number.isInteger(value) && Math.abs(value) < 1e21)) return value
+  const scale = 2 ** Math.floor(Math.log2(Math.abs(value)))
+  return scale < NEGLIGIBLE ? 0 : Math.fround(value / scale) * scale
 }
 
 export async function digestPoints(points: AsyncIterable<QdrantPoint>): Promise<CollectionContent> {
@@ -146,7 +159,7 @@ export function listMismatches(
     const reference = formatReference(point)
     const found = byReference.get(reference)
     if (!found) return `${reference} is missing`
-    if (canonicalJson(point.payload) !== canonicalJson(found.payload)) return `the payload of ${reference} differs`
+    if (!isSamePayload(point.payload, found.payload)) return `the payload of ${reference} differs`
     const [left, right] = [toNamed(point.vector), toNamed(found.vector)]
     const isEqual = Object.keys({ ...left, ...right }).every((name) => isNear(left[name], right[name], tolerances[name]))
     return isEqual ? [] : `the vector of ${reference} differs`
@@ -159,10 +172,24 @@ const TOLERANCE = 1e-6
 // A very large component is parsed as a BigInt.
 const isNumeric = (value: unknown): boolean => typeof value === 'number' || typeof value === 'bigint'
 
-export function isNear(a: unknown, b: unknown, tolerance = TOLERANCE): boolean {
-  if (isNumeric(a) && isNumeric(b)) return Math.abs(Number(a) - Number(b)) <= tolerance * Math.max(1, Math.abs(Number(a)))
+/** Compares two vectors, with a tolerance for each component. */
+export const isNear = (a: unknown, b: unknown, tolerance = TOLERANCE): boolean =>
+  isDeepEqual(a, b, (x, y) => Math.abs(Number(x) - Number(y)) <= tolerance * Math.max(1, Math.abs(Number(x))))
+
+/** Compares JSON that Qdrant has stored. Integers must be equal, and doubles must agree in 14 digits. */
+export const isSamePayload = (a: unknown, b: unknown): boolean =>
+  isDeepEqual(a, b, (x, y) =>
+    [x, y].every((value) => typeof value === 'bigint' || Number.isSafeInteger(value))
+      ? x === y
+      : Math.abs(Number(x) - Number(y)) <= 1e-14 * Math.abs(Number(x)) + NEGLIGIBLE,
+  )
+
+function isDeepEqual(a: unknown, b: unknown, isSameNumber: (a: unknown, b: unknown) => boolean): boolean {
+  if (isNumeric(a) && isNumeric(b)) return isSameNumber(a, b)
   if (typeof a !== 'object' || typeof b !== 'object' || a === null || b === null) return a === b
-  if (Array.isArray(a) && Array.isArray(b)) return a.length === b.length && a.every((value, index) => isNear(value, b[index], tolerance))
+  if (Array.isArray(a) !== Array.isArray(b)) return false
+  if (Array.isArray(a) && Array.isArray(b))
+    return a.length === b.length && a.every((item, index) => isDeepEqual(item, b[index], isSameNumber))
   const [left, right] = [Object.entries(a), new Map(Object.entries(b))]
-  return left.length === right.size && left.every(([key, value]) => right.has(key) && isNear(value, right.get(key), tolerance))
+  return left.length === right.size && left.every(([key, value]) => right.has(key) && isDeepEqual(value, right.get(key), isSameNumber))
 }

@@ -2,7 +2,7 @@
 import type { Schemas } from '@qdrant/js-client-rest'
 import type { QdrantServer } from './client.ts'
 import { type CollectionSettings, getCollectionInfo, SLOW } from './collections.ts'
-import { canonicalJson, digestJson } from './sample-points.ts'
+import { canonicalJson, digestJson, isSamePayload } from './sample-points.ts'
 
 type CollectionConfig = CollectionSettings['config']
 
@@ -55,7 +55,12 @@ export function toCreateRequest({ params, optimizer_config, ...sections }: Colle
 
 /** Returns the settings in a comparable form. An index's point count is left out, because it is too high after a point is overwritten. */
 export function describeSettings({ config, payload_schema }: CollectionSettings) {
-  const indexes = Object.entries(payload_schema).map(([field, index]) => [field, { data_type: index?.data_type, params: index?.params }])
+  const indexes = Object.entries(payload_schema).map(([field, index]) => {
+    // A node without a replica reports the long form. It is the only node to ask if `scratch.url` names one node of a cluster.
+    const { stopwords } = (index?.params ?? {}) as { stopwords?: unknown }
+    const params = typeof stopwords === 'string' ? { ...index?.params, stopwords: { languages: [stopwords] } } : index?.params
+    return [field, { data_type: index?.data_type, params }]
+  })
   return { ...config, payload_schema: Object.fromEntries(indexes) as Record<string, unknown> }
 }
 
@@ -88,7 +93,7 @@ export function diffSettings(expected: unknown, actual: unknown, path = ''): Set
   if (isObject(expected) && isObject(actual))
     return Object.keys({ ...expected, ...actual }).flatMap((key) => diffSettings(expected[key], actual[key], path ? `${path}.${key}` : key))
   const difference = { path, expected: expected ?? null, actual: actual ?? null }
-  return canonicalJson(difference.expected) === canonicalJson(difference.actual) ? [] : [difference]
+  return isSamePayload(difference.expected, difference.actual) ? [] : [difference]
 }
 
 /** Formats differences, like `hnsw_config.m is 16 instead of 24`. Values of `metadata` are user data and are not shown. */

@@ -4,7 +4,7 @@ import { errors } from '../../core/errors.ts'
 import { becomesTrue } from '../../process/wait.ts'
 import { allowSilence } from '../../process/watchdog.ts'
 import { ignoreNotFound, type QdrantNodes, type QdrantServer } from './client.ts'
-import { getCollectionInfo, SLOW } from './collections.ts'
+import { type CollectionSettings, getCollectionInfo, SLOW } from './collections.ts'
 import { canonicalJson, type ShardKey } from './sample-points.ts'
 
 export interface QdrantShard {
@@ -50,6 +50,15 @@ export async function getCluster(server: QdrantServer): Promise<{ peer: string; 
 /** Returns the clients by peer ID. A standalone server reveals its ID only through a collection. */
 export async function mapNodesByPeer(nodes: QdrantNodes, collection: string): Promise<Map<string, QdrantServer>> {
   return new Map(await Promise.all(nodes.map(async (node) => [(await getShardLayout(node, collection)).peer, node] as const)))
+}
+
+/** Reads a collection's settings from a node that has a replica, if there is one. Other nodes report some settings in another form. */
+export async function readCollectionSettings(nodes: QdrantNodes, collection: string): Promise<CollectionSettings> {
+  for (const node of nodes.length > 1 ? nodes : []) {
+    const { peer, shards } = await getShardLayout(node, collection)
+    if (shards.some(({ replicas }) => replicas[peer] === 'Active')) return getCollectionInfo(node, collection)
+  }
+  return getCollectionInfo(nodes[0], collection)
 }
 
 // Peer IDs have 64 bits. The client serializes a BigInt as a JSON number.

@@ -21,9 +21,9 @@ import {
   createSnapshot,
   deleteCollection,
   deleteSnapshot,
-  getCollectionInfo,
   hasCollection,
   isTemporaryName,
+  listSnapshotFiles,
   listSnapshots,
   listSourceCollections,
   type SnapshotOwner,
@@ -32,7 +32,7 @@ import { hasWrites, readWriteCounters, type WriteCounters, watchBusyCollection, 
 import type { RecordedCollection } from './manifest.ts'
 import { openReader } from './read-points.ts'
 import { digestPoints, toPointDigest } from './sample-points.ts'
-import { getCluster, getShardLayout, listInactiveReplicas, mapNodesByPeer } from './shards.ts'
+import { getCluster, getShardLayout, listInactiveReplicas, mapNodesByPeer, readCollectionSettings } from './shards.ts'
 
 /**
  * Creates the snapshots of each selected collection. Stores the list of snapshots in a temporary Qdrant collection, for
@@ -74,7 +74,7 @@ async function snapshotCollection(run: SnapshotRun, collection: string): Promise
   const [server] = run.nodes
   const { digestUpTo, sample: sampleSize } = run.config.compare
   run.onProgress({ phase: `inspect ${collection}` })
-  const { config, payload_schema } = await getCollectionInfo(server, collection)
+  const { config, payload_schema } = await readCollectionSettings(run.nodes, collection)
   const settings = { config, payload_schema, shards: (await getShardLayout(server, collection)).shards }
   const reader = await openReader(server, collection)
   const count = await reader.count()
@@ -187,7 +187,14 @@ async function removeNotedSnapshots(nodes: QdrantNodes, notes: string): Promise<
         object: notes,
         next: `delete the snapshot on that node manually, then delete the collection ${notes}`,
       })
-    for (const { created, seen } of group) if (created && !seen.includes(created.name)) await deleteSnapshot(node, owner, created.name)
+    // Names have a resolution of one second, so another client's snapshot can have the same name, and can have replaced the file.
+    const checksums = new Map((await listSnapshotFiles(node, owner)).map(({ name, checksum }) => [name, checksum]))
+    const own = group.flatMap(({ created, seen }) => (created && !seen.includes(created.name) ? created : []))
+    for (const { name } of own) {
+      const checksum = checksums.get(name)
+      const isOwn = !checksum || group.some(({ created, refused }) => (created ? (created.checksum ?? checksum) === checksum : !refused))
+      if (isOwn) await deleteSnapshot(node, owner, name)
+    }
     const unanswered = group.filter(({ created, refused }) => !created && !refused).sort((a, b) => (a.sentAt < b.sentAt ? -1 : 1))
     if (unanswered.length === 0) continue
     const known = [...(unanswered[0]?.seen ?? []), ...group.flatMap(({ created }) => created?.name ?? [])]

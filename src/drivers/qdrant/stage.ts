@@ -78,19 +78,37 @@ export async function stageCollections(job: QdrantRestoreJob): Promise<StageResu
   return { database: plan.map(({ final }) => final).join(', '), staged: plan, bytes: job.manifest.sizeBytes }
 }
 
+/**
+ * Returns the aliases that point to each restored collection after the restore, and the `moves` of those that exist now. An alias belongs
+ * to the collection that had it in the backup. If that collection is not restored, the alias belongs to its current collection.
+ */
+export async function planAliases(job: Omit<QdrantRestoreJob, 'dir'>, liveAliases: readonly CollectionAlias[]) {
+  const collections = selectCollectionsToRestore(job.manifest, job.options)
+  const recorded = JSON.parse(await readPart(job.manifest, job.artifacts, ALIASES)) as CollectionAlias[]
+  const candidates = [...liveAliases, ...recorded].filter(({ collection_name }) => collections.includes(collection_name))
+  const owners = [...new Map(candidates.map((alias) => [alias.alias_name, alias])).values()]
+  return collections.map((collection) => {
+    const aliases = findAliasNames(owners, collection).sort()
+    return { collection, aliases, moves: liveAliases.filter(({ alias_name }) => aliases.includes(alias_name)) }
+  })
+}
+
+/** Matches the suffix of an earlier restore. It is replaced, because Qdrant cannot take the snapshot of a collection with a long name. */
+const RESTORED_SUFFIX = /_restored_\d{8}_\d{6}_\w+_[0-9a-f]{16,}$/
+
 async function planCollections(job: QdrantRestoreJob, nodes: QdrantNodes): Promise<CollectionPlan[]> {
-  const { manifest, options } = job
+  const { options } = job
   const existing = await listCollections(nodes[0])
   const liveAliases = await listUserAliases(nodes[0])
-  const recordedAliases = JSON.parse(await readPart(manifest, job.artifacts, ALIASES)) as CollectionAlias[]
   // Use new names in each attempt, so that a stale attempt cannot write to this attempt's collections.
   const attempt = crypto.randomUUID().slice(0, 4)
-  const plan = selectCollectionsToRestore(manifest, options).map((collection): CollectionPlan => {
-    const aliases = [...new Set(findAliasNames([...recordedAliases, ...liveAliases], collection))].sort()
-    const kept = liveAliases.filter(({ alias_name }) => aliases.includes(alias_name)).map(({ collection_name }) => collection_name)
+  const plan = (await planAliases(job, liveAliases)).map(({ collection, aliases, moves }, index): CollectionPlan => {
+    const kept = moves.map(({ collection_name }) => collection_name)
     // Clients that use an alias do not depend on the collection name, so the staging collection can be kept.
     const canSwitch = kept.length > 0 && existing.includes(collection) && !isExportRestore(job)
-    const newName = options.into ?? (canSwitch ? `${collection}${restoredInfix(job)}${attempt}` : undefined)
+    // The index tells apart two collections that differ only in their suffix.
+    const restoredName = `${collection.replace(RESTORED_SUFFIX, '')}${restoredInfix(job)}${attempt}${index}`
+    const newName = options.into ?? (canSwitch ? restoredName : undefined)
     if (newName !== undefined) return { collection, staging: newName, final: newName, aliases, kept }
     const staging = `${stagingPrefix(job)}${attempt}_${collection}`
     return { collection, staging, final: collection, aliases, kept: kept.filter((name) => name !== collection) }

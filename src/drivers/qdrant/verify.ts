@@ -9,7 +9,7 @@ import { compareCollection } from './compare-collection.ts'
 import type { QdrantSourceConfig } from './config.ts'
 import type { RecordedCollection } from './manifest.ts'
 import { openRecordedServer, openScratchRecord, storedPartPath } from './restore.ts'
-import { canonicalJson, parseJson } from './sample-points.ts'
+import { canonicalJson, isSamePayload, parseJson } from './sample-points.ts'
 import { getBackupVersion } from './version-compatibility.ts'
 
 export async function verify(job: VerifyJob<QdrantSourceConfig>): Promise<VerificationCheck[]> {
@@ -55,10 +55,9 @@ function runUserCheck(job: { signal: AbortSignal }, copies: Map<string, Collecti
     }
     // The ID may exist under several shard keys. One match is enough.
     const found = await reader.get(reader.partitions.map(({ key }) => ({ id: point, shard_key: key })))
-    const payloads = found.map((one) =>
-      canonicalJson(Object.fromEntries(Object.keys(payload).map((key) => [key, one.payload[key] ?? null]))),
-    )
-    return payloads.includes(expected) ? expected : (payloads[0] ?? `no point ${point}`)
+    const payloads = found.map((one) => Object.fromEntries(Object.keys(payload).map((key) => [key, one.payload[key] ?? null])))
+    if (payloads.some((one) => isSamePayload(payload, one))) return expected
+    return payloads[0] ? canonicalJson(payloads[0]) : `no point ${point}`
   }
   // Strict mode may forbid a filter on a field without an index.
   return runCheck(job, check.name, expected, () => withoutLimits(copy, read))

@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
 import { createUnorderedDigest } from '../../../src/drivers/kit/digest.ts'
-import { canonicalJson, isNear, normalizePoint, parseJson } from '../../../src/drivers/qdrant/sample-points.ts'
+import { canonicalJson, isNear, isSamePayload, normalizePoint, parseJson } from '../../../src/drivers/qdrant/sample-points.ts'
 import { openReader } from '../../../src/drivers/qdrant/read-points.ts'
 import { selectCollections } from '../../../src/drivers/qdrant/collections.ts'
 import type { QdrantServer } from '../../../src/drivers/qdrant/client.ts'
@@ -48,6 +48,19 @@ it('compares vectors with a tolerance of single-precision rounding', () => {
   expect(isNear({ a: [1000] }, { a: [1000.0005] })).toBe(true)
   expect(isNear({ a: [1] }, { a: [1], b: [1] })).toBe(false)
   expect(isNear({ a: [1] }, { b: [1] })).toBe(false)
+})
+
+it.each([
+  [2.7e-55, 2.7000000000000004e-55, true],
+  [0.30000000000000004, 0.3, true],
+  [1e20, 10n ** 20n, true],
+  [2.7e-55, 2.8e-55, false],
+  [1e-55, 0, false],
+  [2 ** 52, 2 ** 52 + 1, false],
+  [2n ** 60n, 2n ** 60n + 1n, false],
+  [[], {}, false],
+])('compares the payload values %s and %s as equal: %s', (a, b, isEqual) => {
+  expect(isSamePayload({ a }, { a: b })).toBe(isEqual)
 })
 
 it('scrolls in smaller batches for large points, and up to batchSize for small points', async () => {

@@ -37,14 +37,17 @@ const SECTIONS = { hnsw_config: 'hnsw_config', optimizers_config: 'optimizer_con
 const WHOLE = ['quantization_config', 'strict_mode_config', 'metadata'] as const
 const PARAMS = ['sharding_method', 'on_disk_payload', 'replication_factor', 'write_consistency_factor']
 
-export function collectionRoutes(storage: Storage): Routes {
+export function collectionRoutes(storage: Storage, peer: number): Routes {
   return {
     'GET /': () => new Text(JSON.stringify({ title: 'qdrant - vector search engine', version: VERSION }), 'application/json'),
     'GET /healthz': () => new Text('healthz check passed'),
     'GET /livez': () => new Text('livez check passed'),
     'GET /readyz': () => new Text('all shards are ready'),
-    'GET /collections': () => ({ collections: [...storage.collections.keys()].map((name) => ({ name })) }),
-    'GET /collections/{collection}': ({ params }) => infoOf(storage.collection(params['collection'] ?? '')),
+    'GET /collections': () => {
+      const names = new Set([...storage.collections.keys(), ...(storage.lagging.get(peer)?.splice(0) ?? [])])
+      return { collections: [...names].map((name) => ({ name })) }
+    },
+    'GET /collections/{collection}': ({ params }) => infoOf(storage.collection(params['collection'] ?? ''), peer),
     'GET /collections/{collection}/exists': ({ params }) => {
       const name = params['collection'] ?? ''
       return { exists: storage.collections.has(storage.aliases.get(name) ?? name) }
@@ -139,19 +142,28 @@ function pick(given: Given, names: readonly string[]): Given {
 }
 
 /** On Qdrant 1.19.0, `points_count` includes deferred points, which a count and a scroll do not return. */
-function infoOf(collection: Collection) {
+function infoOf(collection: Collection, peer: number) {
   collection.applyQueued()
   const deferred = collection.state.shards.reduce((sum, shard) => sum + collection.read(shard).deferred, 0)
   return {
-    status: 'green',
+    status: deferred > 0 ? 'yellow' : 'green',
     optimizer_status: 'ok',
     indexed_vectors_count: 0,
     points_count: collection.size,
     segments_count: 2,
     config: collection.state.config,
-    payload_schema: collection.payloadSchema,
+    payload_schema: describeIndexes(collection, peer),
     update_queue: { length: collection.listQueued().length, deferred_points: deferred || undefined },
   }
+}
+
+/** On Qdrant 1.19.0, a node without a replica reports `stopwords: "english"` as `{"languages": ["english"]}`. */
+function describeIndexes({ payloadSchema, state }: Collection, peer: number) {
+  if (state.shards.some(({ peers }) => peers.includes(peer))) return payloadSchema
+  for (const index of Object.values(payloadSchema))
+    if (typeof index.params?.['stopwords'] === 'string')
+      index.params = { ...index.params, stopwords: { languages: [index.params['stopwords']] } }
+  return payloadSchema
 }
 
 const aliasesOf = ({ aliases }: Storage) => [...aliases].map(([alias_name, collection_name]) => ({ alias_name, collection_name }))

@@ -18,6 +18,8 @@ export interface Fault {
   cutAfterBytes?: number
   /** Reports a wrong checksum for the snapshot. */
   wrongChecksum?: boolean
+  /** The time in the name of the new snapshot, in epoch milliseconds. Only the stand-in for Qdrant supports it. */
+  snapshotTime?: number
 }
 
 const faults: Fault[] = []

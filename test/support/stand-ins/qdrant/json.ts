@@ -14,3 +14,13 @@ export function parseJson(text: string): unknown {
 export function printJson(value: unknown): string {
   return JSON.stringify(value, (_key, part: unknown) => (typeof part === 'bigint' ? rawJSON(String(part)) : part))
 }
+
+/** Like Qdrant 1.19.0 at each write and copy of a payload, changes the last digit of small doubles. */
+export function reparse<T>(payload: T): T {
+  const drift = (value: unknown): unknown => {
+    if (typeof value === 'number') return Math.abs(value) < 1e-22 ? value * (1 + Number.EPSILON) : value
+    if (typeof value !== 'object' || value === null) return value
+    return Array.isArray(value) ? value.map(drift) : Object.fromEntries(Object.entries(value).map(([key, item]) => [key, drift(item)]))
+  }
+  return drift(payload) as T
+}

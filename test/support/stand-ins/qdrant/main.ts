@@ -17,7 +17,7 @@ const ports = process.env['QDRANT_CLUSTER_PORTS']?.match(/\d+/g) ?? []
 const storage = new Storage(values.dir, ports.length)
 for (const [index, peer] of storage.peers.entries()) {
   const routes = {
-    ...collectionRoutes(storage),
+    ...collectionRoutes(storage, peer),
     ...clusterRoutes(storage, peer),
     ...pointRoutes(storage, peer),
     ...snapshotRoutes(storage, peer),

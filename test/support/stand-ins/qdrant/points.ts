@@ -4,7 +4,7 @@ import { type Collection, compareIds, type ShardKey } from './collection.ts'
 import { updated } from './collections.ts'
 import { badFormat, badInput, notFound, QdrantError } from './errors.ts'
 import { type Filter, matches } from './filter.ts'
-import { parseJson } from './json.ts'
+import { parseJson, reparse } from './json.ts'
 import type { Routes } from './routing.ts'
 import type { Storage } from './storage.ts'
 import { checkLimit, checkRead, checkUpsert } from './strict-mode.ts'
@@ -117,7 +117,7 @@ function unbatched(batch: Upsert['batch']): Given[] {
 }
 
 function stored({ id, vector, payload }: Given, { state }: Collection): Point {
-  return { id: checkedId(id), vector: storedVectors(vector, state.config.params), payload: payload ?? {} }
+  return { id: checkedId(id), vector: storedVectors(vector, state.config.params), payload: reparse(payload ?? {}) }
 }
 
 /** Validates a point id, and normalizes the different spellings of a UUID. */

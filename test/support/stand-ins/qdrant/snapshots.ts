@@ -12,7 +12,7 @@ import { messageOf } from '../../../../src/core/errors.ts'
 import { run } from '../../../../src/process/run.ts'
 import { Collection, LOG_FILE, STATE_FILE } from './collection.ts'
 import { badInput, badRequest, checksumMismatch, forbidden, internal, notFound } from './errors.ts'
-import { printJson } from './json.ts'
+import { printJson, reparse } from './json.ts'
 import { ACCEPTED, type Request, type Routes, STREAMED } from './routing.ts'
 import type { Storage } from './storage.ts'
 import { receive } from './upload.ts'
@@ -38,11 +38,7 @@ export function snapshotRoutes(storage: Storage, peer: number): Routes {
       const names = (await readdir(target.folder).catch(() => [])).filter((name) => name.endsWith('.snapshot'))
       return Promise.all(names.map((name) => describe(join(target.folder, name))))
     },
-    [`POST ${path}`]: (request) =>
-      orAccepted(request, async () => {
-        const made = await create(targetOf(request))
-        return request.fault?.wrongChecksum ? { ...made, checksum: '0'.repeat(64) } : made
-      }),
+    [`POST ${path}`]: (request) => orAccepted(request, () => create(targetOf(request), request.fault)),
     [`POST ${path}/upload`]: (request) => upload(targetOf(request), request),
     [`GET ${path}/{snapshot}`]: async (request) => {
       const file = await existing(targetOf(request), request)
@@ -102,7 +98,7 @@ function listLocalShards({ storage, peer, name, shard }: Target) {
   return local
 }
 
-function create(target: Target) {
+function create(target: Target, fault: Request['fault']) {
   const { storage, peer, name, shard, folder } = target
   return withScratchFolder(storage, async (scratch) => {
     // Copy synchronously, so that no write can interleave and the snapshot is consistent.
@@ -114,10 +110,10 @@ function create(target: Target) {
     for (const { id } of local) for (const change of source.listQueued(id)) copy.write({ id, peers: [0] }, change)
     const made = join(scratch, 'made')
     await run({ program: 'tar', args: ['--blocking-factor=1', '-cf', made, '-C', scratch, STATE_FILE, LOG_FILE] })
-    const time = new Date().toISOString().slice(0, 19).replace(/[T:]/g, '-')
+    const time = new Date(fault?.snapshotTime ?? Date.now()).toISOString().slice(0, 19).replace(/[T:]/g, '-')
     const file = join(folder, `${name}-${shard === undefined ? peer : `shard-${shard}`}-${time}.snapshot`)
     await mkdir(folder, { recursive: true })
-    await writeFile(`${file}.checksum`, await digestOf(made))
+    await writeFile(`${file}.checksum`, fault?.wrongChecksum ? '0'.repeat(64) : await digestOf(made))
     await rename(made, file)
     return describe(file)
   })
@@ -192,7 +188,8 @@ function recoverShard({ storage, name, peer }: Target, id: number, snapshot: Col
   if (!shard.peers.includes(peer)) shard.peers.push(peer)
   collection.save()
   const source = priority === 'replica' && others[0] ? collection.replica(id, others[0]) : snapshot.replica(sourceId, 0)
-  collection.write({ id, peers: priority === 'snapshot' ? shard.peers : [peer] }, { clear: true, upsert: [...source.points.values()] })
+  const upsert = [...source.points.values()].map((point) => ({ ...point, payload: reparse(point.payload) }))
+  collection.write({ id, peers: priority === 'snapshot' ? shard.peers : [peer] }, { clear: true, upsert })
   if (priority === 'snapshot') for (const other of others) collection.replica(id, other).deadUntil = Date.now() + DEAD_MS
 }
 

@@ -13,6 +13,8 @@ export class Storage {
   readonly isDistributed: boolean
   readonly aliases: Map<string, string>
   readonly collections = new Map<string, Collection>()
+  /** Deleted collections that a node lists once more, by peer. The first node never lags. */
+  readonly lagging = new Map<number, string[]>()
   private readonly dir: string
 
   /** @param nodes - The number of nodes of the cluster, or 0 for a standalone server. */
@@ -74,6 +76,7 @@ export class Storage {
   /** Deletes a collection and its aliases, but not its snapshots. Returns false if it does not exist. */
   delete(name: string): boolean {
     const found = this.collections.delete(name)
+    if (found) for (const peer of this.peers.slice(1)) this.lagging.set(peer, [name])
     rmSync(this.folderOf(name), { recursive: true, force: true })
     this.changeAliases((aliases) => {
       for (const [alias, target] of aliases) if (target === name) aliases.delete(alias)
