@@ -105,13 +105,14 @@ export function listDumpLoadCommands(
     const found = artifacts.find((artifact) => artifact.role === role)
     return found && quoteShellArg(join(into, found.part))
   }
-  const [globals, imported, corrections] = ['globals', 'plain', 'corrections'].map(file)
+  const [globals, imported, corrections, validations] = ['globals', 'plain', 'corrections', 'validations'].map(file)
   const archive = quoteShellArg(join(into, 'database'))
   const loadRoles = globals ? [`psql -X -d postgres -f ${globals}`] : []
   const { before: prepare, after } = listExtensionCommands({ versions: manifest.versions ?? {} }, name)
   // The definitions that pg_dump omits must be in place before the rows are loaded.
   const correct = corrections ? [`psql -X -q -d ${name} -f ${corrections}`] : []
   const before = [...prepare, ...correct]
+  if (validations) after.push(`psql -X -q -d ${name} -f ${validations}`)
   const createdb = `createdb ${name}`
   const sql = script ? quoteShellArg(join(into, script.name)) : imported
   if (sql) {

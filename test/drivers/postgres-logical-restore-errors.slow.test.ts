@@ -52,7 +52,7 @@ describe('restoring a dump that the server partly rejects', () => {
     const live = inPlaceOf(driver)
     await live.stage(manifest)
     expect((await live.commit(manifest, await live.fingerprint())).warnings).toEqual([
-      'few of public.small is NOT VALID: existing rows violate it',
+      'few of public.small is NOT VALID, so existing rows may violate it',
     ])
   })
 

@@ -18,7 +18,7 @@ import { readStandbyDataTime } from '../../postgres/standby-lag.ts'
 import { runAllOrStop } from '../../process/concurrency.ts'
 import type { BackupJob, BackupOutput } from '../job.ts'
 import { keepDirAlive, removeAbandonedDirs } from '../kit/scratch-dir.ts'
-import { buildCorrections, CORRECTIONS_PART, digestColumns } from './columns.ts'
+import { buildCorrections, buildValidations, CORRECTIONS_PART, digestColumns, VALIDATIONS_PART } from './columns.ts'
 import { listParts, type LogicalSourceConfig } from './config.ts'
 import { type DatabaseInfo, readDatabaseInfo, type RecordedSource, toRecordedDatabase } from './database-info.ts'
 import { readDatabaseProperties } from './database-properties.ts'
@@ -155,9 +155,9 @@ async function backUpSnapshot(
       await Promise.all([closeSession(monitor), dump.release(true)])
       settings.database = await readDatabaseProperties(reader)
       const stored = await storeExtraParts(job, { reader, schema: await schema, omissions, settings }, extend).catch(failAttempt)
-      const bytes = Buffer.from(buildCorrections(columns))
-      if (bytes.length > 0)
-        stored.artifacts.push(await job.sink.storeBytes({ part: CORRECTIONS_PART, role: CORRECTIONS_PART, required: true, bytes }))
+      const scripts = { [CORRECTIONS_PART]: buildCorrections(columns), [VALIDATIONS_PART]: await buildValidations(reader) }
+      for (const [part, script] of Object.entries(scripts))
+        if (script) stored.artifacts.push(await job.sink.storeBytes({ part, role: part, required: true, bytes: Buffer.from(script) }))
       return { ...stored, tables, columns, preloads: settings.preloads, candidates: await listOmissionCandidates(reader) }
     }
     // Await every task even after a failure. Otherwise its process could use the files of the next snapshot.

@@ -1,7 +1,7 @@
-/** Reads column definitions from the catalog, to detect and correct what pg_dump omits. */
+/** Reads column definitions and constraints from the catalog, to detect and correct what pg_dump omits. */
 import { hash } from 'node:crypto'
 import type { VerificationCheck } from '../../core/records.ts'
-import { type Client, queryRows } from '../../postgres/client.ts'
+import { type Client, queryColumn, queryRows } from '../../postgres/client.ts'
 import { digestSettingsSql } from '../../postgres/content-digests.ts'
 import { collectReachable, FIRST_USER_OID } from '../../postgres/dependencies.ts'
 import { normaliseArrayCasts } from '../../postgres/schema-hash.ts'
@@ -94,4 +94,24 @@ export function buildCorrections(columns: readonly Column[]): string {
       script += `${alter} DROP NOT NULL;\n`
   }
   return script
+}
+
+/** The artifact with the result of `buildValidations`. */
+export const VALIDATIONS_PART = 'validations'
+
+/**
+ * Returns an SQL script to run after a dump is loaded, or an empty string. It validates each foreign key and CHECK constraint that is valid
+ * on a partition or child table, but NOT VALID on its parent. pg_dump writes only the parent's constraint, whose name the child then gets.
+ */
+export async function buildValidations(client: Client): Promise<string> {
+  const statements = await queryColumn(
+    client,
+    `with recursive family (name, oid, relation, is_valid) as (
+       select conname, oid, conrelid, false from pg_constraint where contype in ('f', 'c') and not convalidated and coninhcount = 0
+       union select name, c.oid, conrelid, convalidated from family join pg_inherits on inhparent = relation
+         join pg_constraint c on conrelid = inhrelid and (conparentid = family.oid or contype = 'c' and conname = name) where not is_valid)
+     select format(E'ALTER TABLE %s.%I VALIDATE CONSTRAINT %I;\\n', relnamespace::regnamespace, relname, name)
+     from family join pg_class c on c.oid = relation where is_valid and relkind <> 'f' order by 1`,
+  )
+  return statements.join('')
 }

@@ -25,6 +25,8 @@ export interface RecordedDatabase {
   icuRules?: string | null
   /** The search path that is set on the database, if any. */
   searchPath?: string | null
+  /** Missing for an imported dump. */
+  hasSubscriptions?: boolean
   bytes: number
   /** The superuser that initdb created, which owns the system objects. */
   bootstrapRole: string
@@ -53,6 +55,7 @@ export function readDatabaseInfo(on: Client | string): Promise<DatabaseInfo> {
        to_jsonb(d) ->> 'datcollversion' as "collationVersion", pg_database_size(d.oid)::float8 as bytes,
        (select substr(setting, length('search_path=') + 1) from pg_db_role_setting, unnest(setconfig) setting
          where setdatabase = d.oid and setrole = 0 and starts_with(setting, 'search_path=')) as "searchPath",
+       exists (select from pg_subscription where subdbid = d.oid) as "hasSubscriptions",
        pg_get_userbyid(10) as "bootstrapRole", current_setting('is_superuser') = 'on' as superuser, pg_is_in_recovery() as replica,
        current_setting('server_version') as version, current_setting('server_version_num')::int as "versionNumber",
        case when has_function_privilege('pg_control_system()', 'execute') then (select system_identifier::text from pg_control_system()) end as "systemId",
@@ -80,8 +83,22 @@ export interface RecordedSource {
 }
 
 export function toRecordedDatabase(info: DatabaseInfo): RecordedDatabase {
-  const { name, owner, encoding, collate, ctype, provider, icuLocale, icuRules, searchPath, bytes, bootstrapRole, roles } = info
-  return { name, owner, encoding, collate, ctype, provider, icuLocale, icuRules, searchPath, bytes, bootstrapRole, roles }
+  const {
+    name,
+    owner,
+    encoding,
+    collate,
+    ctype,
+    provider,
+    icuLocale,
+    icuRules,
+    searchPath,
+    bytes,
+    bootstrapRole,
+    roles,
+    hasSubscriptions,
+  } = info
+  return { name, owner, encoding, collate, ctype, provider, icuLocale, icuRules, searchPath, bytes, bootstrapRole, roles, hasSubscriptions }
 }
 
 /**

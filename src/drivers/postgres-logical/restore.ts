@@ -13,7 +13,7 @@ import { longRunningEnvironment } from '../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
 import { run } from '../../process/run.ts'
 import { SCRATCH_USER } from '../../process/launch.ts'
-import type { RestoredInstance, RestoreJob, RestoreOutput, ScratchJob } from '../job.ts'
+import type { RestoredInstance, RestoreJob, RestoreOutput } from '../job.ts'
 import { requireFreeSpace } from '../kit/free-space.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import { findRestoreBinDir, readRecordedSource } from './database-info.ts'
@@ -159,8 +159,12 @@ async function analyze({ binDir, jobs, signal }: LoadJob, { connection, database
 }
 
 /** Starts the temporary PostgreSQL server whose data directory is `<dir>/data`, unless it is already running. */
-export const startScratchInstance = ({ dir, signal }: ScratchJob<LogicalSourceConfig>, binDir: string) =>
-  startInstance({ dataDir: join(dir, 'data'), binDir, settings: SCRATCH_SETTINGS, signal })
+export function startScratchInstance({ dir, manifest, signal }: Pick<RestoreJob<unknown>, 'dir' | 'manifest' | 'signal'>, binDir: string) {
+  // With `wal_level=minimal`, PostgreSQL 19 refuses to create a subscription that has `retain_dead_tuples`.
+  const { hasSubscriptions = true } = readRecordedSource(manifest).database
+  const settings = { ...SCRATCH_SETTINGS, ...(hasSubscriptions && { wal_level: 'replica' }) }
+  return startInstance({ dataDir: join(dir, 'data'), binDir, settings, signal })
+}
 
 async function initScratchInstance(job: RestoreJob<LogicalSourceConfig>, binDir: string): Promise<ScratchSetup> {
   const { manifest, dir, signal } = job

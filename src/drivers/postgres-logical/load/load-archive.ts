@@ -24,6 +24,7 @@ import {
   hasNoLoadedRows,
   MISSING_ROWS_WARNING,
   NOT_VALID_WARNING,
+  queryByName,
   type RejectedDefinition,
   reloadRows,
   type ReportMissing,
@@ -106,9 +107,10 @@ async function withDatabaseSearchPath<T>({ path, entries }: LocalArchive, restor
 
 /** Restores rows, indexes and constraints. The tables must already exist. */
 export async function restoreContents(load: LoadJob, archive: LocalArchive): Promise<string[]> {
-  if (!load.tables) return restoreRows(load, archive, archive.entries)
+  const entries = await sortNotNullConstraints(load, archive.entries)
+  if (!load.tables) return restoreRows(load, archive, entries)
   const tables = resolveTableNames(archive.entries, load.tables, load.manifest)
-  const selected = archive.entries.filter((entry) => !DATA_KINDS.has(entry.kind) || isDataOfTables(tables, entry))
+  const selected = entries.filter((entry) => !DATA_KINDS.has(entry.kind) || isDataOfTables(tables, entry))
   const hasPartitions = selected.some((entry) => entry.kind === 'TABLE ATTACH' && tables.has(qualifiedEntryName(entry)))
   const warnings = await (hasPartitions ? restoreKeysFirst : restoreRows)(load, archive, selected)
   const lost = warnings.find((warning) => MISSING_ROWS_WARNING.test(warning))
@@ -119,6 +121,25 @@ export async function restoreContents(load: LoadJob, archive: LocalArchive): Pro
     })
   // A foreign key or CHECK constraint may need rows of tables that were not loaded. A table restore validates them in the target database.
   return warnings.filter((warning) => !NOT_VALID_WARNING.test(warning))
+}
+
+/** Matches a NOT VALID not-null constraint of PostgreSQL 18, and captures its table. pg_dump writes valid ones inside CREATE TABLE. */
+const ADD_NOT_NULL = /^ALTER TABLE (?:ONLY )?(.+)\n +ADD CONSTRAINT (?:"(?:[^"]|"")+"|\S+) NOT NULL /
+
+/**
+ * Moves the not-null constraints to the front, with those of child tables before those of their parents. pg_dump sorts them by name, but a
+ * table that has inherited such a constraint refuses its own.
+ */
+async function sortNotNullConstraints(load: LoadJob, entries: readonly TocEntry[]): Promise<readonly TocEntry[]> {
+  const constraints = entries.filter(({ sql }) => ADD_NOT_NULL.test(sql))
+  if (constraints.length < 2) return entries
+  const sql = `with recursive ancestors (index, relation) as (
+      select index::int - 1, to_regclass(name)::oid from unnest($1::text[]) with ordinality tables (name, index)
+      union all select index, inhparent from ancestors join pg_inherits on inhrelid = relation)
+    select index from ancestors group by index order by count(*) desc, index`
+  const tables = constraints.map((entry) => ADD_NOT_NULL.exec(entry.sql)?.[1])
+  const rows = await withLoadSession(load, (client) => queryByName<{ index: number }>(client, sql, [tables]))
+  return [...new Set([...rows.flatMap(({ index }) => constraints[index] ?? []), ...entries])]
 }
 
 async function restoreRows(load: LoadJob, archive: LocalArchive, selected: readonly TocEntry[]): Promise<string[]> {
@@ -169,7 +190,9 @@ async function restoreInParallel(
   return entries.filter((entry) => !done.has(entry))
 }
 
-const isIndexOrConstraint = ({ kind, sql }: TocEntry): boolean => /^INDEX|^(?:FK )?CONSTRAINT/.test(kind) && !sql.startsWith('ALTER DOMAIN')
+/** Leaves out not-null constraints, which must be added in order and after the rows. */
+const isIndexOrConstraint = ({ kind, sql }: TocEntry): boolean =>
+  /^INDEX|^(?:FK )?CONSTRAINT/.test(kind) && !sql.startsWith('ALTER DOMAIN') && !ADD_NOT_NULL.test(sql)
 
 /** Returns true if a table is loaded by a single COPY statement, so that either all of its rows are loaded or none. */
 const isLoadedAtomically = (entry: TocEntry): boolean => !hasInserts(entry) && isLoadedDirectly(entry)

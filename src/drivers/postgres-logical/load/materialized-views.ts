@@ -95,9 +95,9 @@ export async function listIncompleteObjects(connection: string): Promise<string[
   const views = await listUnpopulatedViews(connection)
   const constraints = await queryColumn(
     connection,
-    `select pg_catalog.format('%I of %s is NOT VALID: existing rows violate it', conname,
+    `select pg_catalog.format('%I of %s is NOT VALID, so existing rows may violate it', conname,
        case conrelid when 0 then contypid::pg_catalog.regtype::text else conrelid::pg_catalog.regclass::text end)
-     from pg_catalog.pg_constraint where contype in ('f', 'c') and not convalidated order by 1`,
+     from pg_catalog.pg_constraint where contype in ('f', 'c', 'n') and not convalidated order by 1`,
   )
   return [...views.map((name) => `${name} is empty. To fill it: refresh materialized view ${name}`), ...constraints]
 }

@@ -96,8 +96,8 @@ async function retryDefinition(
   if (load.login && !load.login.isImported && PERMISSION_ERROR.test(error) && isInertDefinition(statement))
     return { error: await createAsSuperuser(load, statement, load.login.roles.get(owner) ?? owner) }
   if (!CONSTRAINT_VIOLATION.test(error)) return { error }
-  const failure = await addNotValid(client, statement)
-  const name = /ADD CONSTRAINT ("(?:[^"]|"")+"|\S+)/.exec(statement)?.[1] ?? 'a constraint'
+  const [, action, name = 'a constraint'] = /(ADD|VALIDATE) CONSTRAINT ("(?:[^"]|"")+"|[^\s;]+)/.exec(statement) ?? []
+  const failure = action === 'VALIDATE' ? undefined : await addNotValid(client, statement)
   return failure === undefined ? { warning: notValidWarning(name, error) } : { error: failure }
 }
 

@@ -9,7 +9,7 @@ import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import { listRoles } from '../../../postgres/role-mapping.ts'
 import { quoteIdentifier, quoteLiteral, unquoteIdentifier } from '../../../postgres/sql.ts'
 import { readPart } from '../../kit/manifest.ts'
-import { CORRECTIONS_PART } from '../columns.ts'
+import { CORRECTIONS_PART, VALIDATIONS_PART } from '../columns.ts'
 import { createDatabaseSql, readRecordedSource } from '../database-info.ts'
 import { createArchiveFile, findSplitArchive } from '../dump/split-archive.ts'
 import { restoreDefinitions } from './defer-definitions.ts'
@@ -18,7 +18,7 @@ import { restoreContents } from './load-archive.ts'
 import { type LoadJob, type LocalArchive, runStatements, skipUnrestorable } from './load-job.ts'
 import { loadScript } from './load-script.ts'
 import { prepareArchive, refreshViews } from './materialized-views.ts'
-import { retryDefinitions } from './retry-failed.ts'
+import { formatMissingWarnings, retryDefinitions } from './retry-failed.ts'
 import { prepareUnprivilegedLoad } from './unprivileged-load.ts'
 
 /** The roles that a restore creates on a live server. */
@@ -100,12 +100,18 @@ export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>)
     return [
       ...prepared,
       ...warnings,
-      ...(await applyCorrections(load)),
+      ...(await applyCorrections(load, CORRECTIONS_PART)),
       ...(await restoreContents({ ...rest, shouldSkip: (entry) => isRemapped(entry) || rest.shouldSkip(entry) }, archive)),
       ...(await retryDefinitions(
         load,
         policies.map((entry) => ({ entry, statement: entry.sql, error: '' })),
       )),
+      // A constraint does not exist if it is outside the backup's selection, or has been reported as missing.
+      ...(load.tables
+        ? []
+        : await applyCorrections(load, VALIDATIONS_PART, (failed) =>
+            formatMissingWarnings(failed.filter(({ error }) => !error.endsWith(' does not exist'))),
+          )),
       // The query of a materialized view may use an extension.
       ...(await runExtensionSteps(load, 'afterLoad')),
       ...(load.tables ? [] : await refreshViews(load, archive.views)),
@@ -113,10 +119,10 @@ export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>)
   })
 }
 
-/** Adds the definitions that pg_dump omitted, as the role that loads the dump. Returns a warning for each failure. */
-async function applyCorrections(load: LoadJob): Promise<string[]> {
-  if (!findArtifact(load.manifest, CORRECTIONS_PART)) return []
-  const script = await readPart(load.manifest, load.artifacts, CORRECTIONS_PART)
+/** Runs a stored script with definitions that pg_dump omitted, as the role that loads the dump. Returns a warning for each failure. */
+async function applyCorrections(load: LoadJob, part: string, report = formatMissingWarnings): Promise<string[]> {
+  if (!findArtifact(load.manifest, part)) return []
+  const script = await readPart(load.manifest, load.artifacts, part)
   // Since PostgreSQL 18, a child table cannot drop an inherited NOT NULL.
   const canDropNotNull = Number(await queryValue(load.connection, 'show server_version_num')) < 180_000
   const statements = (script.match(/ALTER (?:'[^']*'|"[^"]*"|[^;'"])+;/g) ?? []).filter(
@@ -125,6 +131,7 @@ async function applyCorrections(load: LoadJob): Promise<string[]> {
   return retryDefinitions(
     load,
     statements.map((statement) => ({ statement, error: '' })),
+    report,
   )
 }
 
