@@ -1,6 +1,6 @@
 /** Opens read-only sessions that share one exported snapshot, and reports their lock timeouts. */
 import { errors, messageOf } from '../core/errors.ts'
-import { type Client, closeSession, connect, type ConnectOptions, queryRow, queryValue } from './client.ts'
+import { type Client, closeSession, connect, type ConnectOptions, describeConnection, queryRow, queryValue } from './client.ts'
 
 /** Open sessions that all see the same snapshot. */
 export interface SnapshotReaders {
@@ -22,6 +22,8 @@ const BEGIN = 'begin transaction isolation level repeatable read read only'
  * - `snapshot`: the ID of an exported snapshot to use. Defaults to a new snapshot.
  * - `lockWaitMs`: the lock timeout. Defaults to 60 seconds.
  * - `signal`: cancels running queries when aborted.
+ *
+ * @throws SOURCE_LOCKED if a standby cancels a session, or a program that `use` runs, because of a recovery conflict.
  */
 export async function withReaders<T>(
   connection: string,
@@ -29,10 +31,13 @@ export async function withReaders<T>(
   use: (readers: SnapshotReaders) => Promise<T>,
 ): Promise<T> {
   const clients: Client[] = []
+  // If the server ends an idle session, the next query fails without the reason.
+  const endings: unknown[] = []
   try {
     const open = async (snapshot?: string): Promise<Client> => {
       const client = await openReader(connection, { ...options, snapshot })
       clients.push(client)
+      client.on('error', (error) => endings.push(error))
       return client
     }
     const first = await open(options.snapshot)
@@ -44,10 +49,23 @@ export async function withReaders<T>(
     )
     while (clients.length < (options.count ?? 1)) await open(snapshot)
     return await use({ clients: clients as [Client, ...Client[]], snapshot, time, lsn: lsn ?? '' })
+  } catch (cause) {
+    const conflict = [cause, ...endings].find(isRecoveryConflict)
+    if (!conflict) throw cause
+    const server = describeConnection(connection)
+    throw errors.sourceLocked(`Cannot read ${server}: the standby cancelled the session to replay WAL: ${messageOf(conflict)}`, {
+      object: server,
+      cause,
+      next: 'on the standby, set hot_standby_feedback = on, or raise max_standby_streaming_delay and max_standby_archive_delay; or back up the primary',
+    })
   } finally {
     await Promise.all(clients.map(closeSession))
   }
 }
+
+/** The messages may be translated. A read-only session at this isolation level gets a serialization failure (40001) for no other reason. */
+const isRecoveryConflict = (error: unknown): boolean =>
+  (error as { code?: string } | undefined)?.code === '40001' || /conflict with recovery/.test(messageOf(error))
 
 /** Opens one read-only session, in the exported `snapshot` or else in a new one. The caller closes it. */
 export async function openReader(

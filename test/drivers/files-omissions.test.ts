@@ -5,6 +5,7 @@ import { join } from 'node:path'
 import { expect, it } from 'vitest'
 import { describeRestorePreview } from '../../activities/restore/describe-preview.ts'
 import { createOmissions, excludedBy, isDegrading, omissionLines } from '../../src/core/omissions.ts'
+import { parseTarMessages } from '../../src/drivers/files/tar.ts'
 import { contextFor } from '../conformance/driver.ts'
 import { diff, driverOf, live, put, requestFor, restoreOver, root, take, text, useFolder } from '../support/files/in-place.ts'
 
@@ -71,4 +72,12 @@ it('bounds and escapes the names, and keeps the counts exact', () => {
   expect(list[0]).toMatchObject({ cause: 'vanished', names: ['last'] })
   expect(JSON.stringify(list).length).toBeLessThan(150_000)
   expect(omissionLines(list).join('')).not.toContain('\n')
+})
+
+it('accepts a file system without extended attributes, but not attributes that are unreadable', () => {
+  const parse = (warning: string) =>
+    parseTarMessages({ exitCode: 0, stderr: `tar: a: Warning: Cannot ${warning}\n`, truncated: false }, '/srv')
+  for (const call of ['flistxattr', 'llistxattrat', 'acl_get_file_at'])
+    expect(parse(`${call}: Operation not supported`).changed).toEqual([])
+  expect(() => parse('flistxattr: Input/output error')).toThrow('Input/output error')
 })

@@ -164,6 +164,13 @@ describe('a selection', () => {
     expect(listAccepted(manifest)).toContain('app.animals')
   })
 
+  it('of views verifies, with or without the tables that they read', async () => {
+    expect((await restore({ tables: ['app.users', 'app.names'] })).rows).toEqual(['app.names=1', 'app.users=1'])
+    expect((await restore({ tables: ['app.animals', 'app.newest', 'app.totals'] })).rows).toEqual(['app.animals=2', 'parts.cats=1'])
+    const { manifest } = await restore({ tables: ['app.recent', 'app.totals'] })
+    expect(manifest.warnings).toEqual([expect.stringContaining('selects only views')])
+  })
+
   it('excludes descendants too, and verifies without the objects that depend on an excluded table', async () => {
     const { manifest, rows } = await restore({ excludeTables: ['log', 'app.events', 'app.animals'] })
     expect(rows).toEqual(sorted('app.names=1 app.notes=1 app.users=1 parts.unrelated=1 shared.moods=0'))

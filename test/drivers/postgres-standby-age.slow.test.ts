@@ -1,11 +1,13 @@
 /** Tests the age that a dump of a standby records, as a superuser and as a role that cannot see the WAL receiver's statistics. */
 import { rm } from 'node:fs/promises'
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { createPair, type Pair } from '../../scripts/toolbox/pair.ts'
 import { withClient } from '../../src/postgres/client.ts'
 import { readStandbyDataTime } from '../../src/postgres/standby-lag.ts'
+import { backUpDatabase } from '../../src/drivers/postgres-logical/backup.ts'
 import { driver } from '../../src/drivers/postgres-logical/driver.ts'
-import { logicalSource } from '../../src/drivers/postgres-logical/config.ts'
+import { logicalSource, type LogicalSourceConfig } from '../../src/drivers/postgres-logical/config.ts'
+import type { BackupJob } from '../../src/drivers/job.ts'
 import { summarizePoint } from '../../src/repository/catalog/point-summary.ts'
 import { until } from '../../src/process/wait.ts'
 import { nextRequest, openRepository, openTestSource, takePoint } from '../conformance/driver.ts'
@@ -21,11 +23,32 @@ const awaitStandby = (condition: string) =>
   until(async () => (await pair.standby.query(`select where ${condition}`)).length > 0, { timeoutMs: 120_000, label: condition })
 
 beforeAll(async () => {
-  pair = await createPair({ settings: { wal_receiver_timeout: '6s' } })
+  pair = await createPair({ settings: { wal_receiver_timeout: '6s', max_standby_streaming_delay: '0', hot_standby_feedback: 'off' } })
   await pair.primary.query('create role backup login in role pg_read_all_data; create table t (id int)')
   await awaitStandby(`to_regclass('t') is not null`)
 })
 afterAll(() => pair?.destroy())
+
+it('a recovery conflict fails a dump with a retryable error that names the settings', async () => {
+  await pair.primary.query('create table churn as select generate_series(1, 1000) as id')
+  await awaitStandby(`to_regclass('churn') is not null`)
+  const removeRows = async () => {
+    for (const sql of ['delete from churn', 'vacuum (truncate off) churn', 'create table vacuumed ()']) await pair.primary.query(sql)
+    await awaitStandby(`to_regclass('vacuumed') is not null`)
+    return { artifacts: [] }
+  }
+  const repository = await openRepository()
+  onTestFinished(() => rm(repository.dir, { recursive: true }))
+  const connection = pair.standby.connection()
+  const config = logicalSource.parse({ driver: 'postgres-logical', repository: 'hot', connection })
+  const disturbed = { ...driver(config), backup: (job: BackupJob<LogicalSourceConfig>) => backUpDatabase(job, removeRows) }
+  await expect(takePoint(openTestSource(disturbed, config, { connection }), repository, nextRequest())).rejects.toMatchObject({
+    code: 'SOURCE_LOCKED',
+    retryable: true,
+    message: expect.stringContaining('conflict with recovery'),
+    next: expect.stringContaining('hot_standby_feedback'),
+  })
+})
 
 describe('the data of a standby', () => {
   it.each(USERS)('is newer than the last commit if the primary is idle (%s)', async (user) => {

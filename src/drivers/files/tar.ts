@@ -146,6 +146,8 @@ export interface TarWarnings {
 const FILE_CHANGED_MESSAGE = /^\S*tar: (.*): (?:file changed as we read it|File shrank by \d+ bytes?; padding with zeros)$/s
 /** Matches tar's message about a file that was deleted before tar could read it. */
 const FILE_MISSING_MESSAGE = /: No such file or directory$|: File removed before we read it$/s
+/** Matches tar's warning about a file system that has no extended attributes or ACLs, such as squashfs. Nothing is lost. */
+const NO_ATTRIBUTES_MESSAGE = /: Warning: Cannot \w*(?:listxattr|acl)\w*: (?:Operation not supported|Function not implemented)$/
 const EXIT_STATUS_MESSAGE = /^\S*tar: Exiting with failure status due to previous errors$/
 const READ_FAILED_MESSAGE = /^\S*tar: (.*): Cannot (?:open|read|stat|readlink|savedir): (.*)$/s
 
@@ -158,7 +160,8 @@ export function parseTarMessages({ exitCode, stderr, truncated }: ChainStageResu
   for (const line of completeLines) {
     const file = FILE_CHANGED_MESSAGE.exec(line)?.[1]
     if (file !== undefined) changed.add(unescapeName(file))
-    else if (!FILE_MISSING_MESSAGE.test(line) && !EXIT_STATUS_MESSAGE.test(line)) throw toTarError(line, root)
+    else if (![FILE_MISSING_MESSAGE, NO_ATTRIBUTES_MESSAGE, EXIT_STATUS_MESSAGE].some((message) => message.test(line)))
+      throw toTarError(line, root)
   }
   // The truncated part may have had a fatal error. If files only changed, tar would have exited with code 1.
   if (exitCode === 2 && truncated) throw toTarError('tar: failed, and its error output was truncated', root)

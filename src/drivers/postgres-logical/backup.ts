@@ -135,6 +135,7 @@ async function backUpSnapshot(
       if (!Object.keys(info.extensions).some((name) => EXTENSIONS[name]?.harmlessDumpWarning?.test(warning))) warnings.add(warning)
     }
     const selection = await resolveSelection(reader, config)
+    if (config.tables?.length && selectsOnlyViews(selection.relations)) warnings.add(ONLY_VIEWS_WARNING)
     const job: DumpJob = { ...backup, signal, binDir, info, snapshot, selection: selection.dump, onWarning }
     const { dump, pages, isParallel } = await startReading(monitor, job, selection.relations)
     // Read while pg_dump starts, so that its locks are not delayed.
@@ -212,6 +213,13 @@ async function backUpSnapshot(
       },
     }
   })
+}
+
+const ONLY_VIEWS_WARNING = 'the setting tables selects only views, so the backup has no rows: add the tables that the views read'
+
+function selectsOnlyViews(relations: readonly SourceRelation[]): boolean {
+  const selected = relations.filter(isSelected)
+  return selected.length > 0 && selected.every(({ kind }) => kind === 'v' || kind === 'm')
 }
 
 /** Divides the tables between the pg_dump processes and the session for pages, and starts them. */

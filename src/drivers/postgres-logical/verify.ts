@@ -19,7 +19,7 @@ import { compareColumns, readColumns } from './columns.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import { findRestoreBinDir, readDatabaseInfo, readRecordedSource } from './database-info.ts'
 import { measureDump } from './dump-stats.ts'
-import { archiveCommand } from './dump/pg-dump.ts'
+import { restoredArchiveCommand } from './dump/pg-dump.ts'
 import { measureRestored } from './dump/measure-restored.ts'
 import { acceptRepairedRows } from './load/extension-steps.ts'
 import { startScratchInstance } from './restore.ts'
@@ -139,7 +139,7 @@ export async function checkDefinitions(check: ContentCheck): Promise<Verificatio
   const options = { ...check, info: await readDatabaseInfo(check.connection), applicationName: 'holdfast verify' }
   if (!manifest.content?.schema || (await findOtherVersion(check, options.info.version))) return undefined
   const { selection, unrestorable = [], providerOnly = [] } = readRecordedSource(manifest)
-  const dump = archiveCommand(options, selection)
+  const dump = restoredArchiveCommand(options, selection)
   const { schema } = await measureDump({ ...dump, args: [...dump.args, '--schema-only'] }, signal, [...unrestorable, ...providerOnly])
   return equalCheck('definitions', manifest.content.schema, schema)
 }

@@ -116,7 +116,9 @@ const PROBES: Probe[] = [
 export async function probeStore(store: Store): Promise<HealthCheckResult[]> {
   const folder = `${PROBE_ROOT}${Date.now()}-${randomBytes(4).toString('hex')}`
   const checks: HealthCheckResult[] = []
-  for (const [number, { name, next, run }] of PROBES.entries()) {
+  const isFileSystem = /^(folder|ssh):/.test(store.name)
+  for (const [number, { name, next: advice, run }] of PROBES.entries()) {
+    const next = isFileSystem && advice.startsWith('use a store') ? 'move the repository to a local file system with hard links' : advice
     const outcome = await run(store, `${folder}/${number}`).catch((error: unknown) => ({
       ...fail(messageOf(error)),
       next: hasErrorCode(error, 'STORE_UNSUPPORTED') ? error.next : undefined,

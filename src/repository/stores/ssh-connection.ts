@@ -3,6 +3,7 @@ import { existsSync } from 'node:fs'
 import { mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { Readable } from 'node:stream'
 import type { SshRepositoryConfig } from '../../config/schema.ts'
 import { errors, type ErrorCode, HoldfastError, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { startChain } from '../../process/pipeline.ts'
@@ -11,7 +12,7 @@ import { type Daemon, run, startDaemon } from '../../process/run.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { until } from '../../process/wait.ts'
 import { withoutWatchdog } from '../../process/watchdog.ts'
-import { EXIT_CODES } from './ssh-scripts.ts'
+import { EXIT_CODES, OUTPUT_MARKER } from './ssh-scripts.ts'
 
 export type SshConnection = ReturnType<typeof createSshConnection>
 
@@ -74,14 +75,19 @@ export function createSshConnection(config: SshRepositoryConfig, name: string) {
           closed.throwIfAborted()
           const result = await run(await command(script, args, body), { accept: [0, ...Object.values(EXIT_CODES)], signal })
           if (result.exitCode === EXIT_CODES.noRoot) throw missingRootError(config, name)
-          return result
+          const start = result.stdout.indexOf(OUTPUT_MARKER)
+          if (start < 0) throw noShellError(name)
+          return { ...result, stdout: result.stdout.slice(start + OUTPUT_MARKER.length) }
         } catch (error) {
           throw toStoreError(error, action, key)
         }
       })
     },
     /** Starts a script and streams its output. The caller converts failures with `toStoreError`. */
-    open: async (script: string, args: readonly string[]) => startChain([await command(script, args)]),
+    async open(script: string, args: readonly string[]) {
+      const chain = startChain([await command(script, args)])
+      return { stdout: Readable.from(skipGreeting(chain.stdout, name), { objectMode: false }), stop: () => chain.stop() }
+    },
     toStoreError,
     /** Returns true if the host runs a command, refuses the connection or denies access. Does not queue behind other scripts. */
     async probe(signal: AbortSignal): Promise<boolean> {
@@ -99,6 +105,28 @@ export function createSshConnection(config: SshRepositoryConfig, name: string) {
     },
   }
 }
+
+/** Yields the bytes that follow the marker. */
+async function* skipGreeting(output: AsyncIterable<Buffer>, name: string): AsyncGenerator<Buffer> {
+  let greeting: Buffer | undefined = Buffer.alloc(0)
+  for await (let chunk of output) {
+    if (greeting) {
+      greeting = Buffer.concat([greeting.subarray(-OUTPUT_MARKER.length), chunk])
+      const start = greeting.indexOf(OUTPUT_MARKER)
+      if (start < 0) continue
+      chunk = greeting.subarray(start + OUTPUT_MARKER.length)
+      greeting = undefined
+    }
+    if (chunk.length > 0) yield chunk
+  }
+  if (greeting) throw noShellError(name)
+}
+
+const noShellError = (name: string) =>
+  errors.storeUnsupported(`Cannot use ${name}: the account did not run the command`, {
+    object: name,
+    next: 'give the account a POSIX shell, and remove its forced command',
+  })
 
 function buildSshArgs({ port, user, identityFile, knownHostsFile }: SshRepositoryConfig): string[] {
   const options = {

@@ -7,8 +7,12 @@
 /** Exit codes of the scripts. ssh itself exits with 255. */
 export const EXIT_CODES = { noRoot: 40, notFound: 44, mismatch: 45, conflict: 46 } as const
 
+/** Precedes the output of every script. The account's shell may print a greeting before it. */
+export const OUTPUT_MARKER = '<holdfast-output>'
+
 const STAGING_DIR = '.uploads'
-const PREAMBLE = `set -eu; umask 027; cd -- "$1" || exit ${EXIT_CODES.noRoot}`
+/** The marker is printed in pieces, because a shell may echo the script. */
+const PREAMBLE = `set -eu; printf '<%s>' holdfast-output; umask 027; cd -- "$1" || exit ${EXIT_CODES.noRoot}`
 
 /** A script fragment that exits with an error if permission to the path is denied, so that the path is not reported as missing. */
 const FAIL_IF_DENIED = `case $(LC_ALL=C stat -L -- "./$2" 2>&1) in *': Permission denied') echo "$2: Permission denied" >&2; exit 1 ;; esac`

@@ -80,6 +80,16 @@ describe('the store probes of holdfast doctor', () => {
     })
   })
 
+  it('give no advice about S3 for a file system', async () => {
+    const store = createMemoryStore()
+    const [, conditional] = await probeStore({
+      ...store,
+      name: 'ssh://host/path',
+      put: (key, body) => store.put(key, body, { ifAbsent: false }),
+    })
+    expect(conditional).toMatchObject({ ok: false, next: expect.stringContaining('file system') })
+  })
+
   it('pass on a correct store, and leave no objects', async () => {
     const store = createMemoryStore()
     expect((await probeStore(store)).every(({ ok }) => ok)).toBe(true)

@@ -3,9 +3,10 @@ import { spawnSync } from 'node:child_process'
 import { mkdir, mkdtemp, readdir, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
 import { type SshServer, startSsh } from '../../../scripts/toolbox/ssh.ts'
 import { until } from '../../../src/process/wait.ts'
+import { probeStore } from '../../../src/repository/stores/probe.ts'
 import { createSshStore, sha256 } from '../../../src/repository/stores/ssh.ts'
 import { EXIT_CODES, PUT } from '../../../src/repository/stores/ssh-scripts.ts'
 import { readObject, type Store } from '../../../src/repository/stores/store.ts'
@@ -73,6 +74,34 @@ it('treats a missing folder as an error and not as an empty store, because its d
     for (const call of calls) await expect(call(store)).rejects.toMatchObject(trouble)
   })
   expect(await readdir(root)).toEqual([])
+})
+
+async function startWithForcedCommand(command: string) {
+  const { pid: _, stop, ...access } = await startSsh({ settings: [`ForceCommand ${command}`] })
+  onTestFinished(() => stop())
+  return access
+}
+
+it("ignores a greeting of the account's shell", async () => {
+  const access = await startWithForcedCommand(`printf 'Welcome\\n+ no newline'; eval "$SSH_ORIGINAL_COMMAND"`)
+  await withStore(async (store) => {
+    expect([await put(store), await put(store)]).toEqual(['created', 'exists'])
+    expect(String(await readObject(store, 'key'))).toBe('body')
+    expect(await store.head('key')).toMatchObject({ size: 4 })
+    expect(await keysIn(store)).toEqual(['key'])
+    await expect(store.get('absent')).rejects.toMatchObject({ code: 'NOT_FOUND' })
+    expect((await probeStore(store)).filter(({ ok }) => !ok)).toEqual([])
+  }, access)
+})
+
+it('reports no success if the account exits without running the command', async () => {
+  await withStore(
+    async (store) => {
+      for (const call of [put, keysIn, (from: Store) => from.get('key')])
+        await expect(call(store)).rejects.toMatchObject({ code: 'STORE_UNSUPPORTED' })
+    },
+    await startWithForcedCommand('echo Welcome'),
+  )
 })
 
 it('a truncated transfer creates no object and leaves no temporary file', async () => {

@@ -7,7 +7,7 @@ import { forEachConcurrently } from '../../../process/concurrency.ts'
 import { getSplitSizes } from '../config.ts'
 import type { RecordedSource } from '../database-info.ts'
 import { measureDump, measureRows } from '../dump-stats.ts'
-import { archiveCommand, copyRowsCommand, type PgDumpOptions } from './pg-dump.ts'
+import { copyRowsCommand, type PgDumpOptions, restoredArchiveCommand } from './pg-dump.ts'
 
 /**
  * Dumps a restored database, and returns its row counts, digests and schema hash. One pg_dump uses only one core of the server, so large
@@ -24,7 +24,7 @@ export async function measureRestored(
   const { object: minBytes } = getSplitSizes(config)
   const large = (await queryColumn(connection, LARGE_TABLES_SQL, minBytes)).filter((name) => expected.tables[name] !== undefined)
   const excludeRows = [...(selection.excludeRows ?? []), ...large]
-  const dumped = measureDump(archiveCommand(options, { ...selection, excludeRows }), signal, [...unrestorable, ...providerOnly])
+  const dumped = measureDump(restoredArchiveCommand(options, { ...selection, excludeRows }), signal, [...unrestorable, ...providerOnly])
   const tables: DatabaseContent['tables'] = {}
   const measureTable = async (name: string) => {
     tables[name] = await measureRows(copyRowsCommand(name, expected.tables[name]?.columns, options), signal)

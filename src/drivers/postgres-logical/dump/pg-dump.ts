@@ -131,6 +131,17 @@ export const archiveCommand = (options: PgDumpOptions, selection = options.selec
   pgDumpCommand(options, [], selection)
 
 /**
+ * Like `archiveCommand`, for a restored database. A restore may have skipped every selected view, and pg_dump fails if `--table` matches
+ * nothing. A catalog is therefore both selected and excluded.
+ */
+export function restoredArchiveCommand(options: PgDumpOptions, selection: DumpSelection = {}): Command {
+  const command = archiveCommand(options, selection)
+  if (selection.tables?.length)
+    return { ...command, args: [...command.args, '--table=pg_catalog.pg_am', '--exclude-table=pg_catalog.pg_am'] }
+  return command
+}
+
+/**
  * Builds the pg_dump command that reads only the rows of the tables that match the patterns. `--data-only` would also warn about each
  * self-referencing foreign key.
  */
