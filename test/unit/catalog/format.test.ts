@@ -40,8 +40,8 @@ const exec = promisify(execFile)
 
 describe('FORMAT.md', () => {
   let dir: string
-  const shell = async (name: string, env: Record<string, string>) =>
-    exec('bash', ['-eu', '-o', 'pipefail', '-c', await commandOf(name)], { cwd: dir, env: { ...process.env, ...env } })
+  const shell = async (name: string, env: Record<string, string>, cwd = dir) =>
+    exec('bash', ['-eu', '-o', 'pipefail', '-c', await commandOf(name)], { cwd, env: { ...process.env, ...env } })
 
   beforeAll(async () => {
     dir = await mkdtemp(join(tmpdir(), 'holdfast-format-'))
@@ -92,19 +92,22 @@ describe('FORMAT.md', () => {
         unwrapFileKey(await readAgeHeader(store, artifact.key), await readAgeIdentities(old.file), artifact.key) ?? Buffer.alloc(0)
       const headers = [{ key: artifact.key, header: buildAgeHeader(fileKey, [next.recipient]).toString() }]
       await writeFile(join(dir, 'data/database.zst.age'), await readObject(store, artifact.key))
-      await writeFile(join(dir, 'note.json'), canonicalBytes(signer.sign({ headers })))
+      await mkdir(join(dir, 'keys'))
+      await writeFile(join(dir, 'keys/1.json'), canonicalBytes(signer.sign({ recipients: [next.recipient], headers })))
+      await writeFile(join(dir, 'manifest.json'), JSON.stringify({ id: ID }))
       await cluster.query('create database rotated')
       await expect(shell('restore', { DATABASE: cluster.connection('rotated') })).rejects.toMatchObject({
         stderr: expect.stringContaining('no identity matched'),
       })
-      await shell('keys', { KEYS: 'note.json', DATABASE: cluster.connection('rotated') })
+      await shell('keys', {})
+      await shell('restore', { DATABASE: cluster.connection('rotated') }, join(dir, 'rotated', ID))
       expect(await cluster.query('select count(*)::int as count from orders', 'rotated')).toEqual([{ count: 5000 }])
     } finally {
       await cluster.destroy()
     }
   })
 
-  it('has a command that rebuilds deltas and joins segments', async () => {
+  it('has a command that rebuilds deltas and joins segments, also with only the key of a rotation', async () => {
     const root = join(dir, 'deltas')
     await mkdir(root)
     const [store, identity] = [await createFolderStore(root), await makeIdentity(root)]
@@ -130,6 +133,23 @@ describe('FORMAT.md', () => {
     await exec('bash', ['-eu', '-c', await commandOf('unpack')], { cwd })
     expect((await readFile(join(cwd, 'plain/changed'))).equals(changed)).toBe(true)
     expect(await readFile(join(cwd, 'plain/folder/kept'))).toEqual(kept)
+
+    const [next, other] = [await makeIdentity(root, 'next.txt'), await makeIdentity(root, 'other.txt')]
+    const identities = await readAgeIdentities(identity.file)
+    for (const { id, artifacts } of [full, delta])
+      for (const [index, { recipient }] of [other, next, other].entries()) {
+        const rotate = async ({ key }: { key: string }) => {
+          const fileKey = unwrapFileKey(await readAgeHeader(store, key), identities, key) ?? Buffer.alloc(0)
+          return { key, header: buildAgeHeader(fileKey, [recipient]).toString() }
+        }
+        const headers = await Promise.all(artifacts.filter(({ key }) => key.includes(id)).map(rotate))
+        const record = Buffer.from(JSON.stringify({ recipients: [recipient], headers }))
+        await store.put(`holdfast/v1/orders/${id}/keys/${index}.json`, record, { ifAbsent: true })
+      }
+    await copyFile(next.file, join(cwd, 'identity.txt'))
+    await shell('keys', {}, cwd)
+    await shell('unpack', {}, join(cwd, 'rotated', ID))
+    expect((await readFile(join(cwd, 'rotated', ID, 'plain/changed'))).equals(changed)).toBe(true)
   })
 
   it('has a command that extracts an archived WAL file, and exits with 1 if missing and 200 if truncated', async () => {
