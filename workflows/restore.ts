@@ -199,7 +199,9 @@ async function restoreInPlace(job: RestoreJob): Promise<RestoreReport> {
   })
   standby?.markCommitted()
   run.warn(...(committed.warnings ?? []))
-  run.notes.push(...(committed.notes ?? []))
+  // A driver does not know whether a safety backup was taken.
+  const correct = (note: string) => note.replace(/(only )?in the safety backup/, 'lost, because no safety backup was taken')
+  run.notes.push(...(committed.notes ?? []).map((note) => (safetyBackup ? note : correct(note))))
 
   if (restartApplications) {
     run.phase('applications')

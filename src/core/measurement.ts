@@ -53,8 +53,12 @@ export function selectWorstLoss<T extends ObjectiveResult>(losses: readonly T[])
   return largestFirst.find(({ met }) => met === false) ?? losses.find(({ seconds }) => seconds === undefined) ?? largestFirst[0]
 }
 
-/** Formats a measurement as two lines: the recovery time and the data loss, each with its objective. */
-export function formatMeasurement({ scenario, rto, rpo }: RecoveryMeasurement): [string, string] {
+/**
+ * Formats a measurement as two lines: the recovery time and the data loss, each with its objective.
+ *
+ * @param isCopy - True if the live data was left alone. Nothing was lost then, so the second line gives the age of the restored data.
+ */
+export function formatMeasurement({ scenario, rto, rpo }: RecoveryMeasurement, isCopy = false): [string, string] {
   const format = (result: ObjectiveResult, detail: string) => {
     const { seconds, objectiveSeconds, met, basis } = result
     const value = seconds === undefined ? `not measured (${basis})` : `${formatSeconds(seconds)}${detail}`
@@ -64,7 +68,10 @@ export function formatMeasurement({ scenario, rto, rpo }: RecoveryMeasurement): 
   }
   const waiting = rto.waitingSeconds > 0 ? `, including ${formatSeconds(rto.waitingSeconds)} of waiting for people` : ''
   const rows = rpo.rows === undefined ? ' of writes, rows not counted' : ` of writes, ${plural(rpo.rows, 'row')}`
-  return [`Recovery time: ${format(rto, waiting)}`, `Data loss: ${format(rpo, rows)}`]
+  return [
+    `Recovery time: ${format(rto, waiting)}`,
+    isCopy ? `Age of the restored data: ${format(rpo, '')}` : `Data loss: ${format(rpo, rows)}`,
+  ]
 }
 
 /** Formats a duration without rounding it to the objective that it is compared with: `0.35 s`, `42.1 s`, `15 min 4 s`. */

@@ -151,25 +151,29 @@ function describeTests({ tests }: Evidence): ReportSection {
   return { heading: 'Tests that were due', blocks: [{ paragraph }, { columns, rows }, { list: tests.flatMap(listExceptions) }] }
 }
 
+const RESTORE_TARGETS: Record<string, string> = { 'in-place': ', in place', 'new-instance': ', to a new instance', server: ', to a server' }
+
 function describeRecoveries({ recoveries }: Evidence): ReportSection {
-  const rows = recoveries.map(({ at, workflow: type, subject, drill, scope, host, requestedBy, result, runId }): RichText[] => [
-    formatMinute(at),
-    type === 'drill'
-      ? `${capitalize(scope ?? '')} drill of ${subject}${drill ? ` (${drill})` : ''}${host ? `, on ${host}` : ''}`
-      : runName({ type, subject }),
-    requestedBy ?? 'not recorded',
-    {
-      status: result === 'passed' && type !== 'drill' ? 'completed' : result,
-      tone: result === 'passed' ? 'good' : result === 'failed' ? 'bad' : 'neutral',
-    },
-    { code: runId },
-  ])
+  const rows = recoveries.map(
+    ({ at, workflow: type, subject, drill, scope, target = '', host, requestedBy, result, runId }): RichText[] => [
+      formatMinute(at),
+      type === 'drill'
+        ? `${capitalize(scope ?? '')} drill of ${subject}${drill ? ` (${drill})` : ''}${host ? `, on ${host}` : ''}`
+        : `${runName({ type, subject })}${RESTORE_TARGETS[target] ?? ''}`,
+      requestedBy ?? 'not recorded',
+      {
+        status: result === 'passed' && type !== 'drill' ? 'completed' : result,
+        tone: result === 'passed' ? 'good' : result === 'failed' ? 'bad' : 'neutral',
+      },
+      { code: runId },
+    ],
+  )
   const paragraph: RichText =
     rows.length === 0
       ? 'None ran in the period.'
-      : ['For the checks, approvals and measured objectives of a run: ', { code: 'holdfast report RUN' }]
+      : ['For the checks, approvals and measured objectives of a drill, restore or failover: ', { code: 'holdfast report RUN' }]
   return {
-    heading: 'Drills, restores and failovers',
+    heading: 'Drills, restores, failovers and downloads',
     blocks: [{ paragraph }, { columns: ['Ended', 'What', 'Requested by', 'Result', 'Run'], rows }],
   }
 }

@@ -15,6 +15,7 @@ const detailsSchema = z
   .object({
     ...{ code: text, message: text, requestedBy: text, kind: text, depth: text, location: text },
     ...{ drill: text, scope: text, target: text, verdict: text, host: text, dueAt: text },
+    trace: optional(z.object({ kind: text })),
     verification: optional(z.object({ ok: z.boolean(), depth: z.string() })),
   })
   .catch({})
@@ -46,11 +47,13 @@ export async function readPeriodRuns(services: CatalogProvider, config: Config, 
 /** A record is stored after its time. The margin allows for a store whose clock is behind. */
 export const CLOCK_MARGIN_MS = 86_400_000
 
+const NO_END = 'end not recorded'
+
 function toPeriodRun({ workflow, subject, workflowId, runId, at, outcome, report }: AuditRecord): PeriodRun {
   const details = detailsSchema.parse(report)
   const ending = details.verdict ?? outcome
   const result = ['success', 'degraded', 'passed'].includes(ending) ? 'passed' : ending === 'failed' ? 'failed' : 'cancelled'
-  return { ...details, workflow, subject, workflowId, runId, at: Date.parse(at), result }
+  return { ...details, ...(outcome === 'started' && { verdict: NO_END }), workflow, subject, workflowId, runId, at: Date.parse(at), result }
 }
 
 /** Formats epoch milliseconds as ISO 8601. */
@@ -102,15 +105,20 @@ export function summarizeVerificationHosts(runs: readonly PeriodRun[]) {
     })
 }
 
-/** Lists the drills, restores and failovers, without those that another listed run started. */
+/** Lists the drills, restores, failovers, copy-backs and downloads, without those that another listed run started. */
 export function listRecoveries(runs: readonly PeriodRun[]) {
-  const recoveries = runs.filter(({ workflow }) => REPORTED_WORKFLOWS.includes(workflow))
+  const listed = runs.filter(({ workflow }) => [...REPORTED_WORKFLOWS, 'copyBack', 'download'].includes(workflow))
+  // A download has a record of its start, which is listed only if that of its end is missing.
+  const ended = new Set(listed.filter(({ verdict }) => verdict !== NO_END).map(({ runId }) => runId))
+  const recoveries = listed.filter(({ verdict, runId }) => verdict !== NO_END || !ended.has(runId))
   const ids = new Set(recoveries.map(({ workflowId }) => workflowId))
   const hasListedParent = (id: string) => [...id.matchAll(/\//g)].some(({ index }) => ids.has(id.slice(0, index)))
   return recoveries
     .filter(({ workflowId }) => !hasListedParent(workflowId))
-    .map(({ at, workflow, subject, drill, scope, target, host, requestedBy, verdict, result, runId }) => ({
+    .map(({ at, workflow, subject, drill, scope, target, trace, host, requestedBy, verdict, result, runId }) => ({
       ...{ at: toIsoTime(at), workflow, subject: workflow === 'drill' ? target : subject, drill, scope, host, requestedBy, runId },
+      // A failed restore has its target only in the trace.
+      target: workflow === 'restore' ? (target ?? trace?.kind?.replace('restore ', '')) : undefined,
       result: verdict ?? result,
     }))
 }

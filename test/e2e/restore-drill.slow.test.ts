@@ -114,5 +114,5 @@ test('a point-in-time recovery prints its recovery time and data loss against th
   const [, instance = ''] = /instance discard shop (\S+)/.exec(stdout) ?? []
   await answer(on('instance', 'discard', 'shop', instance))
   expect(stdout).toMatch(/^Recovery time: .*; within the objective of 4 h \(scenario corruption\)$/m)
-  expect(stdout).toMatch(/^Data loss: .* of writes, rows not counted; within the objective of 1 h/m)
+  expect(stdout).toMatch(/^Age of the restored data: .*; within the objective of 1 h/m)
 })

@@ -61,6 +61,16 @@ test('a restore in place runs its checks, the safety backup, staging and the com
   })
 })
 
+test('says that the old data is in the safety backup only if one was taken', async () => {
+  const notes = ['the old data is in the safety backup', 'deleted objects are only in the safety backup']
+  await stage.play(sourceFakes({ commitRestore: async () => ({ database: 'shop', notes }) }), async () => {
+    expect(await (await restore(LIVE)).result()).toMatchObject({ notes })
+    expect(await (await restore({ ...LIVE, safetyBackup: false })).result()).toMatchObject({
+      notes: ['the old data is lost, because no safety backup was taken', 'deleted objects are lost, because no safety backup was taken'],
+    })
+  })
+})
+
 test('restores nothing if the safety backup fails', async () => {
   await stage.play(sourceFakes({ dump: fail }), async () => {
     const end = await awaitFailureDetails((await restore(LIVE)).result())

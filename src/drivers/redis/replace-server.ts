@@ -310,7 +310,8 @@ async function verifyLiveServer(job: RedisRestoreJob, live: RedisClient): Promis
       await fetchByReplication(job, file)
       job.onProgress({ phase: 'compare' })
     })
-    const next = 'restore the safety backup: the live server has the wrong data, and was made read-only as a replica of 127.0.0.1:0'
+    const next =
+      'restore the safety backup, if any, or another recovery point: the live server has the wrong data, and was made read-only as a replica of 127.0.0.1:0'
     requireChecksPassed(job.manifest, await compareWithManifest(verifyJob, actual), next)
     return undefined
   } catch (error) {

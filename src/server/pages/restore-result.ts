@@ -39,7 +39,7 @@ function renderInstanceReport(report: InstanceReport, context: FormContext): str
   return panel('Restored instance', [
     figureList(figures),
     renderConnectCommand(formatConnectCommand(report), host),
-    paragraphs([...notes, ...(measurement ? formatMeasurement(measurement) : [])]),
+    paragraphs([...notes, ...(measurement ? formatMeasurement(measurement, true) : [])]),
     renderDestinationNote(destination),
     renderInstanceActions({ source, instance, host, expiresAt, destination }, context),
   ])

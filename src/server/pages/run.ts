@@ -2,13 +2,14 @@
 import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
+import type { RestoreReport } from '../../contract/results.ts'
 import { REPORTED_WORKFLOWS } from '../../contract/run-trace.ts'
 import type { RunView } from '../../contract/updates-and-signals.ts'
 import { formatLocalTime, formatTimeSpan } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { needsAbort } from '../../temporal/runs/control.ts'
 import { describeRunNow, type RunDescription } from '../../temporal/runs/describe.ts'
-import { formatWorkflowResult, runName } from '../../temporal/runs/format.ts'
+import { formatWorkflowResult, listTablesToCopyBack, runName } from '../../temporal/runs/format.ts'
 import type { WebContext } from '../api.ts'
 import { hasRole } from '../roles.ts'
 import { reportPagePath, runApiPath, runPagePath, temporalUiUrl } from '../urls.ts'
@@ -107,6 +108,8 @@ function describeState({ status, result, view, failure }: RunDescription): { phr
     return { phrase: status === 'TIMED_OUT' ? 'timed out' : 'has failed', status: OUTCOME_BADGES.failed }
   if ((result as { outcome?: string } | undefined)?.outcome === 'degraded')
     return { phrase: 'finished, but is incomplete', status: OUTCOME_BADGES.degraded }
+  if (listTablesToCopyBack((result as Partial<RestoreReport> | undefined)?.tables).length > 0)
+    return { phrase: 'is ready to be copied back', status: ['warn', 'Live database unchanged'] }
   return { phrase: 'has succeeded', status: OUTCOME_BADGES.success }
 }
 

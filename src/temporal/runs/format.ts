@@ -47,8 +47,8 @@ export function formatWorkflowResult(type: string, result: unknown): string[] {
   const format = RESULT_FORMATTERS[type as WorkflowType] as ((result: unknown) => Lines) | undefined
   if (result === undefined || !format) return []
   const { measurement, target } = result as { measurement?: RecoveryMeasurement; target?: unknown }
-  // A copy loses nothing of the source.
-  const measured = measurement ? formatMeasurement(measurement).slice(0, target === 'server' ? 1 : 2) : []
+  const isCopy = type === 'pointInTimeRecovery' || (type === 'restore' && target !== 'in-place')
+  const measured = measurement ? formatMeasurement(measurement, isCopy) : []
   return [...format(result).filter((line) => line !== undefined), ...measured]
 }
 
@@ -129,6 +129,7 @@ function formatRestoredTables(report: RestoreReport | RecoveryReport): string[] 
   return [
     ...tables.flatMap(({ name, rows, changes = [] }) => [`${name}: ${plural(rows, 'row')}`, ...changes.map((change) => `  ${change}`)]),
     ...formatDependents(report),
+    'the live database was not changed',
     `to copy back: ${formatCopyBackCommand(source, instance, changedTables.length > 0 ? changedTables : ['NAME'], ...flags)}`,
   ]
 }
@@ -139,7 +140,7 @@ const formatDependents = ({ dependents = [], dependentsSql }: LostDependents): s
     : [`the live database lacks ${plural(dependents.length, 'dependent object')}:`, dependentsSql.replace(/^(?=.)/gm, '  ')]
 
 /** Returns the names of the restored tables to offer for copying into the live database: those whose preview lists at least one change. */
-const listTablesToCopyBack = (tables: readonly RestoredTable[] = []): string[] =>
+export const listTablesToCopyBack = (tables: readonly RestoredTable[] = []): string[] =>
   tables.filter(({ changes }) => changes?.length).map(({ name }) => name)
 
 /** Formats the result of copying restored tables into the live database. */

@@ -19,6 +19,7 @@ it('a recovery report prints runnable commands, and only a warning for a table t
   expect(lines.slice(2)).toEqual([
     'public.kept: 5 rows',
     '  It is gone',
+    'the live database was not changed',
     `to copy back: ${copyBack}`,
     'warning: the restored database has no table nope',
     'to remove the restored instance: holdfast instance discard shop pitr-1',

@@ -81,6 +81,24 @@ it('counts a drill that failed at its notice for its own due time, and the faile
   expect(report.failures).toMatchObject([{ workflow: 'drill' }])
 })
 
+it('lists copy-backs and each download once, and says where each restore went', async () => {
+  const { holdfast, append } = await createAuditFixture()
+  await append('2026-01-02', 'restore', { report: { target: 'new-instance' } })
+  await append('2026-01-03', 'copyBack')
+  await append('2026-01-04', 'restore', { outcome: 'failed', report: { trace: { kind: 'restore in-place' } } })
+  for (const outcome of ['started', 'success']) await append('2026-01-05', 'download', { outcome, runId: 'complete' })
+  await append('2026-01-06', 'download', { outcome: 'started' })
+  const { stdout } = await holdfast('report', ...PERIOD)
+  const rows = [...stdout.matchAll(/^\| 2026-01-\d\d 00:00 +\| (.+?) +\| not recorded +\| \W*([\w ]*\w)/gm)]
+  expect(rows.map(([, run, result]) => `${run}: ${result}`)).toEqual([
+    'Restore of orders, to a new instance: completed',
+    'Copy-back of orders: completed',
+    'Restore of orders, in place: failed',
+    'Download of orders: completed',
+    'Download of orders: end not recorded',
+  ])
+})
+
 it('warns at the top if a record of the period was removed', async () => {
   const { holdfast, dir } = await createHistory()
   await rm(join(dir, 'hot', auditRecordKey(WRITER, 6)))

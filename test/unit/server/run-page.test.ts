@@ -5,6 +5,7 @@ import { formatRestoreLoginHint } from '../../../src/core/shell.ts'
 import { runPage } from '../../../src/server/pages/run.ts'
 import { type Principal, requireRoleToConfirm } from '../../../src/server/roles.ts'
 import type { RunDescription } from '../../../src/temporal/runs/describe.ts'
+import { formatWorkflowResult } from '../../../src/temporal/runs/format.ts'
 
 const AT = '2026-03-10T12:00:00.000Z'
 const operator: Principal = { name: 'op', role: 'operator', by: 'token' }
@@ -50,4 +51,17 @@ it('shows the changes of a restore as a table below one sentence, and its effect
   expect(page).toMatch(/Replace orders\..*<table>.*Removed.*30 rows.*and 2 more.*<\/table>/s)
   expect(page).toContain('<ul><li>it loses writes</li><li>it lacks a (no access; see b)</li><li>clients reconnect</li></ul>')
   expect(page).not.toMatch(/<img|old line/)
+})
+
+it('reports neither success nor a data loss for a table that is not copied back yet', () => {
+  const measurement = { rto: { seconds: 3, waitingSeconds: 0, basis: '' }, rpo: { seconds: 20, basis: '' } }
+  const tables = [{ name: 'public.orders', rows: 5, copyBack: '', changes: ['creates the table'] }]
+  const result = { source: 'orders', id: 'p1', instance: 'restore-1', target: 'new-instance', connection: 'host=/tmp', tables, measurement }
+  const page = render({ status: 'COMPLETED', endedAt: AT, input: { source: 'orders' }, result })
+  expect(page).toContain('Restore of orders is ready to be copied back')
+  for (const text of [page, formatWorkflowResult('restore', result).join('\n')]) {
+    expect(text).toContain('Age of the restored data: 20 s')
+    expect(text).not.toMatch(/Data loss|has succeeded/)
+  }
+  expect(formatWorkflowResult('restore', { ...result, target: 'in-place' }).at(-1)).toMatch(/^Data loss: 20 s/)
 })
