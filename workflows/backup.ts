@@ -206,19 +206,27 @@ async function createRecoveryPoint(
   return { ...point, driver, kind, sizeBytes, storedBytes, omissions, parents: unlessEmpty(parents), isRetentionDue, isVerificationDue }
 }
 
+/** Returns undefined if no verification failed, but the worker was unable to check a recovery point. */
 async function verify(run: Run, points: PublishedPoint[], depth: VerificationDepth): Promise<BackupResult['verification']> {
   run.phase('verification')
   let ok = true
+  let isComplete = true
   for (const { source, id, repository } of points) {
     const step = nameStep('verification', repository)
     const result = await run
       .step(step, () => runChild('verifyRestore', nameChild('verification', repository), { source, recoveryPoint: id, depth, repository }))
-      .catch(tolerate(({ message }) => run.warn(`the ${step} failed: ${message}`)))
+      .catch(
+        tolerate(({ code, message }) => {
+          const isUnverifiable = code === 'NOT_VERIFIABLE'
+          isComplete = false
+          ok &&= isUnverifiable
+          run.warn(isUnverifiable ? `${id} is stored, but not verified: ${message}` : `the ${step} failed: ${message}`)
+        }),
+      )
     if (result) run.warn(describeMissingRecord(result))
     run.notes.push(...(result?.notes ?? []))
-    ok &&= result?.ok ?? false
   }
-  return { ok, depth }
+  return ok && !isComplete ? undefined : { ok, depth }
 }
 
 /**

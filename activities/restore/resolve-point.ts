@@ -51,7 +51,8 @@ export function createPointSelectionActivities(services: Services) {
           refuseOnlySafetyBackups(candidates)
           const choice = chooseForRestore(candidates, Date.now()) ?? choosePoint(candidates, source, requested)
           const missing = await (await services.catalog(searched)).findMissingRecords(source, (key) => key > choice.id)
-          if (missing.length > 0) choice.warnings.unshift(describeMissingRecords(searched, choice.id, missing))
+          const canUndelete = services.config.repositories[searched]?.type === 's3'
+          if (missing.length > 0) choice.warnings.unshift(describeMissingRecords(searched, choice.id, missing, canUndelete))
           return { ...choice, note: describeUnverifiedChoice(choice.id, points) }
         },
         describeFallback: (own, replica, failure) => describeFallback(own, replica, failure, recoveryPoint),

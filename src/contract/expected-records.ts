@@ -30,6 +30,8 @@ export interface MissingRecords {
   scope: string
   /** Sorted keys, such as `<id>/manifest.json`, or `<writer>/<number>.json` in the audit log. */
   keys: string[]
+  /** True if `repository undelete` supports the store. */
+  canUndelete?: boolean
 }
 
 /** Returns the keys of missing records with their scope, such as `orders/<id>/manifest.json`. */
@@ -40,5 +42,5 @@ export const listMissingKeys = (missing: readonly MissingRecords[]): string[] =>
 export const formatUndeleteCommand = (repository: string): string => `holdfast repository undelete ${repository}`
 
 /** Returns the warning for a restore of `latest` that chose `id`, although records of the same or a later recovery point are missing. */
-export const describeMissingRecords = (repository: string, id: string, keys: string[]): string =>
-  `${id} may not be the right recovery point, because later records are invalid or missing from ${repository}: ${formatShortList(keys)}. To recover them: ${formatUndeleteCommand(repository)}`
+export const describeMissingRecords = (repository: string, id: string, keys: string[], canUndelete: boolean): string =>
+  `${id} may not be the right recovery point, because later records are invalid or missing from ${repository}: ${formatShortList(keys)}${canUndelete ? `. To recover them: ${formatUndeleteCommand(repository)}` : ''}`

@@ -29,7 +29,7 @@ export interface BackupResult {
   omissions?: Omission[]
   /** Advice from the checks before the backup, and the notes of its verification. Unlike warnings, notes do not degrade the run. */
   notes?: string[]
-  /** The result of the verification, if one was requested with the backup. */
+  /** The result of the verification, if one was requested with the backup and the worker was able to check the data. */
   verification?: { ok: boolean; depth: string }
   /** The replica repository that has the recovery point `id`, if the source's own repository did not receive the backup. */
   repository?: string

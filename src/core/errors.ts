@@ -36,7 +36,7 @@ export const ERRORS = {
   CONFIG_INVALID: entry(false, EXIT.usage, 'correct the named keys in holdfast.yaml and run holdfast doctor'),
   INPUT_INVALID: entry(false, EXIT.usage, 'correct the input and run the command again'),
   SECRET_MISSING: entry(false, EXIT.usage, 'provide the missing environment variable or file on the worker'),
-  NOT_FOUND: entry(false, EXIT.notFound, 'use a name from holdfast.yaml, or a recovery point from: holdfast point list'),
+  NOT_FOUND: entry(false, EXIT.notFound, 'check that the named item exists, and correct its name'),
   TOOL_MISSING: entry(false, EXIT.failed, 'install the named program on the worker'),
   PROCESS_FAILED: entry(true, EXIT.failed, 'fix the error that the program printed, then start the run again'),
   PROCESS_HIDDEN: entry(
@@ -84,6 +84,7 @@ export const ERRORS = {
   SOURCE_UNFIT: entry(false, EXIT.failed, 'fix the reported problem on the source, then start the run again'),
   VERSION_UNFIT: entry(false, EXIT.failed, 'install client programs of the same version as the server, or newer'),
   VERIFY_FAILED: entry(false, EXIT.integrity, 'read which checks failed (holdfast point show), then take a new backup'),
+  NOT_VERIFIABLE: entry(false, EXIT.failed, 'give the worker what it needs to check this recovery point, then verify it again'),
   ARCHIVE_UNHEALTHY: entry(false, EXIT.failed, 'repair archive_command, then run: holdfast doctor'),
   TARGET_OUT_OF_RANGE: entry(false, EXIT.refused, 'choose a target inside the recovery window: holdfast status --window'),
   TARGET_NOT_REACHED: entry(false, EXIT.integrity, 'choose an earlier target, or --end-of-log'),

@@ -201,7 +201,7 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
       subject: name,
       text: `The repository ${name} has lost ${plural(keys.length, 'record')} without a signed deletion`,
       detail: formatTruncatedList(keys, ', '),
-      command: formatUndeleteCommand(name),
+      command: missing[0]?.canUndelete ? formatUndeleteCommand(name) : 'holdfast audit verify',
       affects: missing.map(({ scope }) => scope),
     }
   }
@@ -264,7 +264,7 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
       recoveryPoint: id,
     }
   if (points === 0) return yield { ...backUpAndVerify, code: 'neverBackedUp', text: 'No backup was ever taken' }
-  if (!verified) yield { ...verify, code: 'neverVerified', text: 'No recovery point was ever verified' }
+  if (!verified) yield { ...verify, code: 'neverVerified', text: 'No recovery point was ever verified', run: facts.failedVerification }
   const age = formatDuration(ageHours * 3600)
   const isBackupRecent = freshness !== undefined && now - Date.parse(facts.newestAt ?? '') <= 1000 * parseDurationSeconds(freshness)
   if (fresh === false && isBackupRecent) {
@@ -272,7 +272,7 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
     yield { code: 'backupStale', text: `The newest backup read a replica whose data is ${age} old`, detail, command: showPoint(newest) }
   } else if (fresh === false) yield { ...backUp, code: 'backupStale', text: `The newest recovery point is ${age} old` }
   else if (verified && now - Date.parse(verified.at) > 1000 * (facts.maxVerifiedAgeSeconds ?? Number.POSITIVE_INFINITY))
-    yield { ...verify, code: 'verificationStale', text: 'The newest recovery points are not verified' }
+    yield { ...verify, code: 'verificationStale', text: 'The newest recovery points are not verified', run: facts.failedVerification }
   const text = describeMissedObjective(facts)
   if (!verified || text === undefined) return
   const missed = { code: 'objectiveMissed', text } as const

@@ -49,7 +49,8 @@ export function createMissingRecordFinder({ catalog: open }: CatalogProvider, co
         differences.length > 0 ? await once(differences, minutes, () => reconcile(catalog, witness, scope, Object.keys(expected))) : []
       return { repository, scope, keys }
     })
-    return found.filter(({ keys }) => keys.length > 0)
+    const canUndelete = config.repositories[repository]?.type === 's3' || undefined
+    return found.filter(({ keys }) => keys.length > 0).map((missing) => ({ ...missing, canUndelete }))
   }
 }
 

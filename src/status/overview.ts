@@ -56,6 +56,8 @@ export interface SourceFacts extends SourceStatus {
   futureDated?: string[]
   /** The workflow ID of a failed backup, unless a later backup has resolved the failure. */
   failedBackup?: string
+  /** The workflow ID of the last verification, if it failed. Its error says why, even if it could not check the recovery point. */
+  failedVerification?: string
   /** The newest verified recovery point, with its creation time. */
   verified?: { id: string; at: string }
   /** The creation time of the newest recovery point, verified or not. */
@@ -143,6 +145,7 @@ export function buildSourceFacts(source: string, input: SourceFactsInput): Sourc
   const [newest] = points
   const verified = points.find(({ verified }) => verified)
   const sourceRuns = runs.filter(({ subject }) => subject === source)
+  const lastVerification = sourceRuns.find(({ type, endedAt }) => type === 'verifyRestore' && endedAt !== undefined)
   const futureDated = points.filter((point) => isFutureDated(point, now)).map(({ id }) => id)
   return {
     ...computeSourceStatus(source, points, freshness, now),
@@ -151,6 +154,7 @@ export function buildSourceFacts(source: string, input: SourceFactsInput): Sourc
     freshness,
     maxVerifiedAgeSeconds: computeMaxVerifiedAge(input),
     failedBackup: findUnresolvedBackupFailure(sourceRuns, points.slice(futureDated.length)),
+    failedVerification: lastVerification?.outcome === 'failed' ? lastVerification.workflowId : undefined,
     unavailable: newest?.unavailable || undefined,
     futureDated: futureDated.length > 0 ? futureDated : undefined,
     verified: verified && { id: verified.id, at: verified.createdAt },

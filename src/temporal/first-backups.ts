@@ -5,6 +5,7 @@ import type { WorkflowInput } from '../contract/inputs.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import type { BackupResult } from '../contract/results.ts'
 import { formatBytes } from '../core/format.ts'
+import { omissionWarnings } from '../core/omissions.ts'
 import { getWindowState, parseWindows } from '../core/time-windows.ts'
 import { createSemaphore } from '../repository/stream/semaphore.ts'
 import { isRunOpen } from './runs/control.ts'
@@ -61,7 +62,10 @@ async function backUpIfNew(source: string, { client, getConfig, hasRecoveryPoint
     await client.workflow.start('backup', { taskQueue: CONTROL_QUEUE, workflowId, args: [input], memo: { startedBy: 'holdfast up' } })
   }
   report(`${source}: taking and verifying the first backup`)
-  const { verification, sizeBytes, warnings }: BackupResult = await client.workflow.getHandle(workflowId).result()
-  const outcome = verification?.ok ? 'verified' : 'stored, but NOT verified'
-  report([`${source}: the first backup is ${outcome} (${formatBytes(sizeBytes)})`, ...warnings].join('\n  warning: '))
+  const { verification, sizeBytes, warnings, omissions }: BackupResult = await client.workflow.getHandle(workflowId).result()
+  const missing = omissionWarnings(omissions)
+  const isComplete = missing.length === 0
+  const verified = isComplete ? 'verified' : 'verified, but INCOMPLETE'
+  const outcome = verification?.ok ? verified : `stored, but NOT verified${isComplete ? '' : ' and INCOMPLETE'}`
+  report([`${source}: the first backup is ${outcome} (${formatBytes(sizeBytes)})`, ...warnings, ...missing].join('\n  warning: '))
 }

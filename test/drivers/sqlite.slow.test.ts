@@ -309,3 +309,61 @@ it('refuses a database whose application keeps the WAL under another name, and a
   await once(application.child, 'exit')
   expect(await backup()).toMatchObject({ inventory: { 'table accounts': { rows: 10 } } })
 })
+
+describe('a database that the worker cannot check', () => {
+  const redefine = (name: string, sql: string) =>
+    `PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = '${sql}' WHERE name = '${name}'`
+  const VIEW = `CREATE VIEW v AS SELECT 1; ${redefine('v', 'CREATE VIEW v AS SELECT future syntax of sqlite')}`
+  const TABLE = `CREATE TABLE t (a); ${redefine('t', 'CREATE TABLE t (a) FUTURE OPTION')}`
+  const COMPUTED = `CREATE INDEX i ON accounts (id + 1); ${redefine('i', 'CREATE INDEX i ON accounts (id + 2)')}`
+  const PLAIN = `CREATE INDEX i ON accounts (padding); ${redefine('i', 'CREATE INDEX i ON accounts (balance)')}`
+  const FUNCTION = `CREATE INDEX i ON accounts (abs(id)); ${redefine('i', 'CREATE INDEX i ON accounts (own(id))')}`
+  const COLLATION = `CREATE TABLE t (a PRIMARY KEY) WITHOUT ROWID; ${redefine('t', 'CREATE TABLE t (a COLLATE own PRIMARY KEY) WITHOUT ROWID')}`
+
+  /** Imitates a file of another version of SQLite, whose number is at offset 96 of the header. */
+  async function prepare(sql: string, writerVersion?: number) {
+    const database = await createDatabase()
+    await querySqlite(database.path, sql)
+    const bytes = await readFile(database.path)
+    if (writerVersion) bytes.writeUInt32BE(writerVersion, 96)
+    await writeFile(database.path, bytes)
+    const manifest = await database.backup()
+    const { target } = await database.source.restore(contextFor(), manifest, artifacts(), { dir: join(database.root, 'restored') })
+    return {
+      ...database,
+      manifest,
+      target,
+      verify: () => database.source.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }),
+    }
+  }
+
+  it.each([
+    ['a view with newer syntax', VIEW, undefined, /cannot parse the schema.*syntax error/],
+    ['a table with newer syntax', TABLE, undefined, /cannot parse the schema/],
+    ['an index that another version computes differently', COMPUTED, 3_020_000, /SQLite 3\.20\.0 wrote.*from index i/],
+    ["the application's own function", FUNCTION, undefined, /lacks a feature.*own/],
+    ["the application's own collation", COLLATION, undefined, /lacks a feature/],
+  ])('is stored, not verified, and restored in place with a warning if it has %s', async (_, sql, writerVersion, reason) => {
+    const { root, path, source, manifest, target, verify } = await prepare(sql, writerVersion)
+    await expect(verify()).rejects.toMatchObject({ code: 'NOT_VERIFIABLE', message: expect.stringMatching(reason) })
+
+    const lenient = 'PRAGMA writable_schema = ON'
+    await querySqlite(path, lenient, 'CREATE TABLE later (a)')
+    const request = { context: contextFor(), manifest, artifacts: artifacts(), dir: join(root, 'staging') }
+    const { staged, warnings } = (await source.inPlace?.stage(request)) ?? {}
+    expect(warnings).toEqual([expect.stringContaining('integrity was not checked')])
+    await source.inPlace?.commit(request, await source.inPlace.fingerprint(contextFor()), staged)
+    expect(await querySqlite(path, lenient, COUNT, "SELECT name FROM sqlite_schema WHERE name = 'later'")).toBe('2000')
+
+    await writeFile(target.connection, (await readFile(target.connection)).fill(0xff, 40_960, 45_056))
+    expect(failures(await verify()).map(({ name }) => name)).toContain('file digest')
+  })
+
+  it.each([
+    ["a wrong computed index that the worker's version wrote", COMPUTED, undefined],
+    ['a wrong index on plain columns', PLAIN, 3_020_000],
+  ])('is stored and fails verification if it has %s', async (_, sql, writerVersion) => {
+    const { verify } = await prepare(sql, writerVersion)
+    expect(failures(await verify()).map(({ name }) => name)).toEqual(['integrity_check'])
+  })
+})

@@ -87,12 +87,13 @@ describe('the Vault driver', () => {
     await faulty.stop()
   })
 
-  it('fails verification if no scratch server is configured, although the archive is valid', async () => {
+  it('is not verifiable if no scratch server is configured, although the archive is valid', async () => {
     const place = join(dir, 'offline')
     const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir: place })
-    const checks = await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
-    expect(checks.find(({ name }) => name === 'archive')).toMatchObject({ ok: true })
-    expect(failures(checks)).toEqual([expect.objectContaining({ name: 'restored on a server', actual: expect.stringMatching(/scratch/) })])
+    await expect(driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })).rejects.toMatchObject({
+      code: 'NOT_VERIFIABLE',
+      message: expect.stringContaining('no scratch server'),
+    })
     await driver.destroy({ dir: place })
   })
 

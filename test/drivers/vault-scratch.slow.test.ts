@@ -3,11 +3,12 @@
  * left unsealed.
  */
 import { randomBytes } from 'node:crypto'
-import { mkdtemp, rm } from 'node:fs/promises'
+import { mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { freePort } from '../../scripts/toolbox/ports.ts'
+import { startVault } from '../../scripts/toolbox/vault.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
@@ -52,9 +53,8 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
   const verified = async (driver: Source, manifest: Manifest) => {
     const place = join(dir, crypto.randomUUID())
     const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir: place })
-    const found = await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
-    await driver.destroy({ dir: place })
-    return failures(found)
+    const found = driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
+    return failures(await found.finally(() => driver.destroy({ dir: place })))
   }
   const createToken = async (more: object) => {
     const { body } = await requestVault(source.url, source.rootToken, 'POST', 'auth/token/create', { policies: ['root'], ...more })
@@ -89,6 +89,26 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
     await expect(verified(driverWith({ restoredToken: newer }, down), manifest)).rejects.toThrow(/no record of this token/)
     expect(await isSealed(scratch.url)).toBe(true)
     expect(await verified(driverWith({}, down), manifest)).toEqual([])
+  })
+
+  it('is not verifiable on a scratch server with another key threshold, until that server is restarted', async () => {
+    const options = { program, dir: join(dir, 'other-threshold'), port: await freePort() }
+    await mkdir(options.dir)
+    const first = await startVault(options)
+    onTestFinished(() => first.stop())
+    await changeKeys({ ...first, keys: first.unsealKeys, rootToken: first.token }, program)
+    const driver = driverWith({ url: first.url, token: first.token })
+    const manifest = await take()
+    await expect(verified(driver, manifest)).rejects.toMatchObject({
+      code: 'NOT_VERIFIABLE',
+      message: expect.stringContaining('its key threshold is 1, but that of the backup is 2'),
+      next: expect.stringContaining('restart the scratch server'),
+    })
+    await first.stop()
+    await writeFile(join(options.dir, 'keys.json'), JSON.stringify({ unsealKeys: source.keys, token: source.rootToken }))
+    const restarted = await startVault(options)
+    onTestFinished(() => restarted.stop())
+    expect(await verified(driver, manifest)).toEqual([])
   })
 
   it('verifies backups from before and after a rekey; restoring the older one in place needs mode replace', async () => {

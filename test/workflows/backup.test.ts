@@ -2,7 +2,9 @@ import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { viewQuery } from '../../src/contract/updates-and-signals.ts'
-import { createGate, awaitFailureDetails, POINT, sourceFakes } from '../support/workflows/source.ts'
+import type { Config } from '../../src/config/schema.ts'
+import { createFirstBackupQueue } from '../../src/temporal/first-backups.ts'
+import { createGate, awaitFailureDetails, nonRetryableFailure, POINT, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -101,5 +103,31 @@ test('keeps the recovery point and ends as degraded if verification fails', asyn
     expect(await outcomeOf(run)).toBe('degraded')
     const verification = stage.client.workflow.getHandle(`${run.workflowId}/verification`)
     expect((await awaitFailureDetails(verification.result())).code).toBe('VERIFY_FAILED')
+  })
+})
+
+test('reports a recovery point that the worker cannot check as not verified, and not as failed', async () => {
+  const verifyPoint = () => Promise.reject(nonRetryableFailure('NOT_VERIFIABLE', 'SQLite is too old'))
+  await stage.play(sourceFakes({ verifyPoint }), async () => {
+    const result = await (await start({ verify: 'full' })).result()
+    expect(result).toMatchObject({ outcome: 'degraded', warnings: [`${POINT} is stored, but not verified: SQLite is too old`] })
+    expect(result.verification).toBeUndefined()
+  })
+})
+
+test('the message about a first backup says that it is incomplete, and what it lacks', async () => {
+  const omissions = [{ cause: 'unavailable', reason: 'unreadable', count: 1, names: ['uploads'] }]
+  const dump = async () => ({ attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBytes: 400, warnings: [], omissions })
+  await stage.play(sourceFakes({ dump }), async () => {
+    const messages: string[] = []
+    createFirstBackupQueue({
+      client: stage.client,
+      getConfig: () => ({ sources: { orders: {} } }) as unknown as Config,
+      hasRecoveryPoint: async () => false,
+      report: (message) => messages.push(message),
+      signal: new AbortController().signal,
+    })()
+    await expect.poll(() => messages).toHaveLength(2)
+    expect(messages[1]).toMatch(/verified, but INCOMPLETE .*\n {2}warning: left out \(unreadable\): uploads/)
   })
 })

@@ -42,7 +42,9 @@ function describeLoss([repository, missing]: [string, MissingRecords[]]): string
   const keys = listMissingKeys(missing)
   return [
     ...keys.map((key) => `PROBLEM ${repository}: ${key} is missing or invalid, and has no signed deletion`),
-    `To recover hidden objects: ${formatUndeleteCommand(repository)}`,
+    missing[0]?.canUndelete
+      ? `To recover hidden objects: ${formatUndeleteCommand(repository)}`
+      : 'To recover them, copy the files back from a replica or a snapshot of the storage.',
     `If the loss is permanent: holdfast audit accept-loss ${repository} --confirm ${keys.length} --reason "…"`,
   ]
 }

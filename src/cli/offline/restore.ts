@@ -202,7 +202,10 @@ async function selectManifest(
   if (found) {
     const keys = [...problems.map(({ key }) => key), ...(request.asOf ? [] : await listHiddenKeys(store, source))]
     const later = keys.filter((key) => key > pointPrefix(source, found.id) && key.startsWith(sourcePrefix(source)))
-    const warnings = later.length > 0 ? [describeMissingRecords(repository, found.id, later), ...found.warnings] : found.warnings
+    const warnings =
+      later.length > 0
+        ? [describeMissingRecords(repository, found.id, later, store.name.startsWith('s3:')), ...found.warnings]
+        : found.warnings
     return { manifest: (await catalog.readManifest(source, found.id)).manifest, warnings }
   }
   const problem = problems[0]

@@ -2,6 +2,7 @@
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
+import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { readChunks } from '../../process/watchdog.ts'
 import type { Driver } from '../driver.ts'
@@ -10,11 +11,11 @@ import { requireManifestPart, sumFacts } from '../kit/manifest.ts'
 import { createMarkedDir, removeMarkedDir } from '../kit/scratch-dir.ts'
 import { type SqliteConfig, sqlCheckSchema } from './config.ts'
 import { inPlace } from './in-place.ts'
-import { copyDatabase, inspectDatabase, requireSharedWal } from './live-database.ts'
+import { copyDatabase, inspectDatabase, readWriterVersion, requireSharedWal } from './live-database.ts'
 import { runSqlite, type SqliteJob } from './sqlite3.ts'
 import { DATABASE_PART, readInventory, verifyCopy } from './verify.ts'
 
-type Snapshot = { path: string; time: string; uid: number; gid: number; mode: string }
+type Snapshot = { path: string; time: string; uid: number; gid: number; mode: string; writerVersion: number }
 
 const snapshotDir = ({ config, source }: SqliteJob, id: string) => join(config.scratchDir ?? tmpdir(), `holdfast-sqlite-${source}-${id}`)
 
@@ -40,18 +41,19 @@ export const driver: Driver<SqliteConfig> = {
       await createMarkedDir(snapshotDir(job, id))
       const time = new Date().toISOString()
       await copyDatabase(job, path)
-      return { path, time, uid, gid, mode: (mode & 0o777).toString(8) }
+      return { path, time, uid, gid, mode: (mode & 0o777).toString(8), writerVersion: await readWriterVersion(job.config.path) }
     },
     remove: (job, id) => removeMarkedDir(snapshotDir(job, id)),
   },
 
   async backup(job) {
-    const { path, time, ...ownership } = job.request.snapshot as Snapshot
+    const { path, time, ...file } = job.request.snapshot as Snapshot
     job.onProgress({ phase: 'inventory' })
-    const inventory = { ...(await readInventory(job, path)), file: ownership }
+    const { objects, isCounted } = await readInventory(job, path)
+    const inventory = { ...objects, file }
     const stream = Readable.from(readChunks(path, job.signal))
     const artifact = await job.sink.storeChunked({ part: DATABASE_PART, role: 'database', required: true, stream })
-    const counts = { rows: sumFacts(inventory, 'table ', 'rows') }
+    const counts = isCounted ? { rows: sumFacts(inventory, 'table ', 'rows') } : undefined
     const sizeBytes = artifact.plainBytes ?? 0
     return { artifacts: [artifact], consistency: { time }, inventory, counts, sizeBytes, fileCount: 1, warnings: [] }
   },
@@ -66,11 +68,16 @@ export const driver: Driver<SqliteConfig> = {
 
   async verify(job) {
     const path = job.instance.connection
-    const results = await verifyCopy(job, path, job.depth)
+    const { checks: results, limitation } = await verifyCopy(job, path, job.depth)
     for (const { name, sql, expect } of job.checks.map((check) => sqlCheckSchema.parse(check))) {
       // The leading space prevents sqlite3 from parsing the text as an option or a dot-command. -safe denies access to other files.
       results.push(await runCheck(job, name, expect, () => runSqlite(job, path, [` ${sql}`], { flags: ['-safe'] })))
     }
+    if (limitation && results.every(({ ok }) => ok))
+      throw errors.notVerifiable(`Cannot verify ${job.source}: ${limitation}`, {
+        object: job.manifest.id,
+        next: "put a sqlite3 with the application's version and extensions first on the worker's PATH, then verify again",
+      })
     return results
   },
 }

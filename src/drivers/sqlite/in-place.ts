@@ -47,8 +47,10 @@ export const inPlace: InPlace<SqliteConfig, { restoreId: string }> = {
     job.onProgress({ phase: 'download' })
     await job.artifacts.toFile(requireManifestPart(job.manifest, DATABASE_PART), stagedPath)
     job.onProgress({ phase: 'verify' })
-    requireChecksPassed(job.manifest, await verifyCopy(job, stagedPath, 'full'))
-    return { database: job.config.path, bytes: job.manifest.sizeBytes, staged: { restoreId: randomUUID().slice(0, 8) } }
+    const { checks, limitation } = await verifyCopy(job, stagedPath, 'full')
+    requireChecksPassed(job.manifest, checks)
+    const warnings = limitation ? [`the restored file equals the backup, but its integrity was not checked: ${limitation}`] : undefined
+    return { database: job.config.path, bytes: job.manifest.sizeBytes, warnings, staged: { restoreId: randomUUID().slice(0, 8) } }
   },
 
   async commit(job, { restoreId }) {

@@ -108,10 +108,15 @@ export async function requireSharedWal(configuredPath: string): Promise<void> {
 }
 
 /** Byte 18 of the header is the write version, which is 2 in WAL mode. */
-async function isInWalMode(path: string): Promise<boolean> {
+const isInWalMode = async (path: string): Promise<boolean> => (await readHeader(path))[18] === 2
+
+/** Returns the version of the library that last wrote the file, as a number like 3040001. A copy has the version of the worker instead. */
+export const readWriterVersion = async (path: string): Promise<number> => (await readHeader(path)).readUInt32BE(96)
+
+/** @see https://www.sqlite.org/fileformat.html#the_database_header */
+async function readHeader(path: string): Promise<Buffer> {
   const handle = await open(path)
-  const { buffer } = await handle.read(Buffer.alloc(1), 0, 1, 18).finally(() => handle.close())
-  return buffer[0] === 2
+  return (await handle.read(Buffer.alloc(100), 0, 100, 0).finally(() => handle.close())).buffer
 }
 
 async function findUserOfOtherWal(path: string, file: Stats): Promise<number | undefined> {

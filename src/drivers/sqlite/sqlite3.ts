@@ -13,18 +13,24 @@ export type SqliteJob = Job<SqliteConfig>
 /** Returns a URI that makes SQLite open an existing file read-only, without locks or auxiliary files. Use it only for private copies. */
 export const immutableUri = (path: string): string => `${pathToFileURL(path).href}?mode=ro&immutable=1`
 
+/** Matches the error for a definition that SQLite cannot parse, because it is damaged or uses newer syntax. */
+export const SCHEMA_ERROR = /malformed database schema \(/
+
 /**
  * Runs SQL statements and dot-commands on an existing database over one connection, and returns their output.
  *
  * @param options - `isLive` opens a live database read-write with locks, because read-only access would leave -wal and -shm files behind.
+ *   Unless `isStrict` is set, schema objects that this version of SQLite cannot parse are skipped.
  * @throws SOURCE_LOCKED after `busyTimeout`, INTEGRITY if the file is corrupt or not a database, or an error of `run`.
  */
 export async function runSqlite(
-  { config, signal }: SqliteJob,
+  job: SqliteJob,
   path: string,
   commands: string[],
-  { isLive = false, flags = [], timeoutMs }: { isLive?: boolean; flags?: string[]; timeoutMs?: number } = {},
+  options: { isLive?: boolean; isStrict?: boolean; flags?: string[]; timeoutMs?: number } = {},
 ): Promise<string> {
+  const { config, signal } = job
+  const { isLive = false, isStrict, flags = [], timeoutMs } = options
   const uri = isLive ? `${pathToFileURL(path).href}?mode=rw` : immutableUri(path)
   const busyTimeout = `.timeout ${parseDurationSeconds(config.busyTimeout) * 1000}`
   // -init skips ~/.sqliterc. Commands are arguments, because sqlite3 converts CRLF on stdin, even inside a quoted name.
@@ -35,6 +41,11 @@ export async function runSqlite(
   } catch (cause) {
     if (!hasErrorCode(cause, 'PROCESS_FAILED') || !cause.details['stderr']) throw cause
     const message = `sqlite3 failed on ${path}: ${cause.details['stderr']}`
+    if (!isStrict && SCHEMA_ERROR.test(message)) {
+      // The setting also hides other damage, so it is only a fallback. Unlike the pragma, it works in defensive mode, and prints one line.
+      const output = await runSqlite(job, path, ['.dbconfig writable_schema on', ...commands], { ...options, isStrict: true })
+      return output.replace(/^.*\n?/, '')
+    }
     if (/database is (locked|busy)/.test(message))
       throw errors.sourceLocked(message, { object: path, cause, next: 'end the transaction that holds the lock, or raise busyTimeout' })
     if (/file is not a database|malformed|unsupported file format/.test(message))

@@ -8,7 +8,7 @@ import { basename, dirname, join } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
 import { becomesTrue, until } from '../../process/wait.ts'
-import type { RestoreJob } from '../job.ts'
+import type { RestoreJob, VerifyJob } from '../job.ts'
 import { INSTANCE_RECORD_FILE } from '../kit/scratch-dir.ts'
 import { openJournal } from '../../repository/stores/durable-files.ts'
 import { adviseOnSeal, hasHttpStatus, openVault, type SealStatus, type VaultClient, type VaultJob } from './client.ts'
@@ -98,8 +98,10 @@ export async function sealAfterRestore(job: VaultJob, scratch: ScratchServerConf
   if (!(await becomesTrue(trySeal, { timeoutMs, label: 'the server to be sealed', signal: job.signal }))) await sealScratch(job, scratch)
 }
 
+type UnsealJob = VaultJob & Pick<VerifyJob<VaultSourceConfig>, 'manifest'>
+
 /** Unseals the scratch server with `scratch.unsealKeys` if it is sealed, and waits until it is active. */
-export async function ensureUnsealed(job: VaultJob, vault: VaultClient): Promise<void> {
+export async function ensureUnsealed(job: UnsealJob, vault: VaultClient): Promise<void> {
   const { url, timeouts, signal } = vault
   const status = await vault.readSealStatus()
   if (!status.initialized)
@@ -116,7 +118,7 @@ export async function ensureUnsealed(job: VaultJob, vault: VaultClient): Promise
  * Unseals the scratch server with the keys in `scratch.unsealKeys`. The list may hold several generations of keys, so every group of
  * `threshold` consecutive keys is tried.
  */
-async function unseal({ config, secret }: VaultJob, vault: VaultClient, { type, t: threshold }: SealStatus): Promise<void> {
+async function unseal({ config, secret, manifest }: UnsealJob, vault: VaultClient, { type, t: threshold }: SealStatus): Promise<void> {
   const keys = await Promise.all((config.scratch?.unsealKeys ?? []).map((reference) => secret(reference)))
   let reason = `it needs ${threshold} keys`
   for (let first = 0; first + threshold <= keys.length; first += 1) {
@@ -128,6 +130,16 @@ async function unseal({ config, secret }: VaultJob, vault: VaultClient, { type, 
       })
     if (!(await vault.readSealStatus()).sealed) return
   }
+  // A server can keep its earlier threshold in memory after a restore: https://github.com/hashicorp/vault/issues/24975
+  const recorded = manifest.inventory?.['seal']?.['threshold'] ?? threshold
+  if (recorded !== threshold)
+    throw errors.notVerifiable(
+      `Cannot unseal the scratch server ${vault.url}: its key threshold is ${threshold}, but that of the backup is ${recorded}`,
+      {
+        object: vault.url,
+        next: 'restart the scratch server, so that it reads the restored threshold, then verify again; if it still has other keys, unseal it once manually',
+      },
+    )
   const kind = type === 'shamir' ? 'unseal' : 'recovery'
   const keyAdvice = `add the ${threshold} ${kind} keys that the source had at the time of the backup to scratch.unsealKeys; if the scratch server has its own keys, unseal it once manually`
   // With auto-unseal, the server first decrypts its copy of the recovery key with the seal.

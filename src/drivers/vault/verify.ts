@@ -1,5 +1,5 @@
 /** Verifies a Vault backup: the snapshot's checksums and, if a scratch server is configured, the restored contents. */
-import { HoldfastError } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { createSilentContext } from '../../core/progress.ts'
 import type { VerificationCheck } from '../../core/records.ts'
 import type { VerifyJob } from '../job.ts'
@@ -18,13 +18,18 @@ export async function verify(job: VerifyJob<VaultSourceConfig>): Promise<Verific
   const recorded = format(job.manifest.inventory?.['snapshot'] ?? {})
   const archive = await runCheck(job, 'archive', recorded, () => validateSnapshotFile(snapshotFilePath(job.dir)).then(format))
   const journal = await openScratchJournal(job.dir).read()
-  if (!scratch || !journal) return [archive, serverCheck(false, 'the source has no scratch server, so only the checksums were checked')]
+  if (!scratch || !journal) {
+    if (!archive.ok) return [archive]
+    throw errors.notVerifiable(`Cannot verify ${job.source}: it has no scratch server, so only the checksums were checked`, {
+      next: `set sources.${job.source}.scratch to a Vault server whose data can be overwritten`,
+    })
+  }
   if (journal.damaged !== undefined) return [archive, serverCheck(false, journal.damaged)]
 
   const vault = await openVault(job, withRestoredToken(job, scratch))
   const contents = await checkRestoredServer(job, vault).catch((error: unknown) => {
-    if (job.signal.aborted || !(error instanceof HoldfastError) || error.retryable) throw error
-    return [serverCheck(false, error.message)]
+    if (job.signal.aborted || !(error instanceof HoldfastError) || error.retryable || error.code === 'NOT_VERIFIABLE') throw error
+    return [serverCheck(false, `${error.message} (${error.next})`)]
   })
   // The server is sealed even if the job is cancelled meanwhile.
   const seal = () => sealScratch({ ...job, ...createSilentContext() }, scratch).then(() => 'sealed')

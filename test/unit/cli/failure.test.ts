@@ -1,6 +1,7 @@
 import { ApplicationFailure, CancelledFailure, WorkflowFailedError, WorkflowNotFoundError } from '@temporalio/client'
 import { NamespaceNotFoundError } from '@temporalio/common'
 import { describe, expect, it } from 'vitest'
+import { getConfigEntry } from '../../../src/config/lookup.ts'
 import { toFailure } from '../../../src/temporal/runs/convert-failure.ts'
 import { createOutput } from '../../../src/cli/output.ts'
 import { asFailure, ERRORS, type ErrorCode, HoldfastError } from '../../../src/core/errors.ts'
@@ -79,4 +80,10 @@ describe('an error reported by the CLI', () => {
     expect(json.stdout + plain.stdout).toBe('')
     expect(plain.stderr).toBe('BUSY: it runs\nnext: wait\n')
   })
+})
+
+it('does not suggest a recovery point for an unknown name in the configuration', () => {
+  expect(() => getConfigEntry('repository', { hot: {} }, 'cold')).toThrow(
+    expect.objectContaining({ code: 'NOT_FOUND', next: 'correct the name, or add the repository to holdfast.yaml' }),
+  )
 })

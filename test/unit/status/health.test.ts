@@ -14,7 +14,7 @@ import {
   type Overview,
 } from '../../../src/status/health.ts'
 import type { DrillState } from '../../../src/status/drills.ts'
-import type { Observations, SourceFacts } from '../../../src/status/overview.ts'
+import { buildSourceFacts, type Observations, type SourceFacts } from '../../../src/status/overview.ts'
 import { HEALTH_VALUES } from '../../../src/server/metrics.ts'
 import { getHealthTone, HEALTH_LABELS } from '../../../src/server/pages/components.ts'
 import { createOverviewCache } from '../../../src/server/listen.ts'
@@ -188,4 +188,17 @@ it('ranks a known failure above an unknown state, and exits with 3 for it under 
   const overview = assessHealth(observe({ ...source({ failed: ['p2'] }), isRepositoryOnly: true }))
   expect(summaryOf(overview)).toEqual(['failing', 'failing', ['verificationFailed', 'temporalNotChecked']])
   expect(runStatus(overview).exitCode).toBe(3)
+})
+
+it('advises repository undelete only for a store that supports it', () => {
+  const advise = (canUndelete?: true) =>
+    assessHealth(observe({ missingRecords: [{ repository: 'hot', scope: 'orders', keys: ['p3/manifest.json'], canUndelete }] })).reasons[0]
+  expect([advise()?.command, advise(true)?.command]).toEqual(['holdfast audit verify', 'holdfast repository undelete hot'])
+})
+
+it('links an unverified source to the run whose error says why', () => {
+  const run = runOf('verifyRestore')
+  const { failedVerification } = buildSourceFacts('orders', { driver: 'sqlite', points: [], runs: [run], now: Date.parse(AT) })
+  const { reasons } = assessHealth(observe(source({ verified: undefined, failedVerification })))
+  expect(reasons).toMatchObject([{ code: 'neverVerified', run: run.workflowId }])
 })
