@@ -84,7 +84,7 @@ export const ERRORS = {
   SOURCE_UNFIT: entry(false, EXIT.failed, 'fix the reported problem on the source, then start the run again'),
   VERSION_UNFIT: entry(false, EXIT.failed, 'install client programs of the same version as the server, or newer'),
   VERIFY_FAILED: entry(false, EXIT.integrity, 'read which checks failed (holdfast point show), then take a new backup'),
-  NOT_VERIFIABLE: entry(false, EXIT.failed, 'give the worker what it needs to check this recovery point, then verify it again'),
+  NOT_VERIFIABLE: entry(false, EXIT.failed, 'fix the reported cause, then verify again'),
   ARCHIVE_UNHEALTHY: entry(false, EXIT.failed, 'repair archive_command, then run: holdfast doctor'),
   TARGET_OUT_OF_RANGE: entry(false, EXIT.refused, 'choose a target inside the recovery window: holdfast status --window'),
   TARGET_NOT_REACHED: entry(false, EXIT.integrity, 'choose an earlier target, or --end-of-log'),
