@@ -51,7 +51,8 @@ export async function verifyCopy(job: CopyJob, path: string, depth: string): Pro
   const { file: _file, ...schemaObjects } = job.manifest.inventory ?? {}
   try {
     const { objects, isCounted } = await readInventory(job, path)
-    checks.push(...compareInventories(schemaObjects, objects, !job.manifest.counts || (limitation && !isCounted) ? ['rows'] : []))
+    const wasCounted = Object.values(schemaObjects).some((facts) => 'rows' in facts)
+    checks.push(...compareInventories(schemaObjects, objects, !wasCounted || (limitation && !isCounted) ? ['rows'] : []))
   } catch (error) {
     if (job.signal.aborted) throw error
     checks.push({ name: 'schema', ok: false, expected: 'readable', actual: messageOf(error) })
