@@ -10,7 +10,7 @@ import type { Role } from '../src/contract/queues-and-roles.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import { assessHealth, type Overview } from '../src/status/health.ts'
 import type { Observations } from '../src/status/overview.ts'
-import { createRefreshingCache, type RefreshingCache } from '../src/status/cache.ts'
+import { createRefreshingCache, type RefreshingCache } from '../src/concurrency/cache.ts'
 import type { WebContext } from '../src/server/api.ts'
 import { createWebServer } from '../src/server/server.ts'
 

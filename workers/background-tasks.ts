@@ -5,8 +5,8 @@ import type { Config } from '../src/config/schema.ts'
 import { CONTROL_QUEUE, LIVENESS_PROBE } from '../src/contract/queues-and-roles.ts'
 import { messageOf } from '../src/core/errors.ts'
 import { logger } from '../src/observability/logger.ts'
-import { until } from '../src/process/wait.ts'
-import { connectClient } from '../src/temporal/connection.ts'
+import { until } from '../src/concurrency/wait.ts'
+import { connectClient } from '../src/network/temporal-connection.ts'
 
 const log = logger('worker')
 const RETRY_MS = 5_000

@@ -2,7 +2,7 @@
 import { describeShortLock, extendLocks, LOCK_EXTENSION_VALID_MS } from '../../src/repository/catalog/extend-locks.ts'
 import { listOwnerIds, parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { readStagedBackup, type StagedBackup } from '../../src/repository/catalog/pending-backup.ts'
-import { listRecipients } from '../../src/config/keys.ts'
+import { listRecipients } from '../../src/repository/key-files.ts'
 import { findBackupInterval, findVerificationInterval } from '../../src/config/merge-retention-settings.ts'
 import { advanceGap } from '../../src/core/backup-gap.ts'
 import { errors } from '../../src/core/errors.ts'

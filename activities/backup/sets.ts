@@ -11,7 +11,7 @@ import { withContext } from '../runtime/heartbeat-context.ts'
 import { resolveLiveHost, resolveRestoreHost } from './source-host.ts'
 import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
 import type { BackupResult } from '../../src/contract/results.ts'
-import { withRepositoryTimeout } from '../../src/repository/select-readable-replica.ts'
+import { withRepositoryTimeout } from '../../src/storage/select-readable-replica.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
 import type { RecoveryObjectives } from '../../src/core/measurement.ts'
 

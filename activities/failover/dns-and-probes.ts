@@ -1,5 +1,5 @@
 /** Failover activities that need only network access: DNS updates, test writes, fence commands and liveness probes. */
-import { resolveSecret } from '../../src/config/secrets.ts'
+import { resolveSecret } from '../../src/schema/secrets.ts'
 import type { FenceSummary, FirstWriteSummary, TrafficSummary } from '../../src/contract/failover.ts'
 import { errors } from '../../src/core/errors.ts'
 import { runServiceChecks } from '../../src/failover/checks/service-checks.ts'

@@ -28,7 +28,7 @@ import { revokePromotion, unfenceSite } from '../../src/failover/promote/abort.t
 import { openToClients } from '../../src/failover/rebuild/close-to-clients.ts'
 import { inspectSynchronous, liftStandbyNames, recordEvidence } from '../../src/failover/synchronous/state.ts'
 import { inspectSite, querySite, siteConnectionString } from '../../src/failover/site.ts'
-import { isAccessiblePath } from '../../src/repository/stores/missing-files.ts'
+import { isAccessiblePath } from '../../src/filesystem/missing-files.ts'
 import { requireSiteDown, signsOfLife } from './dns-and-probes.ts'
 import { createPlanStepActivities } from './plan-steps.ts'
 import { createRebuildActivities } from './rebuild-standby.ts'

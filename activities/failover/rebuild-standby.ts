@@ -1,6 +1,6 @@
 /** Activities that turn a fenced site into a standby. Writes that exist only on that site are exported before its data changes. */
 import { join } from 'node:path'
-import { listRecipients } from '../../src/config/keys.ts'
+import { listRecipients } from '../../src/repository/key-files.ts'
 import type { LostWrites, RebuildMethod } from '../../src/contract/failover.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
 import { formatKeyTimestamp } from '../../src/core/ids.ts'
@@ -19,7 +19,7 @@ import { inspectSite, listSitePids, type Site } from '../../src/failover/site.ts
 import { restoreStandbyNames } from '../../src/failover/synchronous/state.ts'
 import { removePendingFences } from '../../src/failover/promotion-records.ts'
 import { ensureSlot } from '../../src/failover/lag-and-slots.ts'
-import { pathExists } from '../../src/repository/stores/missing-files.ts'
+import { pathExists } from '../../src/filesystem/missing-files.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import {
   createSiteActivities,

@@ -1,7 +1,7 @@
 /** Resolves the configuration of a failover site into the form that `src/failover` needs, including secrets and WAL archive commands. */
 import { dirname } from 'node:path'
 import type { Config, FailoverGroupConfig } from '../../src/config/schema.ts'
-import { resolveSecret } from '../../src/config/secrets.ts'
+import { resolveSecret } from '../../src/schema/secrets.ts'
 import { parseDurationSeconds } from '../../src/core/format.ts'
 import { errors } from '../../src/core/errors.ts'
 import { createPgbackrestClient } from '../../src/drivers/postgres-physical/pgbackrest/client.ts'
@@ -12,7 +12,7 @@ import { withControlFileDir } from '../../src/failover/control-data.ts'
 import type { ArchivePush } from '../../src/failover/archive-status.ts'
 import { getRebuildPaths } from '../../src/failover/rebuild/progress-file.ts'
 import { resolveSiteBinDir, type Site } from '../../src/failover/site.ts'
-import type { ArchiveGet } from '../../src/failover/wal-files.ts'
+import type { ArchiveGet } from '../../src/postgres/wal-files.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'
 

@@ -1,7 +1,7 @@
 /** Activities that check that old recovery points can still be decrypted, and rotate their keys to the current recipients. */
-import { mapConcurrently } from '../../src/process/concurrency.ts'
+import { mapConcurrently } from '../../src/concurrency/parallel.ts'
 import { listPointRecipients, listOwnEncryptedArtifacts } from '../../src/repository/catalog/annotations.ts'
-import { listRecipients } from '../../src/config/keys.ts'
+import { listRecipients } from '../../src/repository/key-files.ts'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
 import type { DecryptionCheck, KeyCheck, RotationReport } from '../../src/contract/results.ts'
 import { amendError, errors, hasErrorCode, HoldfastError } from '../../src/core/errors.ts'

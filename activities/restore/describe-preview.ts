@@ -4,9 +4,9 @@ import type { CopyBackInput } from '../../src/contract/inputs.ts'
 import { formatTimeSpan, printable } from '../../src/core/format.ts'
 import { omittedNames } from '../../src/core/omissions.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { LiveTarget, RestoreDiff } from '../../src/drivers/driver.ts'
-import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
-import { formatChangeLines } from '../../src/drivers/kit/confirm-in-place.ts'
+import type { LiveTarget, RestoreDiff } from '../../src/driver-kit/driver.ts'
+import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
+import { formatChangeLines } from '../../src/driver-kit/confirm-in-place.ts'
 import type { TablesPreview } from '../../src/table-restore/preview.ts'
 
 interface InPlaceFacts {

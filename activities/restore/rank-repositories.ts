@@ -4,7 +4,7 @@ import type { PointSummary } from '../../src/core/records.ts'
 import { isDamaged } from '../../src/core/verification-failures.ts'
 import { isFallbackPoint } from '../../src/core/replication-policy.ts'
 import { findNewestPoint } from '../../src/core/select-point.ts'
-import { withRepositoryTimeout } from '../../src/repository/select-readable-replica.ts'
+import { withRepositoryTimeout } from '../../src/storage/select-readable-replica.ts'
 import { getSourceConfig, type Services } from '../runtime/services.ts'
 
 interface RankRequest {

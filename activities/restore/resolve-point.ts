@@ -10,7 +10,7 @@ import { chooseForRestore } from '../../src/core/shrink.ts'
 import { findArchiveClass } from '../../src/core/storage-classes.ts'
 import { createRepositoryRanker } from './rank-repositories.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
-import { type PointOrigin, searchRepositories, withRepositoryTimeout } from '../../src/repository/select-readable-replica.ts'
+import { type PointOrigin, searchRepositories, withRepositoryTimeout } from '../../src/storage/select-readable-replica.ts'
 
 /** The selected recovery point, warnings about it, and its repository. */
 export type ResolvedPoint = PointSelection & PointOrigin & { note?: string }

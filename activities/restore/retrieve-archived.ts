@@ -1,7 +1,7 @@
 /** Retrieves recovery points from archive storage classes such as Glacier, and determines which of them are readable. */
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
-import { mapConcurrently } from '../../src/process/concurrency.ts'
-import { retrievalSchema } from '../../src/config/schema/repositories.ts'
+import { mapConcurrently } from '../../src/concurrency/parallel.ts'
+import { retrievalSchema } from '../../src/schema/repositories.ts'
 import type { ReplicationSelection } from '../../src/core/replication-policy.ts'
 import { parseDurationSeconds } from '../../src/core/format.ts'
 import { errors } from '../../src/core/errors.ts'

@@ -1,6 +1,6 @@
 /** Activities for a restore to a named PostgreSQL server, and for a drill that uses one. */
 import { getConfigEntry } from '../../src/config/lookup.ts'
-import { resolveSecret } from '../../src/config/secrets.ts'
+import { resolveSecret } from '../../src/schema/secrets.ts'
 import type { CheckOutcome } from '../../src/contract/drills.ts'
 import type { ServerDestination } from '../../src/contract/instances.ts'
 import { errors } from '../../src/core/errors.ts'

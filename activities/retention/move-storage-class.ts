@@ -1,6 +1,6 @@
 /** Moves the data of old recovery points to another storage class. Manifests and other metadata are not moved. */
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
-import { mapConcurrently } from '../../src/process/concurrency.ts'
+import { mapConcurrently } from '../../src/concurrency/parallel.ts'
 import { dataPrefix } from '../../src/repository/catalog/layout.ts'
 import { listOwnEncryptedArtifacts } from '../../src/repository/catalog/annotations.ts'
 import type { Config } from '../../src/config/schema.ts'

@@ -1,5 +1,5 @@
 /** Prunes the WAL that no recovery point, recovery window or replica needs, in pgBackRest archives and in `holdfast wal push` archives. */
-import { mapConcurrently } from '../../src/process/concurrency.ts'
+import { mapConcurrently } from '../../src/concurrency/parallel.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import {
   listArchiveOwners,

@@ -2,7 +2,7 @@
 import { Context } from '@temporalio/activity'
 import { amendError, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { logger } from '../../src/observability/logger.ts'
-import { appendToAuditLogs, catchUpAuditLogs } from '../../src/repository/audit-replication.ts'
+import { appendToAuditLogs, catchUpAuditLogs } from '../../src/storage/audit-replication.ts'
 import type { Services } from './services.ts'
 
 export interface AuditRecordInput {

@@ -5,7 +5,7 @@ import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from
 import { hostOfQueue, isDataWorker } from '../../src/contract/queues-and-roles.ts'
 import { type Artifact, artifactSchema } from '../../src/core/records.ts'
 import type { DriverContext, Progress } from '../../src/core/progress.ts'
-import { currentWatchdog } from '../../src/process/watchdog.ts'
+import { currentWatchdog } from '../../src/concurrency/watchdog.ts'
 import { estimateCompletion, notePhase } from './estimate-completion.ts'
 import { requireCurrentAttempt } from './stale-attempt.ts'
 

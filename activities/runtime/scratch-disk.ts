@@ -10,8 +10,8 @@ import { errors, messageOf } from '../../src/core/errors.ts'
 import { requireResponsive } from '../../src/filesystem/mounts.ts'
 import { logger } from '../../src/observability/logger.ts'
 import { withFolderLock } from '../../src/process/state-lock.ts'
-import { writeDurably } from '../../src/repository/stores/durable-files.ts'
-import { ifMissing } from '../../src/repository/stores/missing-files.ts'
+import { writeDurably } from '../../src/filesystem/durable-files.ts'
+import { ifMissing } from '../../src/filesystem/missing-files.ts'
 import type { Services } from './services.ts'
 
 const log = logger('worker')

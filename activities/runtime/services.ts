@@ -9,7 +9,7 @@ import type { Config, SourceConfig } from '../../src/config/schema.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import type { BandwidthLimiter } from '../../src/repository/stream/multipart-upload.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import type { Semaphore } from '../../src/repository/stream/semaphore.ts'
+import type { Semaphore } from '../../src/concurrency/semaphore.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
 import { measureTransfer } from './estimate-completion.ts'
 

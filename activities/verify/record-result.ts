@@ -7,7 +7,7 @@ import { HoldfastError } from '../../src/core/errors.ts'
 import { describeHiddenChanges, type PageViolation, SKIPPED_PAGES_CHECK } from '../../src/core/page-report.ts'
 import { listStoredObjects, type PointSummary, type VerificationRecord } from '../../src/core/records.ts'
 import { getDepthRank } from '../../src/core/verification-failures.ts'
-import { mapConcurrently } from '../../src/process/concurrency.ts'
+import { mapConcurrently } from '../../src/concurrency/parallel.ts'
 
 type FinishedVerification = Pick<
   VerificationRecord,

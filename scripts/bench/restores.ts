@@ -5,7 +5,7 @@ import type { Manifest } from '../../src/core/records.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import { LOAD_SETTINGS } from '../../src/drivers/postgres-logical/restore.ts'
 import { run } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { freePort } from '../toolbox/ports.ts'
 import {
   type Cluster,

@@ -1,6 +1,6 @@
 /** Benchmarks a database of 100 equal tables: restoring one table, and backing up after only one table has changed. */
 import { join } from 'node:path'
-import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
+import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import type { Bench } from './bench.ts'
 import { DATABASE } from './names.ts'
 import { measureInRounds, formatBusyCores, formatCpuComparison, type Variant } from './rounds.ts'

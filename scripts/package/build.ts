@@ -17,7 +17,7 @@ const DIST = join(ROOT, 'dist')
 const DEPENDENCIES = Object.keys(JSON.parse(readFileSync(join(ROOT, 'package.json'), 'utf8')).dependencies)
 
 /** Compiles a user's workflows, so it needs the installed Temporal SDK with webpack. */
-const REPLAY_PROGRAM = 'src/temporal/replay-program.ts'
+const REPLAY_PROGRAM = 'src/drivers/temporal/replay-program.ts'
 /** Not part of the package, which has prebuilt workflow bundles. */
 const BUNDLE_PROGRAM = 'workers/bundle-program.ts'
 /** The SDK starts this thread with `require.resolve('./workflow-worker-thread')`, which finds it in `dist`. */

@@ -4,7 +4,7 @@
  */
 import { join } from 'node:path'
 import { startDaemon } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { postgresCommand } from '../toolbox/postgres.ts'
 import type { QuickstartSession } from './session.ts'
 import { DATABASE } from './names.ts'

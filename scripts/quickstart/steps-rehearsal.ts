@@ -1,6 +1,6 @@
 /** Quickstart step 7: a rehearsal fails a clone of the database over and back. It runs in the background from the end of the backups. */
 import { listDrillProblems } from '../../src/contract/drills.ts'
-import { reportPagePath } from '../../src/server/urls.ts'
+import { reportPagePath } from '../../src/contract/urls.ts'
 import { type QuickstartSession, runWorkflow } from './session.ts'
 
 /** Starts the rehearsal, unless it is already running, and returns its result. It takes no lock, so other steps can run meanwhile. */

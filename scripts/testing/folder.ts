@@ -4,7 +4,7 @@
 import { chmod, lstat, mkdir, readdir, rm, statfs, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { listMountPoints } from '../../src/drivers/kit/directory-swap.ts'
+import { listMountPoints } from '../../src/driver-kit/directory-swap.ts'
 import { run } from '../../src/process/run.ts'
 import { isRunning } from '../toolbox/running.ts'
 

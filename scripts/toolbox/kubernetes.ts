@@ -2,7 +2,7 @@
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run, type RunResult } from '../../src/process/run.ts'
-import { isPortOpen } from '../../src/process/wait.ts'
+import { isPortOpen } from '../../src/concurrency/wait.ts'
 import { createCertificate } from './certificate.ts'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'

@@ -6,7 +6,7 @@ import type { FailoverGroupConfig, SiteConfig } from '../../src/config/schema.ts
 import { stopProcessesIn } from '../../src/process/find-processes.ts'
 import { readPidFile, removeSharedMemory } from '../../src/failover/fence/stop-server.ts'
 import { startDaemon } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { freePortOn } from './ports.ts'
 import {
   createCluster,

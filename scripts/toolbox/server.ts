@@ -5,7 +5,7 @@ import { join, resolve } from 'node:path'
 import { type ErrorCode, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import type { Command } from '../../src/process/command.ts'
 import { startDaemon } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 
 export interface ServerOptions {
   /** Names the server in messages: "Redis on 127.0.0.1:20001". */

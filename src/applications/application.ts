@@ -1,9 +1,9 @@
 /** Stops and restarts the applications that depend on a source, and checks that each command had its effect. */
-import type { ApplicationConfig, CommandApplicationConfig, KubernetesConfig, SystemdConfig } from '../config/schema/applications.ts'
+import type { ApplicationConfig, CommandApplicationConfig, KubernetesConfig, SystemdConfig } from '../schema/applications.ts'
 import { parseDurationSeconds } from '../core/format.ts'
 import { errors } from '../core/errors.ts'
 import { run } from '../process/run.ts'
-import { until } from '../process/wait.ts'
+import { until } from '../concurrency/wait.ts'
 
 /** The state of an application before it was stopped. It must be JSON-serializable, because it is stored in the workflow history. */
 export interface ApplicationState {

@@ -10,7 +10,7 @@ import { quoteShellArg } from '../core/shell.ts'
 import type { Source } from '../drivers/source.ts'
 import type { SandboxProblem } from '../process/sandbox.ts'
 import type { Store } from '../repository/stores/store.ts'
-import type { TemporalEndpoint } from '../temporal/connection.ts'
+import type { TemporalEndpoint } from '../network/temporal-connection.ts'
 import type { CommandOutput } from './output.ts'
 import type { WalDrivers } from '../status/recovery-windows.ts'
 
@@ -115,7 +115,7 @@ export async function withTemporalClient<T>(context: CommandContext, use: (clien
 
 /** Like {@link withTemporalClient}, for a command that needs no configuration apart from the server. */
 export async function withClientOf<T>(endpoint: TemporalEndpoint, use: (client: Client) => Promise<T>): Promise<T> {
-  const client = await (await import('../temporal/connection.ts')).connectClient(endpoint)
+  const client = await (await import('../network/temporal-connection.ts')).connectClient(endpoint)
   try {
     return await use(client)
   } finally {

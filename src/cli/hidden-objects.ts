@@ -1,5 +1,5 @@
 /** Adds the search for hidden objects to the errors of commands that read a repository without a worker. */
-import { explainHiddenObjects, suggestUndelete } from '../repository/undelete.ts'
+import { explainHiddenObjects, suggestUndelete } from '../storage/undelete.ts'
 import { type CommandContext, loadCommandConfig } from './context.ts'
 
 /** Returns the error to report. `repository` is the value of `--repository`, which is a URL in an offline restore. */

@@ -2,13 +2,13 @@
 import { dirname, resolve } from 'node:path'
 import { type Document, LineCounter, parseDocument } from 'yaml'
 import { errors, type HoldfastError } from '../core/errors.ts'
-import { isAccessiblePath } from '../repository/stores/missing-files.ts'
+import { isAccessiblePath } from '../filesystem/missing-files.ts'
 import { explainIssue } from './error-messages.ts'
 import { validateSemantics } from './validate.ts'
 import { type ConfigPath, type ConfigProblem, findLine, formatConfigPath, type LocatedProblem } from './locate-problems.ts'
 import { DEFAULT_CONFIG_FILE, readConfigFile } from './read-file.ts'
 import { type Config, configSchema } from './schema.ts'
-import { isVerbatimKey, mapFileReferences } from './secrets.ts'
+import { isVerbatimKey, mapFileReferences } from '../schema/secrets.ts'
 
 /**
  * Reads a configuration file and makes its local paths absolute.

@@ -4,7 +4,7 @@ import { kindOfSchedule } from '../core/ids.ts'
 import type { RetentionRules } from '../core/retention-policy.ts'
 import { longestInterval, parseCalendar } from '../core/schedule-calendar.ts'
 import type { Config, SourceConfig } from './schema.ts'
-import { DEFAULT_KEEP_LAST, retention as retentionSchema, getDefaultRetention } from './schema/retention.ts'
+import { DEFAULT_KEEP_LAST, retention as retentionSchema, getDefaultRetention } from '../schema/retention.ts'
 
 type RetentionSettings = Pick<SourceConfig, 'driver' | 'retention' | 'schedules'>
 

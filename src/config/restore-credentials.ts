@@ -11,7 +11,7 @@ import { DRIVERS } from '../drivers/registry.ts'
 import { hideSecret } from '../observability/redaction.ts'
 import { type ConnectionParams, formatConnection, parseConnection, parseKeywordValues } from '../postgres/conninfo.ts'
 import { type Config, isPostgres, type PostgresSourceConfig, type SourceConfig } from './schema.ts'
-import { resolveSecret } from './secrets.ts'
+import { resolveSecret } from '../schema/secrets.ts'
 
 /** Requests the privileged login of a source. */
 export interface RestoreAccess {

@@ -12,9 +12,9 @@ import { isArchiveClass } from '../core/storage-classes.ts'
 import { parseDateRange, parseWeeklyWindow } from '../core/time-windows.ts'
 import { NO_SITE } from '../contract/drills.ts'
 import { type ConfigPath, didYouMean } from './locate-problems.ts'
-import { canAnnounceDrills } from './schema/drills.ts'
-import { SCHEDULE_RULES } from './schema/retention.ts'
-import { usesPgbackrest } from './schema/sources.ts'
+import { canAnnounceDrills } from '../schema/drills.ts'
+import { SCHEDULE_RULES } from '../schema/retention.ts'
+import { usesPgbackrest } from './sources.ts'
 
 type Report = (path: ConfigPath, message: string) => void
 type Fields = Record<string, unknown>

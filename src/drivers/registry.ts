@@ -1,7 +1,7 @@
 /** The registry of drivers. Configuration schemas are loaded at start-up; a driver's code and packages are loaded on first use. */
 import { bucketSource } from './bucket/config.ts'
 import { commandSource } from './command/config.ts'
-import type { Driver } from './driver.ts'
+import type { Driver } from '../driver-kit/driver.ts'
 import { filesSource } from './files/config.ts'
 import { natsSource } from './nats/config.ts'
 import { logicalSource } from './postgres-logical/config.ts'

@@ -10,12 +10,12 @@ import type { Manifest } from '../core/records.ts'
 import { requireResponsive } from '../filesystem/mounts.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
-import type { ConfirmedJob, Driver, InPlace, LiveTarget, RestoreOption } from './driver.ts'
-import type { BackupRequest, DriverRestoreOptions, Job, ReplayStopTarget, RestoredInstance, SourceContext, VerifyJob } from './job.ts'
-import { requireConfirmed } from './kit/confirm-in-place.ts'
-import { requireFreeSpace } from './kit/free-space.ts'
-import { createMarkedDir, ensureMarkedDir, removeMarkedDir, requireMarkedDir } from './kit/scratch-dir.ts'
-import { removeServerDir } from './kit/scratch-server.ts'
+import type { ConfirmedJob, Driver, InPlace, LiveTarget, RestoreOption } from '../driver-kit/driver.ts'
+import type { BackupRequest, DriverRestoreOptions, Job, ReplayStopTarget, RestoredInstance, SourceContext, VerifyJob } from '../driver-kit/job.ts'
+import { requireConfirmed } from '../driver-kit/confirm-in-place.ts'
+import { requireFreeSpace } from '../filesystem/free-space.ts'
+import { createMarkedDir, ensureMarkedDir, removeMarkedDir, requireMarkedDir } from '../driver-kit/scratch-dir.ts'
+import { removeServerDir } from '../driver-kit/scratch-server.ts'
 
 /**
  * A configured source bound to its driver, for use by activities and commands. Its methods correspond to the `Driver` methods, but take a

@@ -6,7 +6,7 @@ import { errors } from '../core/errors.ts'
 import { parseLsn } from '../core/wal-lsns.ts'
 import { parseControlData } from '../postgres/programs.ts'
 import { run } from '../process/run.ts'
-import { pathExists } from '../repository/stores/missing-files.ts'
+import { pathExists } from '../filesystem/missing-files.ts'
 
 export interface SiteControlData {
   /** Cluster state, such as `shut down`, `in production` or `in archive recovery`. */

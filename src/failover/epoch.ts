@@ -11,9 +11,9 @@ import { amendError, errors, HoldfastError, ignoreErrno } from '../core/errors.t
 import { type Command, describeCommand } from '../process/command.ts'
 import { DENIED, listPids, readAsOwners, readProc, readStatus, sendSignal } from '../process/procfs.ts'
 import { run, type RunOptions, type RunResult } from '../process/run.ts'
-import { until } from '../process/wait.ts'
-import { syncFolder, writeSynced } from '../repository/stores/durable-files.ts'
-import { ifMissing } from '../repository/stores/missing-files.ts'
+import { until } from '../concurrency/wait.ts'
+import { syncFolder, writeSynced } from '../filesystem/durable-files.ts'
+import { ifMissing } from '../filesystem/missing-files.ts'
 
 /** The fields of a site that the epoch functions need. */
 export interface EpochSite {

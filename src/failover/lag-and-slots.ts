@@ -3,10 +3,10 @@ import { readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, messageOf } from '../core/errors.ts'
 import { parseLsn } from '../core/wal-lsns.ts'
-import type { HealthCheckResult } from '../drivers/job.ts'
+import type { HealthCheckResult } from '../driver-kit/job.ts'
 import { queryRow, queryValue } from '../postgres/client.ts'
-import { until } from '../process/wait.ts'
-import { ifMissing } from '../repository/stores/missing-files.ts'
+import { until } from '../concurrency/wait.ts'
+import { ifMissing } from '../filesystem/missing-files.ts'
 import { querySite, type Site, withSite } from './site.ts'
 
 /** Replication lag of a standby. Unknown lag is never reported as zero. */

@@ -8,7 +8,7 @@ import type { FailoverGroupConfig } from '../config/schema.ts'
 import type { SiteFacts } from '../contract/failover.ts'
 import type { PendingFence, PromotionRecords } from '../contract/group-watch.ts'
 import { quoteShellArg } from '../core/shell.ts'
-import { ifMissing } from '../repository/stores/missing-files.ts'
+import { ifMissing } from '../filesystem/missing-files.ts'
 import { type EpochSite, epochFolder, writeEpochFolderFile } from './epoch.ts'
 
 /** Matches the intent file of a promotion. */

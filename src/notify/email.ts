@@ -1,7 +1,7 @@
 /** Sends notifications by SMTP. Messages are plain text, so their content cannot inject markup. */
 import { createTransport } from 'nodemailer'
 import type { EmailConfig } from '../config/schema.ts'
-import { resolveSecret } from '../config/secrets.ts'
+import { resolveSecret } from '../schema/secrets.ts'
 import type { NotificationMessage } from '../contract/notify.ts'
 import { HoldfastError, messageOf } from '../core/errors.ts'
 import { formatBody, formatSubject } from './format.ts'

@@ -3,10 +3,10 @@ import { lookup, type LookupOptions } from 'node:dns'
 import { BlockList, isIP, type LookupFunction } from 'node:net'
 import { getConfigEntry } from '../config/lookup.ts'
 import type { ChannelConfig, Config } from '../config/schema.ts'
-import { resolveSecret } from '../config/secrets.ts'
+import { resolveSecret } from '../schema/secrets.ts'
 import type { NotificationMessage, BackupPing } from '../contract/notify.ts'
 import { errors, HoldfastError } from '../core/errors.ts'
-import { withResponse } from '../process/http.ts'
+import { withResponse } from '../network/http.ts'
 import { ntfyBody, pagerdutyBody, slackBody, toSingleLine, webhookBody } from './format.ts'
 
 export type NotifyConfig = Pick<Config, 'notifications' | 'sources'>

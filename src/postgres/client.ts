@@ -2,7 +2,7 @@
 import { readFile } from 'node:fs/promises'
 import pg from 'pg'
 import { HoldfastError, messageOf } from '../core/errors.ts'
-import { currentWatchdog, watchRequest } from '../process/watchdog.ts'
+import { currentWatchdog, watchRequest } from '../concurrency/watchdog.ts'
 import { authenticate } from './authentication.ts'
 import { classifyConnectionError } from './connection-errors.ts'
 import { type ConnectionParams, resolveParameters } from './connection-parameters.ts'

@@ -1,8 +1,8 @@
 /** Preflight checks shared by the PostgreSQL drivers: collation versions, and extensions that are missing on the worker. */
 import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import type { SourcePreflightCheck } from '../drivers/job.ts'
-import { warningCheck } from '../drivers/kit/checks.ts'
+import type { SourcePreflightCheck } from '../driver-kit/job.ts'
+import { warningCheck } from '../driver-kit/checks.ts'
 import { type Client, queryColumn, withClient } from './client.ts'
 import { findBinDir, parseMajorVersion, readProgramProperty } from './programs.ts'
 import { checkServerSettings } from './scratch-settings.ts'

@@ -1,7 +1,7 @@
 /** Configuration fields shared by all PostgreSQL sources. */
 import { z } from 'zod'
-import { buildRestoreSchema, buildVerifySchema, checkNameSchema, commonSourceFields } from '../config/schema/source-common.ts'
-import { binDir, name, osUser, secret } from '../config/schema/values.ts'
+import { buildRestoreSchema, buildVerifySchema, checkNameSchema, commonSourceFields } from '../schema/source-common.ts'
+import { binDir, name, osUser, secret } from '../schema/values.ts'
 
 /** Zod schemas of the configuration fields that all PostgreSQL sources share. */
 export const postgresSourceFields = {

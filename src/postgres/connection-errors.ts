@@ -1,6 +1,6 @@
 /** Classifies failed PostgreSQL connections: the cause, the next step, and whether a retry may succeed. */
 import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
-import { type ConnectionAdvice, explainNetworkError } from '../process/network-errors.ts'
+import { type ConnectionAdvice, explainNetworkError } from '../network/network-errors.ts'
 import { METHOD_REFUSED } from './authentication.ts'
 import type { ConnectionParams } from './connection-parameters.ts'
 import { describeConnection, formatConnection } from './conninfo.ts'

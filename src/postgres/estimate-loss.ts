@@ -5,9 +5,9 @@
 import { errors } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
 import type { Manifest } from '../core/records.ts'
-import type { RestoreDiff } from '../drivers/driver.ts'
-import type { DriverRestoreOptions } from '../drivers/job.ts'
-import { recordChange } from '../drivers/kit/confirm-in-place.ts'
+import type { RestoreDiff } from '../driver-kit/driver.ts'
+import type { DriverRestoreOptions } from '../driver-kit/job.ts'
+import { recordChange } from '../driver-kit/confirm-in-place.ts'
 import { queryRows, withClient } from './client.ts'
 import { describeConnection } from './conninfo.ts'
 

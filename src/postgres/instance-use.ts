@@ -1,7 +1,7 @@
 /** Detects that a restored PostgreSQL instance has become more than a copy of a backup, and so must not be deleted automatically. */
 import { readdir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { ifMissing } from '../repository/stores/missing-files.ts'
+import { ifMissing } from '../filesystem/missing-files.ts'
 import { queryValue, withClient } from './client.ts'
 
 /** True if the transaction `$1` or a later one has committed. The status of a very old transaction is null. */

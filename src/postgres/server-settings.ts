@@ -4,8 +4,8 @@
  */
 import { ignoreErrorCodes } from '../core/errors.ts'
 import type { Artifact, Manifest } from '../core/records.ts'
-import type { BackupJob, RestoreJob } from '../drivers/job.ts'
-import { readPart } from '../drivers/kit/manifest.ts'
+import type { BackupJob, RestoreJob } from '../driver-kit/job.ts'
+import { readPart } from '../driver-kit/manifest.ts'
 import { type Client, queryColumn, queryRow, queryRows } from './client.ts'
 import { FIRST_USER_OID } from './dependencies.ts'
 import { EXTENSIONS, listRecordedExtensions } from './extensions.ts'

@@ -7,7 +7,7 @@
 import type { Client } from 'pg'
 import { messageOf } from '../core/errors.ts'
 import type { Environment } from '../process/command.ts'
-import { currentWatchdog, progressWatchdog, watchRequest } from '../process/watchdog.ts'
+import { currentWatchdog, progressWatchdog, watchRequest } from '../concurrency/watchdog.ts'
 import { type ConnectionParams, describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase } from './conninfo.ts'
 import { isBehindPooler, poolerError } from './poolers.ts'
 

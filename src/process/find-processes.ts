@@ -3,9 +3,9 @@ import { readdir, readFile, readlink, realpath, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors } from '../core/errors.ts'
-import { ifMissing } from '../repository/stores/missing-files.ts'
+import { ifMissing } from '../filesystem/missing-files.ts'
 import { DENIED, listPids, processExists, readAsOwners, readOwner, readProc, readStatus, sendSignal } from './procfs.ts'
-import { until } from './wait.ts'
+import { until } from '../concurrency/wait.ts'
 
 /** A process that was found by its working directory. */
 export interface FolderProcess {

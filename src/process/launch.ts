@@ -6,8 +6,8 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError } from '../core/errors.ts'
 import { type Command, describeCommand, findProgram, requireProgram } from './command.ts'
 import { createUsageProbe, sendSignal } from './procfs.ts'
-import { until } from './wait.ts'
-import { currentWatchdog, progressWatchdog } from './watchdog.ts'
+import { until } from '../concurrency/wait.ts'
+import { currentWatchdog, progressWatchdog } from '../concurrency/watchdog.ts'
 
 const KILL_AFTER_MS = 10_000
 

@@ -5,7 +5,7 @@ import { errors } from '../core/errors.ts'
 import { type Command, describeCommand } from './command.ts'
 import { type Exit, launch, type LaunchedProgram, terminate, type TerminateOptions } from './launch.ts'
 import { cancelledError, type CapturedOutput, drainStreams, formatStderrTail, keepHead, keepTail, processFailedError } from './output.ts'
-import { allowSilence } from './watchdog.ts'
+import { allowSilence } from '../concurrency/watchdog.ts'
 
 /** Options of `run`. */
 export interface RunOptions {

@@ -2,7 +2,7 @@
 import { type FileHandle, mkdir, open, readFile } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
 import { errors, messageOf } from '../core/errors.ts'
-import { ifMissing } from '../repository/stores/missing-files.ts'
+import { ifMissing } from '../filesystem/missing-files.ts'
 import { launch } from './launch.ts'
 
 /** The file in the state directory that `holdfast up` locks. */

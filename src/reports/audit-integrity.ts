@@ -3,13 +3,13 @@ import type { Config } from '../config/schema.ts'
 import { messageOf } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
 import type { AuditRecord } from '../core/records.ts'
-import { mapConcurrently } from '../process/concurrency.ts'
-import type { RepositoryOpener } from '../repository/audit-replication.ts'
+import { mapConcurrently } from '../concurrency/parallel.ts'
+import type { RepositoryOpener } from '../storage/audit-replication.ts'
 import { isHomeOfChain } from '../repository/catalog/audit-log.ts'
 import { type ChainProblem, describeMissing, type verifyAuditLog } from '../repository/catalog/audit-verification.ts'
 import { auditRecordKey } from '../repository/catalog/layout.ts'
 import { readRepositoryId } from '../repository/stores/repository-id.ts'
-import { listAuditRecords } from './audit-records.ts'
+import { listAuditRecords } from '../status/audit-records.ts'
 
 /** The result of verifying the records that one machine appended in one repository, and their copies. */
 export interface ChainVerification {

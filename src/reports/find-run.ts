@@ -7,7 +7,7 @@ import { errors } from '../core/errors.ts'
 import type { AuditRecord } from '../core/records.ts'
 import type { IndexedAuditKey, Located } from '../repository/catalog/audit-log.ts'
 import type { CatalogProvider } from '../status/list-points.ts'
-import { listRecoveryRecords, readAuditRecords, readChainedRecord } from './audit-records.ts'
+import { listRecoveryRecords, readAuditRecords, readChainedRecord } from '../status/audit-records.ts'
 
 /** The fields that the `report` of any reported run can have. The workflow's result adds others, unless the run failed. */
 interface RecordedDetails {

@@ -2,7 +2,7 @@
 import type { Config } from '../config/schema.ts'
 import { capitalize, formatDuration, plural } from '../core/format.ts'
 import { runName } from '../temporal/runs/format.ts'
-import type { RepositoryOpener } from '../repository/audit-replication.ts'
+import type { RepositoryOpener } from '../storage/audit-replication.ts'
 import { describeChain, listIntegrityProblems, verifyAuditLogs } from './audit-integrity.ts'
 import { findDatabasesWithoutSource, readSourceCoverage } from './backup-coverage.ts'
 import { formatUtcTime, type Report, type ReportDocument, type ReportSection, type RichText } from './document.ts'

@@ -5,7 +5,7 @@ import { isPartOfDrill } from '../contract/drills.ts'
 import { REPORTED_WORKFLOWS } from '../contract/run-trace.ts'
 import type { AuditRecord } from '../core/records.ts'
 import type { CatalogProvider } from '../status/list-points.ts'
-import { listAuditRecords, readAuditRecords } from './audit-records.ts'
+import { listAuditRecords, readAuditRecords } from '../status/audit-records.ts'
 import type { Period } from './period.ts'
 
 const optional = <T extends z.ZodType>(schema: T) => schema.optional().catch(undefined)

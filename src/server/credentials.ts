@@ -2,7 +2,7 @@
 import { hash, randomBytes } from 'node:crypto'
 import { lchown, mkdir, stat } from 'node:fs/promises'
 import { dirname } from 'node:path'
-import { writeDurably } from '../repository/stores/durable-files.ts'
+import { writeDurably } from '../filesystem/durable-files.ts'
 
 /** Returns 256 random bits in base64url, after the prefix and an underscore. */
 export const generateCredential = (prefix: string): string => `${prefix}_${randomBytes(32).toString('base64url')}`

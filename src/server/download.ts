@@ -7,14 +7,14 @@ import type { Config } from '../config/schema.ts'
 import { formatBytes } from '../core/format.ts'
 import { omittedNames } from '../core/omissions.ts'
 import { type Manifest, type PointSummary, SQL_FORMATS, type SqlFormat } from '../core/records.ts'
-import type { RepositoryOpener } from '../repository/audit-replication.ts'
+import type { RepositoryOpener } from '../storage/audit-replication.ts'
 import { describeStream } from './openapi.ts'
 import { actionBar, figureList, linkButton, notice, pageHeading, panel, renderTime } from './pages/components.ts'
 import { selectField } from './pages/forms.ts'
 import { renderPage, sendHtml } from './pages/layout.ts'
 import { nameSchema } from './pages/lists.ts'
 import { hasRole, type Principal } from './roles.ts'
-import { sourcePagePath } from './urls.ts'
+import { sourcePagePath } from '../contract/urls.ts'
 
 type DownloadContext = { config: Config; services: RepositoryOpener }
 

@@ -4,7 +4,7 @@ import { finished } from 'node:stream'
 import type { FastifyInstance, FastifyReply } from 'fastify'
 import type { Config } from '../config/schema.ts'
 import type { Overview } from '../status/health.ts'
-import type { RefreshingCache } from '../status/cache.ts'
+import type { RefreshingCache } from '../concurrency/cache.ts'
 import { authenticateRequest } from './authentication.ts'
 
 const KEEP_ALIVE_MS = 25_000

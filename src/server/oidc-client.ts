@@ -5,10 +5,10 @@
  * @see https://openid.net/specs/openid-connect-core-1_0.html#CodeFlowAuth
  */
 import * as client from 'openid-client'
-import type { OidcConfig } from '../config/schema/access.ts'
-import { resolveSecret } from '../config/secrets.ts'
+import type { OidcConfig } from '../schema/access.ts'
+import { resolveSecret } from '../schema/secrets.ts'
 import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
-import { explainNetworkError } from '../process/network-errors.ts'
+import { explainNetworkError } from '../network/network-errors.ts'
 import { type Claims, readClaim } from './oidc-users.ts'
 
 const TIMEOUT_SECONDS = 10

@@ -1,6 +1,6 @@
 /** Derives the name and the role of a user from the claims of an OIDC provider. Performs no I/O. */
 import { hash } from 'node:crypto'
-import type { OidcConfig } from '../config/schema/access.ts'
+import type { OidcConfig } from '../schema/access.ts'
 import { ROLES, type Role } from '../contract/queues-and-roles.ts'
 import { formatOidcName } from '../core/person-names.ts'
 

@@ -7,10 +7,10 @@ import { join } from 'node:path'
 import type { Config } from '../config/schema.ts'
 import { errors, ignoreErrno, messageOf } from '../core/errors.ts'
 import { parseDurationSeconds } from '../core/format.ts'
-import { readJson, removeDurably, syncFolder } from '../repository/stores/durable-files.ts'
+import { readJson, removeDurably, syncFolder } from '../filesystem/durable-files.ts'
 import { generateCredential, hashCredential, writeCredentialFile } from './credentials.ts'
 import type { OidcAccount } from './oidc-users.ts'
-import { DEFAULT_WEB_PORT } from './urls.ts'
+import { DEFAULT_WEB_PORT } from '../contract/urls.ts'
 
 type Access = Config['access']
 

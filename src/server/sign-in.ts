@@ -1,7 +1,7 @@
 /** Registers the routes for signing in, by token, one-time link or OIDC, and for signing out. */
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
 import type { Config } from '../config/schema.ts'
-import type { OidcConfig } from '../config/schema/access.ts'
+import type { OidcConfig } from '../schema/access.ts'
 import { errors, type HoldfastError } from '../core/errors.ts'
 import { parseDurationSeconds } from '../core/format.ts'
 import { getDisplayName } from '../core/person-names.ts'

@@ -3,8 +3,8 @@ import { readFile } from 'node:fs/promises'
 import { errors, messageOf } from '../core/errors.ts'
 import { findLockHolder } from '../process/state-lock.ts'
 import { runAsRoot } from '../process/systemd.ts'
-import { until } from '../process/wait.ts'
-import { ifMissing, pathExists } from '../repository/stores/missing-files.ts'
+import { until } from '../concurrency/wait.ts'
+import { ifMissing, pathExists } from '../filesystem/missing-files.ts'
 import { ENVIRONMENT_FILE, renderUnit, type ServiceCommand, type ServiceDefinition, UNIT_HEADER, UNIT_NAMES } from './unit-file.ts'
 
 /** Matches variables that libraries and programs read without a reference in the configuration. */

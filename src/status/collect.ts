@@ -1,8 +1,8 @@
 /** Collects the status overview from the repositories and from Temporal, for the CLI, the web UI, the API, metrics and notifications. */
-import { mapConcurrently } from '../process/concurrency.ts'
+import { mapConcurrently } from '../concurrency/parallel.ts'
 import { isUnscheduled, listSourceRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
-import { getMaxBackupAge } from '../config/schema/source-common.ts'
+import { getMaxBackupAge } from '../schema/source-common.ts'
 import { listGroupSources } from '../config/sites.ts'
 import { hasErrorCode, messageOf } from '../core/errors.ts'
 import { newestFirst } from '../core/select-point.ts'
@@ -18,7 +18,7 @@ import { combineInspections, createWalInspector, probeSourceHosts, type Collecto
 import { addSiteLoss, assessSiteLoss } from './site-loss.ts'
 import { createTemporalInspector, emptyTemporalState } from './read-temporal.ts'
 import { createMissingRecordFinder } from './missing-records.ts'
-import { createKeyedCache } from './cache.ts'
+import { createKeyedCache } from '../concurrency/cache.ts'
 
 export type { CollectorOptions }
 

@@ -3,7 +3,7 @@ import { tmpdir } from 'node:os'
 import type { Config } from '../config/schema.ts'
 import { hasErrnoCode, messageOf } from '../core/errors.ts'
 import { formatBytes } from '../core/format.ts'
-import { readDiskSpace } from '../drivers/kit/free-space.ts'
+import { readDiskSpace } from '../filesystem/free-space.ts'
 import { requireResponsive } from '../filesystem/mounts.ts'
 
 /** The state of the disk of one folder. */

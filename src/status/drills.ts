@@ -4,9 +4,9 @@ import type { Config, DrillConfig } from '../config/schema.ts'
 import type { DrillIdentity, DrillScope, DrillVerdict } from '../contract/drills.ts'
 import { formatTimeSpan, parseDurationSeconds } from '../core/format.ts'
 import { longestInterval, parseCalendar } from '../core/schedule-calendar.ts'
-import { listRecoveryRecords, readAuditRecords } from '../reports/audit-records.ts'
+import { listRecoveryRecords, readAuditRecords } from './audit-records.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
-import { createKeyedCache } from './cache.ts'
+import { createKeyedCache } from '../concurrency/cache.ts'
 import type { CatalogProvider } from './list-points.ts'
 
 /** A finished run of a drill. `at` is the time of its end, and `runId` identifies its report. */

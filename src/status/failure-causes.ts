@@ -1,6 +1,6 @@
 /** Looks up the error messages behind the health problems of an overview, for the web UI. */
 import type { Client } from '@temporalio/client'
-import { mapConcurrently } from '../process/concurrency.ts'
+import { mapConcurrently } from '../concurrency/parallel.ts'
 import { toFailure } from '../temporal/runs/convert-failure.ts'
 import type { CollectorOptions } from './collect.ts'
 import type { HealthReason, Overview, SourceOverview } from './health.ts'

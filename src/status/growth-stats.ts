@@ -1,6 +1,6 @@
 /** Computes statistics and alerts for the recovery points of a source. Performs no I/O. */
 import type { SourceConfig } from '../config/schema.ts'
-import { getMaxBackupAge } from '../config/schema/source-common.ts'
+import { getMaxBackupAge } from '../schema/source-common.ts'
 import { formatBytes, parseDurationSeconds, parseSizeBytes } from '../core/format.ts'
 import type { PointKind } from '../core/ids.ts'
 import { newestFirst } from '../core/select-point.ts'

@@ -3,7 +3,7 @@ import { getSourceConfig } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
 import { errors } from '../core/errors.ts'
 import { queryRows, withClient } from '../postgres/client.ts'
-import { listRecoveryRecords, readAuditRecords } from '../reports/audit-records.ts'
+import { listRecoveryRecords, readAuditRecords } from './audit-records.ts'
 import type { CatalogProvider } from './list-points.ts'
 
 export interface KeptDatabase {

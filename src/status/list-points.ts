@@ -10,7 +10,7 @@ import { isFallbackPoint } from '../core/replication-policy.ts'
 import { newestFirst } from '../core/select-point.ts'
 import { isRestoreDepth, type Omission, type PointSummary } from '../core/records.ts'
 import { computeRepositoryUsage, type RepositoryUsage } from '../core/quota.ts'
-import { readWithReplicaFallback } from '../repository/select-readable-replica.ts'
+import { readWithReplicaFallback } from '../storage/select-readable-replica.ts'
 import { tryRepositories } from '../repository/try-repositories.ts'
 import { type ReplicaStatus, computeReplicaStatus } from './replica-health.ts'
 

@@ -2,13 +2,13 @@
 import type { Client } from '@temporalio/client'
 import { listSourceRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
-import { isObjectStorage } from '../config/schema/repositories.ts'
+import { isObjectStorage } from '../schema/repositories.ts'
 import { AUDIT_SCOPE, MAX_EXPECTED_RECORDS, type MissingRecords, SETS_SCOPE } from '../contract/expected-records.ts'
-import { mapConcurrently } from '../process/concurrency.ts'
+import { mapConcurrently } from '../concurrency/parallel.ts'
 import type { Catalog } from '../repository/catalog/catalog.ts'
 import type { RecordWitness } from '../repository/catalog/signed-records.ts'
 import { createRecordWitness } from '../temporal/record-witness.ts'
-import { createKeyedCache } from './cache.ts'
+import { createKeyedCache } from '../concurrency/cache.ts'
 import type { CatalogProvider } from './list-points.ts'
 
 const MINUTE_MS = 60_000

@@ -16,13 +16,13 @@ import {
 } from './failover-groups.ts'
 import { findLastKeyCheck } from './key-check.ts'
 import type { Observations } from './overview.ts'
-import { createKeyedCache } from './cache.ts'
+import { createKeyedCache } from '../concurrency/cache.ts'
 import { readGroupObservations } from '../temporal/group-watch.ts'
 import { findStall } from '../temporal/liveness.ts'
 import { readNotices } from '../temporal/notices.ts'
 import { planSchedules } from '../temporal/schedules.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
-import { inspectQueues } from './task-queues.ts'
+import { inspectQueues } from '../temporal/task-queues.ts'
 import { inspectSchedules } from './schedule-health.ts'
 
 /** The workflow types that users see in run listings. `notify` is excluded, because it runs every minute and only reports on other runs. */
@@ -133,7 +133,7 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
     try {
       const client = await connect()
       // Imported here, because `status --repo-only` starts faster without Temporal's client.
-      const { callTemporal } = await import('../temporal/connection.ts')
+      const { callTemporal } = await import('../network/temporal-connection.ts')
       return await callTemporal(config.temporal.address, () => client.withDeadline(Date.now() + DEADLINE_MS, () => inspect(client, now)))
     } catch (error) {
       if (error instanceof HoldfastError && error.code !== 'TEMPORAL_UNREACHABLE') throw error

@@ -16,10 +16,10 @@ import { getWindowEnd, type RecoveryWindows } from '../core/pitr-plan.ts'
 import { createSilentContext } from '../core/progress.ts'
 import { findNewestPoint } from '../core/select-point.ts'
 import type { Source } from '../drivers/source.ts'
-import { callPeer } from '../process/circuit-breaker.ts'
-import { withoutWatchdog } from '../process/watchdog.ts'
+import { callPeer } from '../network/circuit-breaker.ts'
+import { withoutWatchdog } from '../concurrency/watchdog.ts'
 import type { CatalogProvider } from './list-points.ts'
-import { countWorkers } from './task-queues.ts'
+import { countWorkers } from '../temporal/task-queues.ts'
 
 /** Opens the operations of a source's driver that only read from a repository. See `Services.repositoryDriver`. */
 export interface WalDrivers {

@@ -1,7 +1,7 @@
 /** Decides whether the replication to a repository is overdue, and which replicas there failed verification. */
 import type { ReplicaSettings } from '../config/lookup.ts'
 import type { SourceConfig } from '../config/schema.ts'
-import { getMaxBackupAge } from '../config/schema/source-common.ts'
+import { getMaxBackupAge } from '../schema/source-common.ts'
 import { longestInterval, parseCalendar } from '../core/schedule-calendar.ts'
 import { findReplicaLagStart } from '../core/replication-policy.ts'
 import { parseDurationSeconds } from '../core/format.ts'

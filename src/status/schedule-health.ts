@@ -1,7 +1,7 @@
 /** Compares the schedules in Temporal with the configuration, and checks that they ran when they were due. */
 import type { Client, ScheduleDescription, ScheduleSummary } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
-import { getMaxBackupAge } from '../config/schema/source-common.ts'
+import { getMaxBackupAge } from '../schema/source-common.ts'
 import { parseDurationSeconds } from '../core/format.ts'
 import { shiftCalendar } from '../core/calendar-shift.ts'
 import { findLastDueTime } from '../core/schedule-calendar.ts'

@@ -3,7 +3,7 @@ import { errors } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { type Client, queryRows, queryValue } from '../postgres/client.ts'
-import { type TableRestoreSessions, withoutUserCode } from './sessions.ts'
+import { type TableRestoreSessions, withoutUserCode } from '../postgres/restore-sessions.ts'
 import type { TableInfo } from './table-info.ts'
 
 interface Partition {

@@ -5,7 +5,7 @@ import { type Client, queryColumn, queryRow } from '../postgres/client.ts'
 import { withTablesOnly } from '../postgres/session-settings.ts'
 import { appendIdentifierSuffix } from '../postgres/sql.ts'
 import { IS_SAFE_TO_QUERY_SQL } from '../postgres/user-code.ts'
-import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows } from './sessions.ts'
+import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows } from '../postgres/restore-sessions.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 
 /**

@@ -1,8 +1,8 @@
 /** Restores the check constraints and foreign keys of a recreated table. */
 import { messageOf } from '../core/errors.ts'
 import { type Client, queryColumn, queryRows, queryValue } from '../postgres/client.ts'
-import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from './run-as-owner.ts'
-import { LIVE_LOCK_TIMEOUT, type TableRestoreSessions } from './sessions.ts'
+import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../postgres/run-as-owner.ts'
+import { LIVE_LOCK_TIMEOUT, type TableRestoreSessions } from '../postgres/restore-sessions.ts'
 import type { TableInfo } from './table-info.ts'
 
 const UNVALIDATED_CHECKS_SQL = `select conrelid::regclass::text as table, quote_ident(conname) as name, pg_get_userbyid(relowner) as owner

@@ -11,7 +11,7 @@ import { createDependents } from './create-dependents.ts'
 import { describeDependents, findLostDependents } from './find-dependents.ts'
 import { findRelatedLosses } from './related-tables.ts'
 import { advanceSequences } from './sequences.ts'
-import { type TableRestoreDatabases, type TableRestoreSessions, toSuperuserConnection, withSessions } from './sessions.ts'
+import { type TableRestoreDatabases, type TableRestoreSessions, toSuperuserConnection, withSessions } from '../postgres/restore-sessions.ts'
 import { requireLiveDiskSpace, type RowsToCopy, selectRowsToCopy, stageRows } from './stage-rows.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 import {

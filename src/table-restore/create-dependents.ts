@@ -5,8 +5,8 @@ import { type Client, queryValue } from '../postgres/client.ts'
 import { NO_EVENT_TRIGGERS } from '../postgres/session-settings.ts'
 import type { Dependent } from './find-dependents.ts'
 import { applyGrants } from './privileges.ts'
-import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from './run-as-owner.ts'
-import { LIVE_LOCK_TIMEOUT } from './sessions.ts'
+import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../postgres/run-as-owner.ts'
+import { LIVE_LOCK_TIMEOUT } from '../postgres/restore-sessions.ts'
 
 /**
  * Creates the objects in the given order. An object that the live database rejects does not stop the others.

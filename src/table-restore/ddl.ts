@@ -13,7 +13,7 @@ import { startChain } from '../process/pipeline.ts'
 import { buildInheritedCheckSql } from './constraints.ts'
 import type { TableRestorePlan } from './choose-strategy.ts'
 import { buildGrantSql, GRANT_TARGET_SQL } from './privileges.ts'
-import type { TableRestoreDatabases, TableRestoreSessions } from './sessions.ts'
+import type { TableRestoreDatabases, TableRestoreSessions } from '../postgres/restore-sessions.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 
 export interface TableDdl {

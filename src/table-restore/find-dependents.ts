@@ -6,7 +6,7 @@ import type { TocEntry } from '../postgres/dump-toc.ts'
 import { quoteIdentifier } from '../postgres/sql.ts'
 import { dumpSchema, type SchemaDumpOptions } from './ddl.ts'
 import { buildGrantSql, buildRoutineGrantSql, type ObjectPrivileges } from './privileges.ts'
-import type { TableRestoreSessions } from './sessions.ts'
+import type { TableRestoreSessions } from '../postgres/restore-sessions.ts'
 import type { TableInfo } from './table-info.ts'
 
 /**

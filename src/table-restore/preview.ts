@@ -15,7 +15,7 @@ import {
   toSuperuserConnection,
   withRestoredSession,
   withSessions,
-} from './sessions.ts'
+} from '../postgres/restore-sessions.ts'
 import { findTable, listUserTables, type TableInfo } from './table-info.ts'
 
 /** The preview of a copy-back. */

@@ -6,7 +6,7 @@ import { errors } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
 import { queryColumn, queryRows } from '../postgres/client.ts'
 import type { TableRestorePlan } from './choose-strategy.ts'
-import { countRows, type TableRestoreSessions } from './sessions.ts'
+import { countRows, type TableRestoreSessions } from '../postgres/restore-sessions.ts'
 import type { TableInfo } from './table-info.ts'
 
 /** Query for the sequences that supply column values to the tables in `$1` and to their partitioned ancestors. */

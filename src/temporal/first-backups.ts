@@ -7,7 +7,7 @@ import type { BackupResult } from '../contract/results.ts'
 import { formatBytes } from '../core/format.ts'
 import { omissionWarnings } from '../core/omissions.ts'
 import { getWindowState, parseWindows } from '../core/time-windows.ts'
-import { createSemaphore } from '../repository/stream/semaphore.ts'
+import { createSemaphore } from '../concurrency/semaphore.ts'
 import { isRunOpen } from './runs/control.ts'
 import { toFailure } from './runs/convert-failure.ts'
 

@@ -5,7 +5,7 @@ import type { Config } from '../config/schema.ts'
 import type { InstanceListing } from '../contract/instances.ts'
 import { CONTROL_QUEUE, DATA_QUEUE, hostQueue } from '../contract/queues-and-roles.ts'
 import { errors } from '../core/errors.ts'
-import { listDataWorkers, listRequiredQueues } from '../status/task-queues.ts'
+import { listDataWorkers, listRequiredQueues } from './task-queues.ts'
 
 /**
  * Lists the restored instances of all sources, or of one, with a short internal run.

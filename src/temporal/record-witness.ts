@@ -5,7 +5,7 @@ import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import { errors, messageOf } from '../core/errors.ts'
 import { logger } from '../observability/logger.ts'
 import type { RecordWitness } from '../repository/catalog/signed-records.ts'
-import { createKeyedCache } from '../status/cache.ts'
+import { createKeyedCache } from '../concurrency/cache.ts'
 import { ignoreMissingWorkflow } from './group-watch.ts'
 
 const DEADLINE_MS = 30_000

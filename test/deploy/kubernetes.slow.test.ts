@@ -8,7 +8,7 @@ import { parseConfig } from '../../src/config/load.ts'
 import { getConfigEntry } from '../../src/config/lookup.ts'
 import type { Config } from '../../src/config/schema.ts'
 import { run } from '../../src/process/run.ts'
-import { listRequiredQueues } from '../../src/status/task-queues.ts'
+import { listRequiredQueues } from '../../src/temporal/task-queues.ts'
 import { planSchedules } from '../../src/temporal/schedules.ts'
 
 const MANIFESTS = join(import.meta.dirname, '../../deploy/kubernetes')

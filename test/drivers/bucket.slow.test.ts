@@ -1,6 +1,6 @@
 import { readFile, rename, rm, stat, truncate, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import type { RestoredInstance } from '../../src/drivers/job.ts'
+import type { RestoredInstance } from '../../src/driver-kit/job.ts'
 import { keyToPath } from '../../src/drivers/bucket/restore.ts'
 import { describeDriver, type DriverHarness } from '../conformance/driver.ts'
 import { openShop } from '../support/bucket.ts'

@@ -13,7 +13,7 @@ import { commandSource } from '../../src/drivers/command/config.ts'
 import { driver as commandDriver } from '../../src/drivers/command/driver.ts'
 import { parseTapOutput, parseCounts } from '../../src/drivers/command/runner.ts'
 import type { Source } from '../../src/drivers/source.ts'
-import type { RestoredInstance } from '../../src/drivers/job.ts'
+import type { RestoredInstance } from '../../src/driver-kit/job.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { createMemoryStore } from '../support/memory-store.ts'
 import {

@@ -25,7 +25,7 @@ import { readPidFile } from '../../src/failover/fence/stop-server.ts'
 import { siteConnectionString, inspectSite } from '../../src/failover/site.ts'
 import { checkSlotWalLimit, ensureSlot, listSlots } from '../../src/failover/lag-and-slots.ts'
 import { run } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import {
   folderSink,
   binDirWith,

@@ -22,10 +22,10 @@ import { inspectSite, type Site, siteUser, withSite } from '../../src/failover/s
 import { readSynchronousState } from '../../src/failover/synchronous/state.ts'
 import { awaitStreaming as awaitReplicated } from '../../src/failover/rebuild/standby.ts'
 import { parseLsn } from '../../src/core/wal-lsns.ts'
-import { segmentNameAt } from '../../src/failover/wal-files.ts'
+import { segmentNameAt } from '../../src/postgres/wal-files.ts'
 import { run, startDaemon } from '../../src/process/run.ts'
 import { processesIn, signalAll } from '../../src/process/find-processes.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { inActivity } from '../support/activity.ts'
 import { QUIET, siteOf } from '../support/sites.ts'
 

@@ -7,7 +7,7 @@ import { join } from 'node:path'
 import { afterEach, describe, expect, it, onTestFinished } from 'vitest'
 import { omissionLines } from '../../src/core/omissions.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { listMountPoints } from '../../src/drivers/kit/directory-swap.ts'
+import { listMountPoints } from '../../src/driver-kit/directory-swap.ts'
 import { contextFor, nextRequest, takePoint } from '../conformance/driver.ts'
 import {
   diff,

@@ -4,7 +4,7 @@ import { createServer } from 'node:net'
 import { join } from 'node:path'
 import { describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
-import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
+import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import { contextFor } from '../conformance/driver.ts'
 import {
   siblingsOfRoot,

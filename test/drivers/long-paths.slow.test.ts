@@ -4,7 +4,7 @@ import { lstat, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterEach, beforeEach, expect, it, onTestFinished } from 'vitest'
 import { POSTGRES_BIN, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
-import { createMarkedDir, shortPath } from '../../src/drivers/kit/scratch-dir.ts'
+import { createMarkedDir, shortPath } from '../../src/driver-kit/scratch-dir.ts'
 import { withClient } from '../../src/postgres/client.ts'
 import {
   destroyInstance,

@@ -10,7 +10,7 @@ import { type NatsOptions, type NatsServer, startNats } from '../../scripts/tool
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
 import { natsSource } from '../../src/drivers/nats/config.ts'
-import { removeServerDir, resetServerDir } from '../../src/drivers/kit/scratch-server.ts'
+import { removeServerDir, resetServerDir } from '../../src/driver-kit/scratch-server.ts'
 import { ensureScratch, readScratchUrl } from '../../src/drivers/nats/scratch.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { processesIn, signalAll } from '../../src/process/find-processes.ts'

@@ -12,7 +12,7 @@ import { openStanza } from '../../src/drivers/postgres-physical/pgbackrest/stanz
 import { withRestoreCommand } from '../../src/drivers/postgres-physical/pgbackrest/wal-transfer.ts'
 import { expandCommandTemplate } from '../../src/failover/archive-status.ts'
 import { run } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { createPhysicalSource, openPhysicalSource, type PhysicalDriver, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
 
 const ENTRY = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))

@@ -12,7 +12,7 @@ import { findRunningInstance } from '../../src/postgres/isolated-instance.ts'
 import { longRunningEnvironment } from '../../src/postgres/session-settings.ts'
 import { withReaders } from '../../src/postgres/snapshot-readers.ts'
 import { run } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, takePoint } from '../conformance/driver.ts'
 import {
   closeLogicalCases,

@@ -4,7 +4,7 @@ import { chmod, mkdtemp, readFile, realpath, stat, symlink } from 'node:fs/promi
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test, vi } from 'vitest'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
-import { mapConcurrently } from '../../src/process/concurrency.ts'
+import { mapConcurrently } from '../../src/concurrency/parallel.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import {
   openPhysicalSource,

@@ -15,7 +15,7 @@ import {
 import type { Manifest } from '../../src/core/records.ts'
 import { bindInPlace } from '../support/bound-in-place.ts'
 import { run } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import {
   openPhysicalSource,
   type PhysicalDriver,

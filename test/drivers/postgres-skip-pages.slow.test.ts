@@ -1,6 +1,6 @@
 /** Tests deltas that read only the changed pages of a table. */
 import { afterAll, beforeAll, expect, it } from 'vitest'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { nextRequest, takePoint } from '../conformance/driver.ts'
 import { backUpAndCompare, updateInvisibly } from '../support/differential-dump.ts'
 import {

@@ -7,9 +7,9 @@ import { readStandbyDataTime } from '../../src/postgres/standby-lag.ts'
 import { backUpDatabase } from '../../src/drivers/postgres-logical/backup.ts'
 import { driver } from '../../src/drivers/postgres-logical/driver.ts'
 import { logicalSource, type LogicalSourceConfig } from '../../src/drivers/postgres-logical/config.ts'
-import type { BackupJob } from '../../src/drivers/job.ts'
+import type { BackupJob } from '../../src/driver-kit/job.ts'
 import { summarizePoint } from '../../src/repository/catalog/point-summary.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { nextRequest, openRepository, openTestSource, takePoint } from '../conformance/driver.ts'
 
 let pair: Pair

@@ -1,6 +1,6 @@
 /** Tests that every shard layout of a Qdrant cluster has a verified way back, on a stand-in with three nodes or the cluster in QDRANT_URL. */
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { readPart } from '../../src/drivers/kit/manifest.ts'
+import { readPart } from '../../src/driver-kit/manifest.ts'
 import { failures } from '../conformance/driver.ts'
 import { clientOf, contentsOf, IS_REAL, isRealCluster, leftOn, PREFIX, REAL_KEY, REAL_URLS } from '../support/qdrant.ts'
 import { type Stage, useStage } from '../support/qdrant-stage.ts'

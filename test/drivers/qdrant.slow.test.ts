@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { QdrantClient } from '@qdrant/js-client-rest'
 import { describe } from 'vitest'
-import type { RestoredInstance } from '../../src/drivers/job.ts'
+import type { RestoredInstance } from '../../src/driver-kit/job.ts'
 import { describeDriver, type DriverHarness } from '../conformance/driver.ts'
 import {
   aliasesOf,

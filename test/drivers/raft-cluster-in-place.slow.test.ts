@@ -7,7 +7,7 @@ import type { Source } from '../../src/drivers/source.ts'
 import type { StagedData } from '../../src/drivers/raft-cluster/replace-cluster.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { type ClusterSource, fill, openClusterSource, put } from '../support/raft-cluster.ts'
 

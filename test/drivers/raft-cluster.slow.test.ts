@@ -1,7 +1,7 @@
 import { appendFile, mkdtemp, readdir, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import type { RestoredInstance } from '../../src/drivers/job.ts'
+import type { RestoredInstance } from '../../src/driver-kit/job.ts'
 import { restoredDataDir, scratchNodeDir } from '../../src/drivers/raft-cluster/artifacts.ts'
 import { describeDriver, type DriverHarness } from '../conformance/driver.ts'
 import { fill, openClusterSource } from '../support/raft-cluster.ts'

@@ -12,7 +12,7 @@ import { readCounters, requireRdbMatchesServer } from '../../src/drivers/redis/b
 import { checkRdb } from '../../src/drivers/redis/rdb.ts'
 import { withServer } from '../../src/drivers/redis/client.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { bindInPlace } from '../support/bound-in-place.ts'
 import { ask, fillRedis, leftIn, REDIS_PROGRAMS, redisConfig, redisDriver, withRedis } from '../support/redis.ts'

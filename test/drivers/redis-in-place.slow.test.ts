@@ -6,7 +6,7 @@ import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from
 import { type RedisServer, startRedis } from '../../scripts/toolbox/redis.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { Source } from '../../src/drivers/source.ts'
-import type { DriverRestoreOptions } from '../../src/drivers/job.ts'
+import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import { openLinkFile } from '../../src/drivers/redis/restore.ts'
 import type { DriverContext } from '../../src/core/progress.ts'
 import { processesIn } from '../../src/process/find-processes.ts'

@@ -10,7 +10,7 @@ import { rocksdbSource } from '../../src/drivers/rocksdb/config.ts'
 import { driver as rocksdbDriver } from '../../src/drivers/rocksdb/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { run } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, openTestSource, type Repository, takePoint } from '../conformance/driver.ts'
 
 describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with %s', (name) => {

@@ -1,8 +1,8 @@
 import { appendFile, chmod, mkdtemp, readdir, readFile, rename, rm, stat, truncate, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import type { RestoredInstance } from '../../src/drivers/job.ts'
-import { digestOfFile } from '../../src/drivers/kit/digest.ts'
+import type { RestoredInstance } from '../../src/driver-kit/job.ts'
+import { digestOfFile } from '../../src/filesystem/digest.ts'
 import { describeDriver, type DriverHarness } from '../conformance/driver.ts'
 import { makeStore } from '../support/rocksdb.ts'
 

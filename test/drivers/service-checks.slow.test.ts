@@ -8,7 +8,7 @@ import type { CheckConfig } from '../../src/config/schema.ts'
 import { type ServiceCheckOptions, runServiceChecks } from '../../src/failover/checks/service-checks.ts'
 import { runUserChecks } from '../../src/postgres/verification-checks.ts'
 import { setTraps, readTriggeredTraps } from '../support/traps.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 
 const { signal } = new AbortController()
 /** Options for checks that must not time out. The default of 10 s is too short for a busy machine. */

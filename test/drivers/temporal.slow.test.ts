@@ -8,11 +8,11 @@ import { findProgram } from '../../scripts/toolbox/find.ts'
 import { startTemporal, type TemporalServer } from '../../scripts/toolbox/temporal.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { Source } from '../../src/drivers/source.ts'
-import type { DriverRestoreOptions, RestoredInstance } from '../../src/drivers/job.ts'
-import { serverDir } from '../../src/drivers/kit/scratch-server.ts'
+import type { DriverRestoreOptions, RestoredInstance } from '../../src/driver-kit/job.ts'
+import { serverDir } from '../../src/driver-kit/scratch-server.ts'
 import { processesIn, stopProcessesIn } from '../../src/process/find-processes.ts'
-import { until } from '../../src/process/wait.ts'
-import { createNamespaceEndpoint } from '../../src/temporal/source-namespace.ts'
+import { until } from '../../src/concurrency/wait.ts'
+import { createNamespaceEndpoint } from '../../src/drivers/temporal/source-namespace.ts'
 import { contextFor, describeDriver, type DriverHarness, failures, type Tampering } from '../conformance/driver.ts'
 import { bindInPlace } from '../support/bound-in-place.ts'
 import { openTemporalBench, describeSampleSchedules, type TemporalBench } from '../support/temporal.ts'
@@ -59,8 +59,8 @@ function schedule(name: string, id: string, red: RegExp, alter: (state: Record<s
       const altered = structuredClone(JSON.parse(JSON.stringify(before))) as Record<string, unknown>
       alter(altered)
       const { Schedule } = (await import(
-        '../../src/temporal/source-namespace.ts'
-      )) as typeof import('../../src/temporal/source-namespace.ts')
+        '../../src/drivers/temporal/source-namespace.ts'
+      )) as typeof import('../../src/drivers/temporal/source-namespace.ts')
       await update(target, Schedule.fromObject(altered))
     },
     undo: (target) => update(target, before),

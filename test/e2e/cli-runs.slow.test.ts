@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import type { Client } from '@temporalio/client'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { startTemporal, type TemporalServer } from '../../scripts/toolbox/temporal.ts'
-import { connectClient } from '../../src/temporal/connection.ts'
+import { connectClient } from '../../src/network/temporal-connection.ts'
 import { answer, holdfast, refusal } from '../support/cli.ts'
 
 let server: TemporalServer

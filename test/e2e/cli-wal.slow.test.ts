@@ -10,7 +10,7 @@ import { type Cluster, OS_USER, createPostgresDir, createAccessibleTempDir } fro
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
 import { startSsh } from '../../scripts/toolbox/ssh.ts'
 import { run } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { makeIdentity } from '../support/age.ts'
 import { answer, holdfast, OWN_PROCESS, refusal } from '../support/cli.ts'
 import {

@@ -10,7 +10,7 @@ import { findProgram } from '../../scripts/toolbox/find.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createAccessibleTempDir, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { run } from '../../src/process/run.ts'
-import { connectClient } from '../../src/temporal/connection.ts'
+import { connectClient } from '../../src/network/temporal-connection.ts'
 import { answer, holdfast, refusal } from '../support/cli.ts'
 import { postponeInitSchedules } from '../support/postpone-schedules.ts'
 

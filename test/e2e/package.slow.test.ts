@@ -13,7 +13,7 @@ import { type Cluster, createAccessibleTempDir, createCluster } from '../../scri
 import { VERSION } from '../../src/core/version.ts'
 import { type Command, requireProgram } from '../../src/process/command.ts'
 import { run, startDaemon } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { postponeInitSchedules } from '../support/postpone-schedules.ts'
 import { openBrowser } from '../support/browser.ts'
 import { CLIENT_SECRET, startOidcProvider } from '../support/oidc-provider.ts'

@@ -12,7 +12,7 @@ import { contextFor, nextRequest, openRepository, type Repository, takePoint } f
 import { callService, pgService } from './pg-service.ts'
 import { dropTemplates, openPhysicalSource, type PhysicalDriver } from './physical.ts'
 import { ARCHIVE, archiveCommand, giveToPostgres, writeArchiveConfig } from './wal-shipping.ts'
-import { openWalArchive } from '../../src/repository/select-readable-replica.ts'
+import { openWalArchive } from '../../src/storage/select-readable-replica.ts'
 
 export interface BasebackupSource {
   root: string

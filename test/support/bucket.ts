@@ -17,7 +17,7 @@ import { bucketSource } from '../../src/drivers/bucket/config.ts'
 import { driver as bucketDriver } from '../../src/drivers/bucket/driver.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { Source } from '../../src/drivers/source.ts'
-import type { DriverRestoreOptions, UserDefinedCheck } from '../../src/drivers/job.ts'
+import type { DriverRestoreOptions, UserDefinedCheck } from '../../src/driver-kit/job.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, openRepository, openTestSource } from '../conformance/driver.ts'
 

@@ -5,7 +5,7 @@ import { expect } from 'vitest'
 import { createProgram } from '../../src/cli/program.ts'
 import { findCommandWords } from '../../src/cli/argv.ts'
 import { run } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { openServices } from '../../workers/services.ts'
 import { catchStreams } from '../unit/cli/support.ts'
 

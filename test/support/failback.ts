@@ -14,7 +14,7 @@ import { promoteStandby } from '../../src/failover/promote/promote.ts'
 import { readPidFile } from '../../src/failover/fence/stop-server.ts'
 import type { RewindRequest } from '../../src/failover/rebuild/rewind.ts'
 import type { Site } from '../../src/failover/site.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { dropTemplate0, QUIET, siteOf } from './sites.ts'
 
 export interface Side {

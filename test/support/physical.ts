@@ -9,7 +9,7 @@ import { type Cluster, createCluster, createAccessibleTempDir } from '../../scri
 import { type PgbackrestConfig, type PhysicalSourceConfig, pgbackrestSource } from '../../src/drivers/postgres-physical/config.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { ReplayStopTarget, SourceContext } from '../../src/drivers/job.ts'
+import type { ReplayStopTarget, SourceContext } from '../../src/driver-kit/job.ts'
 import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import type { DriverContext } from '../../src/core/progress.ts'
 import { withClient } from './session.ts'

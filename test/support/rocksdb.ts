@@ -11,7 +11,7 @@ import { rocksdbSource, type RocksdbSourceConfig } from '../../src/drivers/rocks
 import { findLockHolders } from '../../src/drivers/rocksdb/store-directory.ts'
 import { driver } from '../../src/drivers/rocksdb/driver.ts'
 import { run } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 
 export const LDB = findProgram('ldb')
 

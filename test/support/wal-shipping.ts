@@ -15,7 +15,7 @@ import {
 } from '../../scripts/toolbox/postgres.ts'
 import { quoteShellArg } from '../../src/core/shell.ts'
 import { run } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { makeIdentity } from './age.ts'
 import { SIGNING } from './catalog.ts'
 import { initRepositories } from '../../scripts/toolbox/repositories.ts'

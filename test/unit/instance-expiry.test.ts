@@ -7,7 +7,7 @@ import { expect, it, onTestFinished } from 'vitest'
 import { readInstanceRecord, recordInstance, writeInstanceRecord } from '../../activities/restore/instance-records.ts'
 import { expireInstances } from '../../activities/restore/instances.ts'
 import type { Services } from '../../activities/runtime/services.ts'
-import { INSTANCE_RECORD_FILE } from '../../src/drivers/kit/scratch-dir.ts'
+import { INSTANCE_RECORD_FILE } from '../../src/driver-kit/scratch-dir.ts'
 import { run } from '../../src/process/run.ts'
 
 /** Creates an overdue instance with one file. `duringQuery` runs while the expiry waits for Temporal. */

@@ -6,7 +6,7 @@ import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 import type { RecoveryReport, RestoreReport } from '../../src/contract/results.ts'
 import { processesIn } from '../../src/process/find-processes.ts'
 import { withClient } from '../support/session.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { ALL_ROLES, createPairSource, type PairSource } from '../support/pair-source.ts'
 import { awaitFailureDetails } from '../support/workflows/source.ts'
 

@@ -12,7 +12,7 @@ import type { BackupResult, RestoreReport, RetentionReport } from '../../src/con
 import { HoldfastError } from '../../src/core/errors.ts'
 import { openStanza } from '../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { stopProcessesIn } from '../../src/process/find-processes.ts'
-import { until } from '../../src/process/wait.ts'
+import { until } from '../../src/concurrency/wait.ts'
 import { ownSettings } from '../support/failback.ts'
 import { ALL_ROLES, createPairSource, type PairSource } from '../support/pair-source.ts'
 import { awaitFailureDetails } from '../support/workflows/source.ts'

@@ -72,7 +72,7 @@ function acceptLoss(context: CommandContext, { repository, confirm, reason }: Lo
       outcome: 'success',
       report,
     }
-    await (await import('../../repository/audit-replication.ts')).appendToAuditLogs(services, config, record, { preferred: repository })
+    await (await import('../../storage/audit-replication.ts')).appendToAuditLogs(services, config, record, { preferred: repository })
     for (const { scope, keys } of missing) await catalog.signDeletion(scope, keys)
     context.output.result(report, [`Accepted the loss of ${plural(keys.length, 'record')} in ${repository}.`])
   })

@@ -10,15 +10,15 @@ import { createSilentContext } from '../../core/progress.ts'
 import { formatBytes } from '../../core/format.ts'
 import type { PointDifference } from '../../core/manifest-diff.ts'
 import { type PointSelection, refuseOnlySafetyBackups, selectDefaultPoint } from '../../core/select-point.ts'
-import type { DriverRestoreOptions } from '../../drivers/job.ts'
-import { formatChangeLines } from '../../drivers/kit/confirm-in-place.ts'
+import type { DriverRestoreOptions } from '../../driver-kit/job.ts'
+import { formatChangeLines } from '../../driver-kit/confirm-in-place.ts'
 import type { Catalog } from '../../repository/catalog/catalog.ts'
 import { createArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { diffRecoveryPoints } from '../../status/list-points.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { collectRepeated, type CommandContext, withInterruptSignal, withServices } from '../context.ts'
-import { readWithReplicaFallback } from '../../repository/select-readable-replica.ts'
+import { readWithReplicaFallback } from '../../storage/select-readable-replica.ts'
 
 interface DiffOptions {
   source: string

@@ -8,9 +8,9 @@ import { listUpcomingClockChanges, reconcileSchedules } from '../../temporal/sch
 import { registerSearchAttributes } from '../../temporal/search-attributes.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { collectRepeated, type CommandContext, withTemporalClient } from '../context.ts'
-import { DOCTOR_AREAS, formatDoctorReport } from '../doctor/report.ts'
-import { runDoctor } from '../doctor/doctor.ts'
-import { formatRecoveryPrerequisites, listRecoveryPrerequisites } from '../doctor/recovery-prerequisites.ts'
+import { DOCTOR_AREAS, formatDoctorReport } from '../../doctor/report.ts'
+import { runDoctor } from '../../doctor/doctor.ts'
+import { formatRecoveryPrerequisites, listRecoveryPrerequisites } from '../../doctor/recovery-prerequisites.ts'
 
 /** Registers `doctor` and `apply`. */
 export function addSetupCommands(program: CliCommand): void {

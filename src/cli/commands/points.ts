@@ -19,7 +19,7 @@ import {
 import { choosePoint } from '../../core/select-point.ts'
 import { findShrinkHold, findUnacceptedShrink, shrinkWarning } from '../../core/shrink.ts'
 import { listOwnerIds } from '../../repository/catalog/layout.ts'
-import { suggestUndelete } from '../../repository/undelete.ts'
+import { suggestUndelete } from '../../storage/undelete.ts'
 import { listRecoveryPoints, type LocatedPoint, openPoint, type PointListing } from '../../status/list-points.ts'
 import { computeSourceStats } from '../../status/growth-stats.ts'
 import { formatPruned, formatWarnings, type Lines } from '../../temporal/runs/format.ts'

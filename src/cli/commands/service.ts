@@ -16,7 +16,7 @@ import {
   type ServiceDefinition,
   UNIT_NAMES,
 } from '../../service/unit-file.ts'
-import { listRequiredQueues } from '../../status/task-queues.ts'
+import { listRequiredQueues } from '../../temporal/task-queues.ts'
 import type { CommandContext } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { ADD_SERVER_OPTIONS, parseListenOptions } from './servers.ts'

@@ -7,7 +7,7 @@ import { createOverviewCollector } from '../../status/collect.ts'
 import { describeDrillState } from '../../status/drills.ts'
 import type { Overview } from '../../status/health.ts'
 import { EXPORT_KIT_COMMAND, findKitReminder } from '../../status/recovery-kit.ts'
-import { describeMissingSandboxes } from '../../status/task-queues.ts'
+import { describeMissingSandboxes } from '../../temporal/task-queues.ts'
 import { type CommandContext, type OpenedServices, withServices } from '../context.ts'
 import { isAwaitingConfirmation } from '../../status/failover-groups.ts'
 import { formatConfirmCommand } from '../../temporal/runs/format-decision.ts'
@@ -46,7 +46,7 @@ export function addStatusCommand(program: CliCommand): void {
 }
 
 async function collectStatus(services: OpenedServices, config: Config): Promise<Status> {
-  const { createConnection, missingNamespace } = await import('../../temporal/connection.ts')
+  const { createConnection, missingNamespace } = await import('../../network/temporal-connection.ts')
   const connection = createConnection(config.temporal)
   const client = async (): Promise<Client> => {
     const connected = await connection.connected()

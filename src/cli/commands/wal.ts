@@ -2,7 +2,7 @@
 import { constants } from 'node:os'
 import { InvalidArgumentError, type OptionValues } from 'commander'
 import { createVerifier } from '../../repository/catalog/signing.ts'
-import { listRecipients, openSigner } from '../../config/keys.ts'
+import { listRecipients, openSigner } from '../../repository/key-files.ts'
 import { loadConfig } from '../../config/load.ts'
 import { getConfigEntry, getSegmentNamePattern, listArchiveOwners } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'

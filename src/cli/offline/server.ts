@@ -2,7 +2,7 @@
 import { randomUUID } from 'node:crypto'
 import { tmpdir } from 'node:os'
 import { join, resolve } from 'node:path'
-import { resolveSecret } from '../../config/secrets.ts'
+import { resolveSecret } from '../../schema/secrets.ts'
 import { amendError, errors, hasErrorCode } from '../../core/errors.ts'
 import { createSilentContext, type DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records.ts'

@@ -6,9 +6,9 @@ import {
   buildSchedulesSchema,
   buildRestoreSchema,
   buildVerifySchema,
-} from '../../config/schema/source-common.ts'
-import { retention, getDefaultRetention } from '../../config/schema/retention.ts'
-import { awsKey, duration, secret, size } from '../../config/schema/values.ts'
+} from '../../schema/source-common.ts'
+import { retention, getDefaultRetention } from '../../schema/retention.ts'
+import { awsKey, duration, secret, size } from '../../schema/values.ts'
 
 const objectCheck = z.strictObject({
   name: checkNameSchema,

@@ -2,7 +2,7 @@
  * The driver for S3-compatible buckets. Each recovery point has an index of all keys. An incremental backup stores only the objects that
  * changed since the last full backup.
  */
-import type { Driver } from '../driver.ts'
+import type { Driver } from '../../driver-kit/driver.ts'
 import { backUpToRepository } from './backup.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { backUpToCopyBucket } from './backup-to-copy-bucket.ts'

@@ -2,7 +2,7 @@
 import type { Readable } from 'node:stream'
 import { GetObjectCommand, ListObjectsV2Command, ListObjectVersionsCommand, type ListObjectVersionsCommandOutput } from '@aws-sdk/client-s3'
 import { errors } from '../../core/errors.ts'
-import { mapConcurrently } from '../../process/concurrency.ts'
+import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { type BucketClient, ignoreMissingObject, isSeaweedFs, unquoteEtag } from './client.ts'
 import { compareKeys, type ListedObject } from './object-index.ts'
 

@@ -6,9 +6,9 @@ import { errors, type HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { blake3Hex } from '../../repository/catalog/signing.ts'
 import { readSegments } from '../../repository/delta/segments.ts'
-import type { RestoreJob } from '../job.ts'
-import { requireArtifactByRole } from '../kit/manifest.ts'
-import { mergeJoin, parseLines } from '../kit/sorted-index.ts'
+import type { RestoreJob } from '../../driver-kit/job.ts'
+import { requireArtifactByRole } from '../../driver-kit/manifest.ts'
+import { mergeJoin, parseLines } from '../../driver-kit/sorted-index.ts'
 import type { BucketSourceConfig } from './config.ts'
 
 /** The parameters for reading a bucket backup: a restore job without a target directory. */

@@ -2,8 +2,8 @@
 import { GetBucketReplicationCommand, HeadBucketCommand } from '@aws-sdk/client-s3'
 import { messageOf } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
-import type { PreflightResult, SourcePreflightCheck } from '../job.ts'
-import { requiredCheck, warningCheck } from '../kit/checks.ts'
+import type { PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
+import { requiredCheck, warningCheck } from '../../driver-kit/checks.ts'
 import {
   type BucketClient,
   type BucketJob,

@@ -4,8 +4,8 @@
  */
 import { GetBucketAclCommand } from '@aws-sdk/client-s3'
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import type { LiveTarget } from '../driver.ts'
-import type { DriverRestoreOptions } from '../job.ts'
+import type { LiveTarget } from '../../driver-kit/driver.ts'
+import type { DriverRestoreOptions } from '../../driver-kit/job.ts'
 import { type BucketClient, type BucketJob, type BucketLocation, withBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { listObjects } from './listing.ts'

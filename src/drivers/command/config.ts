@@ -6,8 +6,8 @@ import {
   buildSchedulesSchema,
   buildStallTimeoutSchema,
   buildVerifySchema,
-} from '../../config/schema/source-common.ts'
-import { duration, secret } from '../../config/schema/values.ts'
+} from '../../schema/source-common.ts'
+import { duration, secret } from '../../schema/values.ts'
 
 const program = z
   .array(z.string().regex(/^(?![\s\S]*\$\{(?:env|file):)/, 'arguments are visible to all users of the machine: put secrets into env'))

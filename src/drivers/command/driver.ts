@@ -1,5 +1,5 @@
 /** The driver for custom data stores, whose backup, restore and verification are user-supplied commands. */
-import type { Driver } from '../driver.ts'
+import type { Driver } from '../../driver-kit/driver.ts'
 import { backup, preflight } from './backup.ts'
 import type { CommandSourceConfig } from './config.ts'
 import { cleanup, inPlace, restore } from './restore.ts'

@@ -5,7 +5,7 @@ import type { VerificationCheck } from '../../core/records.ts'
 import { maskSecrets } from '../../observability/redaction.ts'
 import type { Command } from '../../process/command.ts'
 import { run, type RunResult } from '../../process/run.ts'
-import type { Job } from '../job.ts'
+import type { Job } from '../../driver-kit/job.ts'
 import type { CommandSourceConfig } from './config.ts'
 
 export type CommandJob = Job<CommandSourceConfig>

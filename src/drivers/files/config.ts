@@ -1,7 +1,7 @@
 /** Configuration schema of the `files` driver. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
-import { duration } from '../../config/schema/values.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../schema/source-common.ts'
+import { duration } from '../../schema/values.ts'
 import { SECRET_NAMES } from './secrets.ts'
 
 const globs = z.array(z.string().min(1).regex(/^[^!]/, 'do not use "!": use include and exclude instead'))

@@ -1,9 +1,9 @@
 /** Computes what a restore would change in a live directory tree, without modifying the tree. */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { messageOf } from '../../core/errors.ts'
-import { readChunks } from '../../process/watchdog.ts'
-import { ifMissing } from '../../repository/stores/missing-files.ts'
-import { filterItems } from '../kit/sorted-index.ts'
+import { readChunks } from '../../concurrency/watchdog.ts'
+import { ifMissing } from '../../filesystem/missing-files.ts'
+import { filterItems } from '../../driver-kit/sorted-index.ts'
 import { filterRequestedEntries, resolveRequestedPaths, type TreeReadJob } from './extract.ts'
 import { getRecordedMounts, listMounts } from './mounts.ts'
 import { isOwnFolder } from './own-folders.ts'

@@ -1,5 +1,5 @@
 /** The driver for files and configuration. It stores a directory as a tar archive with an index, and verifies restores file by file. */
-import type { Driver } from '../driver.ts'
+import type { Driver } from '../../driver-kit/driver.ts'
 import { backup } from './backup.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { preflight } from './preflight.ts'

@@ -6,10 +6,10 @@ import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
 import { startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
-import { noteProgress } from '../../process/watchdog.ts'
+import { noteProgress } from '../../concurrency/watchdog.ts'
 import type { ChunkWriter } from '../../repository/delta/chunk-writer.ts'
-import type { BackupJob, RestoreJob } from '../job.ts'
-import { openPartWriter } from '../kit/part-writer.ts'
+import type { BackupJob, RestoreJob } from '../../driver-kit/job.ts'
+import { openPartWriter } from '../../driver-kit/part-writer.ts'
 import type { FilesSourceConfig } from './config.ts'
 
 type GpgConfig = NonNullable<FilesSourceConfig['gpg']>

@@ -4,7 +4,7 @@ import { relative } from 'node:path'
 import type { OmissionCollector, OmissionReason } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
-import { listMountPoints } from '../kit/directory-swap.ts'
+import { listMountPoints } from '../../driver-kit/directory-swap.ts'
 import { type BytePath, formatPath, fromText, toFsPath, toText } from './paths.ts'
 import { type FileSelection, isSelectedByName } from './selection.ts'
 

@@ -6,8 +6,8 @@ import { parseDurationSeconds } from '../../core/format.ts'
 import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { createOmissions, excludedBy, type OmissionCollector, type OmissionReason, VANISHED } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
-import { noteProgress } from '../../process/watchdog.ts'
-import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { noteProgress } from '../../concurrency/watchdog.ts'
+import { ifMissing } from '../../filesystem/missing-files.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { formatNanoseconds, type TreeEntry } from './tree-index.ts'
 import {
@@ -21,8 +21,8 @@ import {
   toFsPath,
 } from './paths.ts'
 import { secretNameReason } from './secrets.ts'
-import { OWN_STORAGE } from '../kit/own-storage.ts'
-import type { TarMemberType } from '../kit/tar-reader.ts'
+import { OWN_STORAGE } from '../../driver-kit/own-storage.ts'
+import type { TarMemberType } from '../../driver-kit/tar-reader.ts'
 
 export interface FileSelection {
   /** The patterns of the paths to back up. Undefined if all paths are included. */

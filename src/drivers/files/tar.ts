@@ -2,7 +2,7 @@
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { type ChainStageResult, startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
-import { BLOCK_BYTES, readTar, roundUpToBlock, type TarPiece } from '../kit/tar-reader.ts'
+import { BLOCK_BYTES, readTar, roundUpToBlock, type TarPiece } from '../../driver-kit/tar-reader.ts'
 import { type BytePath, toBytes } from './paths.ts'
 import type { TreeEntry } from './tree-index.ts'
 

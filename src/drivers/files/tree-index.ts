@@ -4,8 +4,8 @@
  */
 import { isUtf8 } from 'node:buffer'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { mergeJoin, parseLines } from '../kit/sorted-index.ts'
-import type { TarMember } from '../kit/tar-reader.ts'
+import { mergeJoin, parseLines } from '../../driver-kit/sorted-index.ts'
+import type { TarMember } from '../../driver-kit/tar-reader.ts'
 import { type BytePath, compareWalkOrder, fromText, toBytes } from './paths.ts'
 
 /** The metadata of one file, directory or link, as stored in one line of the index. */

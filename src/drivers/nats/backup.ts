@@ -3,8 +3,8 @@ import { errors } from '../../core/errors.ts'
 import { parseSizeBytes } from '../../core/format.ts'
 import { createOmissions, excludedBy, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
-import type { BackupJob, BackupOutput } from '../job.ts'
-import { sumFacts } from '../kit/manifest.ts'
+import type { BackupJob, BackupOutput } from '../../driver-kit/job.ts'
+import { sumFacts } from '../../driver-kit/manifest.ts'
 import { type ConsumersRecord, STREAM_PARTS, streamFolderName, type StreamRecord } from './artifacts.ts'
 import {
   type ConsumerInfo,

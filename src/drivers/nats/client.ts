@@ -16,9 +16,9 @@ import {
   nkeyAuthenticator,
 } from 'nats'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import { explainNetworkError } from '../../process/network-errors.ts'
+import { explainNetworkError } from '../../network/network-errors.ts'
 import { run } from '../../process/run.ts'
-import type { Job } from '../job.ts'
+import type { Job } from '../../driver-kit/job.ts'
 import type { NatsSourceConfig } from './config.ts'
 
 export type NatsJob = Job<NatsSourceConfig>

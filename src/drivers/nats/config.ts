@@ -6,8 +6,8 @@ import {
   buildSchedulesSchema,
   buildRestoreSchema,
   buildVerifySchema,
-} from '../../config/schema/source-common.ts'
-import { secret, size } from '../../config/schema/values.ts'
+} from '../../schema/source-common.ts'
+import { secret, size } from '../../schema/values.ts'
 
 const userCheckSchema = z.strictObject({
   name: checkNameSchema,

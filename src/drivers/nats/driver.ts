@@ -1,5 +1,5 @@
 /** Driver for NATS JetStream, which uses native snapshots to back up streams, consumers, key-value buckets and object buckets. */
-import type { Driver } from '../driver.ts'
+import type { Driver } from '../../driver-kit/driver.ts'
 import { backup } from './backup.ts'
 import type { NatsSourceConfig } from './config.ts'
 import { inPlace } from './in-place.ts'

@@ -6,8 +6,8 @@
 import { blake3 } from '@napi-rs/blake-hash'
 import canonicalize from 'canonicalize'
 import type { DriverContext } from '../../core/progress.ts'
-import type { Facts } from '../kit/checks.ts'
-import { createUnorderedDigest } from '../kit/digest.ts'
+import type { Facts } from '../../driver-kit/checks.ts'
+import { createUnorderedDigest } from '../../filesystem/digest.ts'
 import {
   type ConsumerConfig,
   type ConsumerInfo,

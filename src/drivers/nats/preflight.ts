@@ -1,7 +1,7 @@
 /** Read-only checks that a NATS backup can succeed. */
 import { errors, messageOf } from '../../core/errors.ts'
-import type { PreflightResult, SourcePreflightCheck } from '../job.ts'
-import { noteCheck, requiredCheck, warningCheck } from '../kit/checks.ts'
+import type { PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
+import { noteCheck, requiredCheck, warningCheck } from '../../driver-kit/checks.ts'
 import { isOlder, listStreams, type NatsJob, programVersion, type StreamInfo, withLiveServer } from './client.ts'
 import { canSnapshot, MEMORY_STREAMS_ADVICE } from './snapshot.ts'
 import { filterByPattern, selectStreams } from './stream-selection.ts'

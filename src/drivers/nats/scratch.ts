@@ -2,7 +2,7 @@
 import { randomBytes } from 'node:crypto'
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { ensureServer, findFreePorts, type ServerJob, serverDir } from '../kit/scratch-server.ts'
+import { ensureServer, findFreePorts, type ServerJob, serverDir } from '../../driver-kit/scratch-server.ts'
 import { type JetStream, withJetStream } from './client.ts'
 
 export const tokenPath = (dir: string): string => join(dir, 'token')

@@ -6,7 +6,7 @@ import { digestSettingsSql } from '../../postgres/content-digests.ts'
 import { collectReachable, FIRST_USER_OID } from '../../postgres/dependencies.ts'
 import { normaliseArrayCasts } from '../../postgres/schema-hash.ts'
 import { CATALOG_SETTINGS } from '../../postgres/session-settings.ts'
-import { equalCheck } from '../kit/checks.ts'
+import { equalCheck } from '../../driver-kit/checks.ts'
 
 /** All names are quoted for SQL. */
 interface Column {

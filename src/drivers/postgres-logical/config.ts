@@ -1,7 +1,7 @@
 /** Configuration of a postgres-logical source. */
 import { z } from 'zod'
-import { buildSchedulesSchema, buildVerifySchema, checkNameSchema } from '../../config/schema/source-common.ts'
-import { command, duration, name } from '../../config/schema/values.ts'
+import { buildSchedulesSchema, buildVerifySchema, checkNameSchema } from '../../schema/source-common.ts'
+import { command, duration, name } from '../../schema/values.ts'
 import { postgresSourceFields } from '../../postgres/config.ts'
 
 const IDENTIFIER = '[a-z_][a-z0-9_]*'

@@ -9,7 +9,7 @@ import { type Client, queryRow } from '../../postgres/client.ts'
 import { findBinDir, parseMajorVersion, readProgramVersion, readServerVersion } from '../../postgres/programs.ts'
 import type { DumpSelection } from '../../postgres/table-selection.ts'
 import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
-import type { RestoreJob } from '../job.ts'
+import type { RestoreJob } from '../../driver-kit/job.ts'
 
 /** The database properties that the manifest records for a restore. */
 export interface RecordedDatabase {

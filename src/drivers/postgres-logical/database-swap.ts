@@ -3,7 +3,7 @@ import { errors, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { type Client, queryColumn, queryRows, queryValue, withClient } from '../../postgres/client.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
-import { becomesTrue, until } from '../../process/wait.ts'
+import { becomesTrue, until } from '../../concurrency/wait.ts'
 import { CAN_END_SESSION_SQL, describeForeignSessions } from './restore-target.ts'
 
 interface DatabaseSwapOptions extends Pick<DriverContext, 'onProgress'> {

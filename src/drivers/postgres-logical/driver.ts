@@ -2,7 +2,7 @@
 import { join } from 'node:path'
 import { markWalPosition } from '../../postgres/backup-sessions.ts'
 import { destroyInstance } from '../../postgres/isolated-instance.ts'
-import type { Driver } from '../driver.ts'
+import type { Driver } from '../../driver-kit/driver.ts'
 import { backUpDatabase } from './backup.ts'
 import type { EventsConfig, EventStoreConfig, LogicalSourceConfig } from './config.ts'
 import { backUpEventStore } from './event-store/backup.ts'

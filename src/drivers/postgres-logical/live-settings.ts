@@ -7,7 +7,7 @@ import { EXTENSIONS } from '../../postgres/extensions.ts'
 import { isBehindPooler } from '../../postgres/poolers.ts'
 import { listRequiredLibraries, type RecordedSettings, splitLibraryList, toLibraryName } from '../../postgres/server-settings.ts'
 import { quoteLiteral } from '../../postgres/sql.ts'
-import type { RestoreJob } from '../job.ts'
+import type { RestoreJob } from '../../driver-kit/job.ts'
 
 type LiveJob = Pick<RestoreJob<unknown>, 'connection' | 'manifest'>
 

@@ -7,8 +7,8 @@ import { formatAddress, type LoginRights, readSystemId } from '../../postgres/lo
 import { isBehindPooler } from '../../postgres/poolers.ts'
 import { appendIdentifierSuffix, quoteIdentifier } from '../../postgres/sql.ts'
 import { formatLoginName } from '../../postgres/temporary-login.ts'
-import type { LiveTarget } from '../driver.ts'
-import type { RestoreJob } from '../job.ts'
+import type { LiveTarget } from '../../driver-kit/driver.ts'
+import type { RestoreJob } from '../../driver-kit/job.ts'
 import type { LogicalSourceConfig } from './config.ts'
 
 export type TargetJob = Omit<RestoreJob<LogicalSourceConfig>, 'dir'>

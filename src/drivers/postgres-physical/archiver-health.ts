@@ -2,9 +2,9 @@
 import { errors } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { type Client, queryRow, queryValue, withClient } from '../../postgres/client.ts'
-import { becomesTrue } from '../../process/wait.ts'
-import type { SourcePreflightCheck } from '../job.ts'
-import { noteCheck, requiredCheck } from '../kit/checks.ts'
+import { becomesTrue } from '../../concurrency/wait.ts'
+import type { SourcePreflightCheck } from '../../driver-kit/job.ts'
+import { noteCheck, requiredCheck } from '../../driver-kit/checks.ts'
 import type { ArchiverDescription, WalArchive } from './engine.ts'
 
 export interface ArchiveHealth {

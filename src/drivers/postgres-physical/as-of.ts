@@ -2,7 +2,7 @@
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { parseSegmentTimeline, type WalArchiveListing } from '../../core/wal-lsns.ts'
-import type { SourceContext } from '../job.ts'
+import type { SourceContext } from '../../driver-kit/job.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import type { PhysicalEngine, WalArchive } from './engine.ts'
 

@@ -1,7 +1,7 @@
 /** Configuration schema of the postgres-physical driver. `engine` selects the program that takes the backups. */
 import { z } from 'zod'
-import { buildSchedulesSchema } from '../../config/schema/source-common.ts'
-import { command, duration, name, taskHost } from '../../config/schema/values.ts'
+import { buildSchedulesSchema } from '../../schema/source-common.ts'
+import { command, duration, name, taskHost } from '../../schema/values.ts'
 import { postgresSourceFields } from '../../postgres/config.ts'
 
 const clusterFields = {

@@ -3,9 +3,9 @@ import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { WalArchiveListing } from '../../core/wal-lsns.ts'
 import type { Client } from '../../postgres/client.ts'
-import type { PointInTime } from '../capabilities.ts'
-import type { Driver, RequiredProgram } from '../driver.ts'
-import type { BackupJob, BackupOutput, Job, PreflightResult, RestoreJob, SourceContext, SourcePreflightCheck } from '../job.ts'
+import type { PointInTime } from '../../driver-kit/capabilities.ts'
+import type { Driver, RequiredProgram } from '../../driver-kit/driver.ts'
+import type { BackupJob, BackupOutput, Job, PreflightResult, RestoreJob, SourceContext, SourcePreflightCheck } from '../../driver-kit/job.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 
 /** The parts of the driver that differ between pgBackRest and pg_basebackup. */

@@ -17,10 +17,10 @@ import { giveTreeToPostgres, stopInstance } from '../../postgres/isolated-instan
 import { readLastReplayedCommit } from '../../postgres/last-replayed-commit.ts'
 import { parseMajorVersion, readDataDirVersion } from '../../postgres/programs.ts'
 import { addLiftLines } from '../../postgres/standby-names.ts'
-import { pathExists } from '../../repository/stores/missing-files.ts'
-import type { ConfirmedJob, InPlace, InPlaceCommitResult, LiveTarget } from '../driver.ts'
-import type { Job, RestoredInstance, RestoreJob } from '../job.ts'
-import { requireChecksPassed } from '../kit/checks.ts'
+import { pathExists } from '../../filesystem/missing-files.ts'
+import type { ConfirmedJob, InPlace, InPlaceCommitResult, LiveTarget } from '../../driver-kit/driver.ts'
+import type { Job, RestoredInstance, RestoreJob } from '../../driver-kit/job.ts'
+import { requireChecksPassed } from '../../driver-kit/checks.ts'
 import {
   openSwapJournal,
   requireNoMountPoint,
@@ -29,9 +29,9 @@ import {
   type StagedDirectory,
   stageDirectory,
   swapDirectory,
-} from '../kit/directory-swap.ts'
-import { requireNoOwnStorage } from '../kit/own-storage.ts'
-import { unlinkShortPath } from '../kit/scratch-dir.ts'
+} from '../../driver-kit/directory-swap.ts'
+import { requireNoOwnStorage } from '../../driver-kit/own-storage.ts'
+import { unlinkShortPath } from '../../driver-kit/scratch-dir.ts'
 import { switchWalAndAwaitArchive } from './archiver-health.ts'
 import { openPresentArchive, requireContinuableArchive } from './as-of.ts'
 import type { PhysicalSourceConfig } from './config.ts'

@@ -5,7 +5,7 @@ import { errors } from '../../core/errors.ts'
 import { choosePitrBase, type PitrBase, type PitrChoice } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
 import { parseSegmentTimeline, type WalArchiveListing } from '../../core/wal-lsns.ts'
-import type { ReplayStopTarget } from '../job.ts'
+import type { ReplayStopTarget } from '../../driver-kit/job.ts'
 
 /** A physical backup as recorded in a manifest, whether its files are in pgBackRest or in the recovery point. */
 export interface PhysicalBackup {

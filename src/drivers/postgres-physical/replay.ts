@@ -4,7 +4,7 @@
  */
 import { open } from 'node:fs/promises'
 import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
-import { until } from '../../process/wait.ts'
+import { until } from '../../concurrency/wait.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { queryRow, withClient } from '../../postgres/client.ts'
 import { findRunningInstance } from '../../postgres/isolated-instance.ts'

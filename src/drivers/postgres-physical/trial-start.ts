@@ -10,7 +10,7 @@ import { ISOLATION_SETTINGS, resolvePostgresUser, scratchSocketDir, stopInstance
 import { findBinDir, readDataDirVersion } from '../../postgres/programs.ts'
 import { findProgram } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
-import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
+import { ifMissing, pathExists } from '../../filesystem/missing-files.ts'
 import type { InPlaceRecoveryTarget } from './in-place-recovery.ts'
 import { REPLAY_TIMEOUT_MS } from './replay.ts'
 

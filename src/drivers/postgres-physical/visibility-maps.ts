@@ -10,7 +10,7 @@ import type { DriverContext } from '../../core/progress.ts'
 import type { VerificationCheck } from '../../core/records.ts'
 import { type Client, queryColumn, queryRows, queryValue, withClient } from '../../postgres/client.ts'
 import { NO_EVENT_TRIGGERS } from '../../postgres/session-settings.ts'
-import { runCheck } from '../kit/checks.ts'
+import { runCheck } from '../../driver-kit/checks.ts'
 
 /**
  * Deletes all visibility maps of a stopped cluster that has no tablespaces. VACUUM builds them again.

@@ -4,9 +4,9 @@ import { QdrantClient } from '@qdrant/js-client-rest'
 import type { Dispatcher } from 'undici'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { getConnectionPool, readCaFile, startRequest, withResponse } from '../../process/http.ts'
-import { allowSilence, watchRequest } from '../../process/watchdog.ts'
-import type { Job } from '../job.ts'
+import { getConnectionPool, readCaFile, startRequest, withResponse } from '../../network/http.ts'
+import { allowSilence, watchRequest } from '../../concurrency/watchdog.ts'
+import type { Job } from '../../driver-kit/job.ts'
 import type { QdrantSourceConfig } from './config.ts'
 
 export type QdrantJob = Job<QdrantSourceConfig>

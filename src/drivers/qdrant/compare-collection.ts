@@ -1,7 +1,7 @@
 /** Compares a restored Qdrant collection with the inventory and the recorded settings of its recovery point. */
 import { messageOf } from '../../core/errors.ts'
 import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
-import type { VerifyJob } from '../job.ts'
+import type { VerifyJob } from '../../driver-kit/job.ts'
 import { getHttpStatus } from './client.ts'
 import { type CollectionCopy, listOverriddenSettings, openCopyReader, withoutLimits } from './collection-copy.ts'
 import { getCollectionInfo, getServerVersion } from './collections.ts'

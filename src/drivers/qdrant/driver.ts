@@ -1,5 +1,5 @@
 /** Driver for Qdrant, which backs up snapshots of each collection or of its shards, and a portable export of the points. */
-import type { Driver } from '../driver.ts'
+import type { Driver } from '../../driver-kit/driver.ts'
 import { backup } from './backup.ts'
 import type { QdrantSourceConfig } from './config.ts'
 import { inPlace } from './in-place.ts'

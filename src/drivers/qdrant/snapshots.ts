@@ -6,7 +6,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { parsePointId } from '../../core/ids.ts'
 import { excludedBy, VANISHED } from '../../core/omissions.ts'
-import type { BackupRequest, SnapshotHandle } from '../job.ts'
+import type { BackupRequest, SnapshotHandle } from '../../driver-kit/job.ts'
 import {
   type CollectionNote,
   createNotes,

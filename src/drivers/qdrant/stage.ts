@@ -1,10 +1,10 @@
 /** Stages a restore in place: plans each collection, restores it under another name on the live server and verifies it. */
 import { errors } from '../../core/errors.ts'
 import { createSilentContext } from '../../core/progress.ts'
-import type { StageResult } from '../driver.ts'
-import { readPart } from '../kit/manifest.ts'
-import { requireChecksPassed } from '../kit/checks.ts'
-import { requireInSafetyBackup } from '../kit/confirm-in-place.ts'
+import type { StageResult } from '../../driver-kit/driver.ts'
+import { readPart } from '../../driver-kit/manifest.ts'
+import { requireChecksPassed } from '../../driver-kit/checks.ts'
+import { requireInSafetyBackup } from '../../driver-kit/confirm-in-place.ts'
 import { planCopy } from './collection-copy.ts'
 import { openNodes, type QdrantNodes, type QdrantServer } from './client.ts'
 import {

@@ -1,7 +1,7 @@
 /** Configuration schema for Raft cluster sources: the nodes, their metrics and their WAL archive. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/source-common.ts'
-import { command, duration, name } from '../../config/schema/values.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../schema/source-common.ts'
+import { command, duration, name } from '../../schema/values.ts'
 
 const folder = z.string().regex(/^\/.*[^/]$/, 'write the full path, like /var/lib/neumann')
 const metric = (description: string, name: string) => z.string().default(name).describe(description)

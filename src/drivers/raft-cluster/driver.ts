@@ -3,8 +3,8 @@
  * paused) and point-in-time recovery. A restore writes to one node, and the other nodes replicate from it.
  */
 import type { Manifest } from '../../core/records.ts'
-import type { BackupDueResult } from '../capabilities.ts'
-import type { Driver } from '../driver.ts'
+import type { BackupDueResult } from '../../driver-kit/capabilities.ts'
+import type { Driver } from '../../driver-kit/driver.ts'
 import { getInventoryValue } from './artifacts.ts'
 import { backup } from './backup.ts'
 import { type RaftJob, waitForLeader } from './client.ts'

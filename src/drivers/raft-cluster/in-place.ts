@@ -5,8 +5,8 @@ import { errors, hasErrorCode } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { type RecoveryTargetSpec, toWalTarget } from '../../core/pitr-plan.ts'
 import { startChain } from '../../process/pipeline.ts'
-import type { InPlace } from '../driver.ts'
-import { readPart } from '../kit/manifest.ts'
+import type { InPlace } from '../../driver-kit/driver.ts'
+import { readPart } from '../../driver-kit/manifest.ts'
 import {
   diffListings,
   FILES_PART,

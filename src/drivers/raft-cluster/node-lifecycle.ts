@@ -3,7 +3,7 @@ import { dirname } from 'node:path'
 import { amendError, errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
 import { run } from '../../process/run.ts'
-import { until } from '../../process/wait.ts'
+import { until } from '../../concurrency/wait.ts'
 import { configPart, getInventoryValue, type RaftRestoreJob, unpackPart } from './artifacts.ts'
 import {
   buildOfflineCommand,

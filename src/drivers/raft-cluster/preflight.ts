@@ -1,6 +1,6 @@
 /** Read-only checks that a Raft cluster backup can succeed. */
-import type { PreflightResult } from '../job.ts'
-import { requiredCheck, warningCheck } from '../kit/checks.ts'
+import type { PreflightResult } from '../../driver-kit/job.ts'
+import { requiredCheck, warningCheck } from '../../driver-kit/checks.ts'
 import { SNAPSHOTS_DIR } from './artifacts.ts'
 import {
   existsOnNode,

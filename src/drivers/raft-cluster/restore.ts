@@ -3,7 +3,7 @@ import { join } from 'node:path'
 import { hasErrorCode } from '../../core/errors.ts'
 import { toWalTarget } from '../../core/pitr-plan.ts'
 import { run } from '../../process/run.ts'
-import type { RestoreOutput } from '../job.ts'
+import type { RestoreOutput } from '../../driver-kit/job.ts'
 import {
   configPart,
   type RaftRestoreJob,

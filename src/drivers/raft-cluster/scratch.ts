@@ -4,9 +4,9 @@
  */
 import { cp, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { allowSilence, LOCAL_IO_MS } from '../../process/watchdog.ts'
-import type { ScratchJob } from '../job.ts'
-import { ensureServer, findFreePorts } from '../kit/scratch-server.ts'
+import { allowSilence, LOCAL_IO_MS } from '../../concurrency/watchdog.ts'
+import type { ScratchJob } from '../../driver-kit/job.ts'
+import { ensureServer, findFreePorts } from '../../driver-kit/scratch-server.ts'
 import { relativeConfigDir, restoredDataDir, scratchNodeDir } from './artifacts.ts'
 import { fillPlaceholders, listNodes, type RaftNode, readMetrics, runAdminCommand, waitForLeader } from './client.ts'
 import type { RaftClusterConfig } from './config.ts'

@@ -7,9 +7,9 @@
 import { join } from 'node:path'
 import { amendError, errors, hasErrorCode } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { parseJsonObject } from '../../process/http.ts'
-import { until } from '../../process/wait.ts'
-import type { BackupRequest, SnapshotHandle } from '../job.ts'
+import { parseJsonObject } from '../../network/http.ts'
+import { until } from '../../concurrency/wait.ts'
+import type { BackupRequest, SnapshotHandle } from '../../driver-kit/job.ts'
 import { diffListings, digestFiles, listNodeFiles, SNAPSHOTS_DIR } from './artifacts.ts'
 import {
   callAdminApi,

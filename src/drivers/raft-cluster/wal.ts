@@ -7,13 +7,13 @@ import { errors, hasErrorCode, type HoldfastError, messageOf } from '../../core/
 import { compareEntryRanges, ENTRY_RANGE_PATTERN, type EntryGap, type EntrySegment, parseEntryRange } from '../../core/wal-entry-ranges.ts'
 import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
-import { parseJsonObject } from '../../process/http.ts'
-import { copyLargeFile } from '../../process/watchdog.ts'
+import { parseJsonObject } from '../../network/http.ts'
+import { copyLargeFile } from '../../concurrency/watchdog.ts'
 import { readWalWithFallback } from '../../repository/try-repositories.ts'
 import { fetchWal } from '../../repository/wal/fetch.ts'
 import { findWalRecord, parseWalName } from '../../repository/wal/layout.ts'
 import { listWalFiles } from '../../repository/wal/list.ts'
-import type { ReplayStopTarget, RestoreOutput, SourceContext } from '../job.ts'
+import type { ReplayStopTarget, RestoreOutput, SourceContext } from '../../driver-kit/job.ts'
 import { getInventoryValue, type RaftRestoreJob } from './artifacts.ts'
 import {
   buildOfflineCommand,

@@ -6,8 +6,8 @@ import {
   buildSchedulesSchema,
   buildRestoreSchema,
   buildVerifySchema,
-} from '../../config/schema/source-common.ts'
-import { secret } from '../../config/schema/values.ts'
+} from '../../schema/source-common.ts'
+import { secret } from '../../schema/values.ts'
 
 const db = z.number().int().nonnegative().default(0).describe('database number')
 

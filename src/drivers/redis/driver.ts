@@ -1,5 +1,5 @@
 /** Driver for Redis and FalkorDB, which backs up an RDB file, the ACL users and a Cypher export of each graph. */
-import type { Driver } from '../driver.ts'
+import type { Driver } from '../../driver-kit/driver.ts'
 import { backup, snapshots } from './backup.ts'
 import { checkProgramVersion } from './client.ts'
 import type { RedisSourceConfig } from './config.ts'

@@ -1,9 +1,9 @@
 /** Restore in place for Redis: restores selected graphs and ACL users, or delegates to `replace-server.ts` for the whole server. */
 import { basename } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import type { ConfirmedJob, InPlace, InPlaceCommitResult } from '../driver.ts'
-import { compareFacts } from '../kit/checks.ts'
-import { readPart } from '../kit/manifest.ts'
+import type { ConfirmedJob, InPlace, InPlaceCommitResult } from '../../driver-kit/driver.ts'
+import { compareFacts } from '../../driver-kit/checks.ts'
+import { readPart } from '../../driver-kit/manifest.ts'
 import { ACL_PART, setUsers } from './acl.ts'
 import { GRAPH_MODULE, identifyServer, inDatabase, listModules, type RedisClient, withLiveServer } from './client.ts'
 import type { RedisSourceConfig } from './config.ts'

@@ -2,7 +2,7 @@
 import { blake3 } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
-import type { DriverRestoreOptions } from '../job.ts'
+import type { DriverRestoreOptions } from '../../driver-kit/job.ts'
 import { ACL_PART } from './acl.ts'
 
 export interface SelectedGraph {

@@ -2,8 +2,8 @@
 import { access, constants } from 'node:fs/promises'
 import { freemem } from 'node:os'
 import { errors } from '../../core/errors.ts'
-import type { PreflightResult, SourcePreflightCheck } from '../job.ts'
-import { adviceCheck, requiredCheck, warningCheck } from '../kit/checks.ts'
+import type { PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
+import { adviceCheck, requiredCheck, warningCheck } from '../../driver-kit/checks.ts'
 import {
   checkProgramVersion,
   compareVersions,

@@ -5,8 +5,8 @@ import { addAbortSignal } from 'node:stream'
 import { errors, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { sandboxedReader } from '../../process/sandbox.ts'
-import { until } from '../../process/wait.ts'
-import { copyLargeFile, watchRequest } from '../../process/watchdog.ts'
+import { until } from '../../concurrency/wait.ts'
+import { copyLargeFile, watchRequest } from '../../concurrency/watchdog.ts'
 import {
   getWriteRefusal,
   parseEngine,

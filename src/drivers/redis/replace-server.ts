@@ -7,11 +7,11 @@
 import { randomBytes } from 'node:crypto'
 import { tmpdir } from 'node:os'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
-import { until } from '../../process/wait.ts'
-import type { ConfirmedJob, InPlaceCommitResult, StageResult } from '../driver.ts'
-import { requireChecksPassed } from '../kit/checks.ts'
-import { requireFreeSpace } from '../kit/free-space.ts'
-import { findFreePorts, removeServerDir, resetServerDir } from '../kit/scratch-server.ts'
+import { until } from '../../concurrency/wait.ts'
+import type { ConfirmedJob, InPlaceCommitResult, StageResult } from '../../driver-kit/driver.ts'
+import { requireChecksPassed } from '../../driver-kit/checks.ts'
+import { requireFreeSpace } from '../../filesystem/free-space.ts'
+import { findFreePorts, removeServerDir, resetServerDir } from '../../driver-kit/scratch-server.ts'
 import {
   compareVersions,
   describeRefusal,

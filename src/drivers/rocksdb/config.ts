@@ -6,10 +6,10 @@ import {
   freshnessSchema,
   buildSchedulesSchema,
   buildVerifySchema,
-} from '../../config/schema/source-common.ts'
-import { retention, getDefaultRetention } from '../../config/schema/retention.ts'
-import { command, taskHost } from '../../config/schema/values.ts'
-import type { Job } from '../job.ts'
+} from '../../schema/source-common.ts'
+import { retention, getDefaultRetention } from '../../schema/retention.ts'
+import { command, taskHost } from '../../schema/values.ts'
+import type { Job } from '../../driver-kit/job.ts'
 
 const keyCheck = z.strictObject({
   name: checkNameSchema,

@@ -1,5 +1,5 @@
 /** The RocksDB driver. It backs up the files of a checkpoint, and verifies a restored store by reading every key. */
-import type { Driver } from '../driver.ts'
+import type { Driver } from '../../driver-kit/driver.ts'
 import { backup } from './backup.ts'
 import { snapshots } from './checkpoint.ts'
 import type { RocksdbSourceConfig } from './config.ts'

@@ -5,9 +5,9 @@ import { errors } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { run } from '../../process/run.ts'
-import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
-import type { InPlace } from '../driver.ts'
-import type { RestoreJob } from '../job.ts'
+import { ifMissing, pathExists } from '../../filesystem/missing-files.ts'
+import type { InPlace } from '../../driver-kit/driver.ts'
+import type { RestoreJob } from '../../driver-kit/job.ts'
 import {
   openSwapJournal,
   requireNoMountPoint,
@@ -18,10 +18,10 @@ import {
   stageDirectory,
   swapDirectory,
   tryStartService,
-} from '../kit/directory-swap.ts'
-import { requireFreeSpace } from '../kit/free-space.ts'
-import { requireNoOwnStorage } from '../kit/own-storage.ts'
-import { copySiteFiles, describeFiles, listSiteFiles } from '../kit/site-files.ts'
+} from '../../driver-kit/directory-swap.ts'
+import { requireFreeSpace } from '../../filesystem/free-space.ts'
+import { requireNoOwnStorage } from '../../driver-kit/own-storage.ts'
+import { copySiteFiles, describeFiles, listSiteFiles } from '../../driver-kit/site-files.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 import { applyOwnership, checkOwner, downloadStore, getRecordedOwnership } from './restore.ts'
 import { findLockHolders, statIfExists } from './store-directory.ts'

@@ -5,8 +5,8 @@ import { dirname, join, relative } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { DENIED, listPids, readProc } from '../../process/procfs.ts'
-import { copyLargeFile } from '../../process/watchdog.ts'
-import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { copyLargeFile } from '../../concurrency/watchdog.ts'
+import { ifMissing } from '../../filesystem/missing-files.ts'
 
 export interface RocksdbFile {
   /** Path of the file, relative to the RocksDB directory. */

@@ -1,7 +1,7 @@
 /** The configuration of a SQLite source. */
 import { z } from 'zod'
-import { buildSchedulesSchema, buildVerifySchema, commonSourceFields } from '../../config/schema/source-common.ts'
-import { duration } from '../../config/schema/values.ts'
+import { buildSchedulesSchema, buildVerifySchema, commonSourceFields } from '../../schema/source-common.ts'
+import { duration } from '../../schema/values.ts'
 
 /** A user-defined check in `verify.checks`. */
 export const sqlCheckSchema = z.strictObject({

@@ -6,9 +6,9 @@ import { pathToFileURL } from 'node:url'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
 import { DENIED, listPids, readProc } from '../../process/procfs.ts'
-import { ifMissing } from '../../repository/stores/missing-files.ts'
-import { listMountPoints } from '../kit/directory-swap.ts'
-import { requireFreeSpace } from '../kit/free-space.ts'
+import { ifMissing } from '../../filesystem/missing-files.ts'
+import { listMountPoints } from '../../driver-kit/directory-swap.ts'
+import { requireFreeSpace } from '../../filesystem/free-space.ts'
 import { runSqlite, type SqliteJob } from './sqlite3.ts'
 
 /** Returns the status of the database file, or undefined if it is missing. Throws SOURCE_UNFIT if the worker cannot safely open it. */

@@ -4,7 +4,7 @@ import { errors, hasErrorCode } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
 import { run } from '../../process/run.ts'
 import { sandboxedReader } from '../../process/sandbox.ts'
-import type { Job } from '../job.ts'
+import type { Job } from '../../driver-kit/job.ts'
 import type { SqliteConfig } from './config.ts'
 
 /** The context of a driver call for a SQLite source, including its configuration and cancellation signal. */

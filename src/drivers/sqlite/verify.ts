@@ -2,9 +2,9 @@
 import { createHash } from 'node:crypto'
 import { messageOf } from '../../core/errors.ts'
 import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
-import { compareInventories, runCheck } from '../kit/checks.ts'
-import { digestOfFile } from '../kit/digest.ts'
-import { requireManifestPart } from '../kit/manifest.ts'
+import { compareInventories, runCheck } from '../../driver-kit/checks.ts'
+import { digestOfFile } from '../../filesystem/digest.ts'
+import { requireManifestPart } from '../../driver-kit/manifest.ts'
 import { runSqlite, SCHEMA_ERROR, type SqliteJob } from './sqlite3.ts'
 
 /** The name of the only artifact of a recovery point, and of the restored file. */

@@ -7,11 +7,11 @@ import { messageOf } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
 import { createOmissions, excludedBy } from '../../core/omissions.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
-import { mapOrdered } from '../../process/concurrency.ts'
+import { mapOrdered } from '../../concurrency/parallel.ts'
 import { run } from '../../process/run.ts'
-import { type ExecutionInfo, type NamespaceSession, paginate } from '../../temporal/source-namespace.ts'
-import type { BackupJob, BackupOutput, PreflightResult, SourcePreflightCheck } from '../job.ts'
-import { noteCheck, warningCheck } from '../kit/checks.ts'
+import { type ExecutionInfo, type NamespaceSession, paginate } from './source-namespace.ts'
+import type { BackupJob, BackupOutput, PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
+import { noteCheck, warningCheck } from '../../driver-kit/checks.ts'
 import {
   getBundleArtifacts,
   type HistoryCoverage,

@@ -6,8 +6,8 @@ import {
   buildSchedulesSchema,
   buildRestoreSchema,
   buildVerifySchema,
-} from '../../config/schema/source-common.ts'
-import { duration, secret } from '../../config/schema/values.ts'
+} from '../../schema/source-common.ts'
+import { duration, secret } from '../../schema/values.ts'
 
 const WORKFLOW_STATUS = ['Running', 'Completed', 'Failed', 'Canceled', 'Terminated', 'ContinuedAsNew', 'TimedOut'] as const
 

@@ -1,5 +1,5 @@
 /** The driver for a Temporal namespace. It recreates settings and schedules, and restores workflow histories as files to read or replay. */
-import type { Driver } from '../driver.ts'
+import type { Driver } from '../../driver-kit/driver.ts'
 import { backup, preflight } from './backup.ts'
 import type { TemporalSourceConfig } from './config.ts'
 import { inPlace } from './in-place.ts'

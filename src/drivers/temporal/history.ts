@@ -10,7 +10,7 @@ import {
   ifNotFound,
   type NamespaceSession,
   paginate,
-} from '../../temporal/source-namespace.ts'
+} from './source-namespace.ts'
 
 export interface FetchedHistory {
   info: ExecutionInfo

@@ -1,10 +1,10 @@
 /** Restores the settings, search attributes and schedules of a live namespace in place, after checking for conflicts. */
 import { errors } from '../../core/errors.ts'
-import { connectionSettings } from '../../temporal/connection.ts'
-import { type NamespaceSession, withNamespaceSession } from '../../temporal/source-namespace.ts'
-import type { ConfirmedJob, InPlace, InPlaceCommitResult, LiveTarget } from '../driver.ts'
-import { requireChecksPassed } from '../kit/checks.ts'
-import { withServerDir } from '../kit/scratch-server.ts'
+import { connectionSettings } from '../../network/temporal-connection.ts'
+import { type NamespaceSession, withNamespaceSession } from './source-namespace.ts'
+import type { ConfirmedJob, InPlace, InPlaceCommitResult, LiveTarget } from '../../driver-kit/driver.ts'
+import { requireChecksPassed } from '../../driver-kit/checks.ts'
+import { withServerDir } from '../../driver-kit/scratch-server.ts'
 import type { TemporalSourceConfig } from './config.ts'
 import {
   addMissingSearchAttributes,

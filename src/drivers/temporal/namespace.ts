@@ -1,7 +1,7 @@
 /** Reads, creates and updates the settings and search attributes of a namespace. */
 import { canonicalBytes } from '../../repository/catalog/signing.ts'
 import { errors } from '../../core/errors.ts'
-import { until } from '../../process/wait.ts'
+import { until } from '../../concurrency/wait.ts'
 import {
   createNamespaceEndpoint,
   getGrpcStatusCode,
@@ -10,8 +10,8 @@ import {
   type NamespaceSession,
   toProtoDuration,
   withNamespaceSession,
-} from '../../temporal/source-namespace.ts'
-import type { Job } from '../job.ts'
+} from './source-namespace.ts'
+import type { Job } from '../../driver-kit/job.ts'
 import type { TemporalSourceConfig } from './config.ts'
 
 export type TemporalJob = Job<TemporalSourceConfig>

@@ -6,9 +6,9 @@ import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { VerificationCheck } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
-import type { ReplayRequest, ReplayResult } from '../../temporal/replay-program.ts'
-import type { VerifyJob } from '../job.ts'
-import { equalCheck } from '../kit/checks.ts'
+import type { ReplayRequest, ReplayResult } from './replay-program.ts'
+import type { VerifyJob } from '../../driver-kit/job.ts'
+import { equalCheck } from '../../driver-kit/checks.ts'
 import { parseJsonLines, readIndexLines } from './bundles.ts'
 import type { TemporalSourceConfig } from './config.ts'
 
@@ -26,7 +26,7 @@ export async function runReplayCheck(
   job.onProgress({ phase: 'replay' })
   const request: ReplayRequest = { workflowsPath, resultsFile: join(job.dir, 'replay.ndjson'), histories }
   await writeFile(request.resultsFile, '')
-  const program = fileURLToPath(new URL('../../temporal/replay-program.ts', import.meta.url))
+  const program = fileURLToPath(new URL('./replay-program.ts', import.meta.url))
   const command = { program: process.execPath, args: [program], cwd: job.dir, stdin: JSON.stringify(request) }
   await run(command, { signal: job.signal, timeoutMs: REPLAY_TIMEOUT_MS })
   const results = parseJsonLines<ReplayResult>(await readFile(request.resultsFile, 'utf8'))

@@ -1,8 +1,8 @@
 /** Reads and recreates schedules through the raw gRPC API, because the SDK's schedule objects drop fields that they do not know. */
 import { randomUUID } from 'node:crypto'
 import type { Manifest } from '../../core/records.ts'
-import { mapConcurrently, mapOrdered } from '../../process/concurrency.ts'
-import { until } from '../../process/wait.ts'
+import { mapConcurrently, mapOrdered } from '../../concurrency/parallel.ts'
+import { until } from '../../concurrency/wait.ts'
 import { blake3Hex, canonicalBytes } from '../../repository/catalog/signing.ts'
 import {
   GRPC,
@@ -13,8 +13,8 @@ import {
   paginate,
   Schedule,
   SearchAttributes,
-} from '../../temporal/source-namespace.ts'
-import type { RestoreJob } from '../job.ts'
+} from './source-namespace.ts'
+import type { RestoreJob } from '../../driver-kit/job.ts'
 
 /** A schedule in protobufjs JSON. Only the fields that the driver reads are declared. */
 export interface ScheduleRecord {

@@ -4,9 +4,9 @@
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { blake3Hex } from '../../repository/catalog/signing.ts'
-import { type NamespaceSession, withNamespaceSession } from '../../temporal/source-namespace.ts'
-import type { ScratchJob } from '../job.ts'
-import { ensureServer, findFreePorts, serverDir } from '../kit/scratch-server.ts'
+import { type NamespaceSession, withNamespaceSession } from './source-namespace.ts'
+import type { ScratchJob } from '../../driver-kit/job.ts'
+import { ensureServer, findFreePorts, serverDir } from '../../driver-kit/scratch-server.ts'
 import type { TemporalSourceConfig } from './config.ts'
 import { readSearchAttributes } from './namespace.ts'
 

@@ -3,9 +3,9 @@ import { readFile, stat } from 'node:fs/promises'
 import { messageOf } from '../../core/errors.ts'
 import type { VerificationCheck } from '../../core/records.ts'
 import { blake3Hex } from '../../repository/catalog/signing.ts'
-import type { NamespaceSession } from '../../temporal/source-namespace.ts'
-import type { UserDefinedCheck } from '../job.ts'
-import { compareFacts, equalCheck, runCheck } from '../kit/checks.ts'
+import type { NamespaceSession } from './source-namespace.ts'
+import type { UserDefinedCheck } from '../../driver-kit/job.ts'
+import { compareFacts, equalCheck, runCheck } from '../../driver-kit/checks.ts'
 import {
   type BundleIndexLine,
   type BundleRecords,

@@ -1,5 +1,5 @@
 /** Driver that backs up and restores Raft snapshots of Vault and OpenBao. */
-import type { Driver } from '../driver.ts'
+import type { Driver } from '../../driver-kit/driver.ts'
 import { backup } from './backup.ts'
 import type { VaultSourceConfig } from './config.ts'
 import { inPlace } from './in-place.ts'

@@ -1,9 +1,9 @@
 /** Lists a Vault's mounts, auth methods and key counts, and compares them with a manifest. */
 import type { Inventory, VerificationCheck } from '../../core/records.ts'
-import { noteProgress } from '../../process/watchdog.ts'
-import type { VerifyJob } from '../job.ts'
-import { compareFacts } from '../kit/checks.ts'
-import { createUnorderedDigest } from '../kit/digest.ts'
+import { noteProgress } from '../../concurrency/watchdog.ts'
+import type { VerifyJob } from '../../driver-kit/job.ts'
+import { compareFacts } from '../../driver-kit/checks.ts'
+import { createUnorderedDigest } from '../../filesystem/digest.ts'
 import { encodePath, type VaultClient } from './client.ts'
 
 type Mounts = Record<string, { type: string; options?: Record<string, string> | null }>

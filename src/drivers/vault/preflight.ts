@@ -1,7 +1,7 @@
 /** Read-only checks that a Vault can be backed up and restored. */
-import { isUnencryptedRemoteUrl } from '../../process/http.ts'
-import type { PreflightResult, SourcePreflightCheck } from '../job.ts'
-import { noteCheck, requiredCheck } from '../kit/checks.ts'
+import { isUnencryptedRemoteUrl } from '../../network/http.ts'
+import type { PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
+import { noteCheck, requiredCheck } from '../../driver-kit/checks.ts'
 import { FORCE_SNAPSHOT_PATH, openVault, SNAPSHOT_PATH, toNamespacePrefix, type VaultClient, type VaultJob } from './client.ts'
 
 /** The size estimate for a Vault backup: roughly the size of an empty snapshot. The API does not report the real size in advance. */

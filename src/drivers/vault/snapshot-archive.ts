@@ -4,8 +4,8 @@ import { once } from 'node:events'
 import { pipeline } from 'node:stream'
 import { createGunzip } from 'node:zlib'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import { readChunks } from '../../process/watchdog.ts'
-import { readTar } from '../kit/tar-reader.ts'
+import { readChunks } from '../../concurrency/watchdog.ts'
+import { readTar } from '../../driver-kit/tar-reader.ts'
 
 /** The manifest's inventory entry for a snapshot. `meta.json` and `state.bin` hold the SHA-256 of the archive files with those names. */
 export type RaftSnapshotInfo = {

@@ -4,7 +4,7 @@
  */
 import { join } from 'node:path'
 import type { ClusterManagerFinding } from '../../contract/failover.ts'
-import { isAccessiblePath } from '../../repository/stores/missing-files.ts'
+import { isAccessiblePath } from '../../filesystem/missing-files.ts'
 import { querySite, type Site } from '../site.ts'
 
 interface ClusterManager {

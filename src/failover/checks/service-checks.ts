@@ -3,7 +3,7 @@ import type { CheckConfig } from '../../config/schema.ts'
 import { errors } from '../../core/errors.ts'
 import { secondsSince } from '../../core/format.ts'
 import { describeCheckError, describeCheckValue, runUserSql } from '../../postgres/verification-checks.ts'
-import { withResponse } from '../../process/http.ts'
+import { withResponse } from '../../network/http.ts'
 
 export interface ProbeOutcome {
   ok: boolean

@@ -16,10 +16,10 @@ import {
   Route53Client,
 } from '@aws-sdk/client-route-53'
 import type { Route53Config } from '../../config/schema.ts'
-import { resolveSecret } from '../../config/secrets.ts'
+import { resolveSecret } from '../../schema/secrets.ts'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { secondsSince } from '../../core/format.ts'
-import { becomesTrue } from '../../process/wait.ts'
+import { becomesTrue } from '../../concurrency/wait.ts'
 import { confirmOnNameServers } from './name-servers.ts'
 import {
   ADDRESS_RECORD_TYPES,

@@ -3,7 +3,7 @@ import type { CommandFenceConfig, FailoverGroupConfig } from '../../config/schem
 import { errors, messageOf } from '../../core/errors.ts'
 import { secondsSince } from '../../core/format.ts'
 import { run, type RunResult } from '../../process/run.ts'
-import { until } from '../../process/wait.ts'
+import { until } from '../../concurrency/wait.ts'
 
 export interface CommandFence {
   isolate: string[]

@@ -7,7 +7,7 @@
 import type { ReadinessCheck } from '../../contract/failover.ts'
 import { type Client, queryRows } from '../../postgres/client.ts'
 import { processExists, sendSignal } from '../../process/procfs.ts'
-import { becomesTrue } from '../../process/wait.ts'
+import { becomesTrue } from '../../concurrency/wait.ts'
 import { listSitePids, querySite, type Site, withSite } from '../site.ts'
 import { requestShutdown } from './stop-server.ts'
 

@@ -17,7 +17,7 @@ import {
   segmentStart,
   type WalSegmentSource,
   xidPrecedes,
-} from '../wal-files.ts'
+} from '../../postgres/wal-files.ts'
 
 export interface WalScanRequest extends WalSegmentSource {
   binDir: string

@@ -1,8 +1,8 @@
 /** Aborts a failover before the promotion: revokes any pending promotion of the standby and lifts the fence of the primary. */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { until } from '../../process/wait.ts'
-import { pathExists } from '../../repository/stores/missing-files.ts'
+import { until } from '../../concurrency/wait.ts'
+import { pathExists } from '../../filesystem/missing-files.ts'
 import { raiseEpoch } from '../epoch.ts'
 import { runSupervisorCommand, unblockStart } from '../fence/block-restart.ts'
 import { awaitNoProcesses, killSiteProcesses } from '../fence/stop-server.ts'

@@ -6,8 +6,8 @@ import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { parseLsn } from '../../core/wal-lsns.ts'
 import { queryValue } from '../../postgres/client.ts'
 import { run } from '../../process/run.ts'
-import { becomesTrue, until } from '../../process/wait.ts'
-import { ifMissing, pathExists } from '../../repository/stores/missing-files.ts'
+import { becomesTrue, until } from '../../concurrency/wait.ts'
+import { ifMissing, pathExists } from '../../filesystem/missing-files.ts'
 import { type ArchivePush, listUnarchivedWal, markArchived } from '../archive-status.ts'
 import { adviseOnPausedReplay } from '../checks/standby-settings.ts'
 import { readSiteControlData, type SiteControlData, withControlFileDir } from '../control-data.ts'
@@ -21,7 +21,7 @@ import {
   SEGMENT_NAME,
   segmentNameAt,
   segmentStart,
-} from '../wal-files.ts'
+} from '../../postgres/wal-files.ts'
 import { endRecoveryConflicts, readTimelineBranchPoint } from './promote.ts'
 
 export interface DrainResult {

@@ -10,7 +10,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import type { Rfc2136Config } from '../../config/schema.ts'
 import { type Client, withClient } from '../../postgres/client.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
-import { ifMissing } from '../../repository/stores/missing-files.ts'
+import { ifMissing } from '../../filesystem/missing-files.ts'
 import { querySite, type Site, siteConnectionString } from '../site.ts'
 
 /** A write whose commit `site` confirmed at the time `at`, in epoch milliseconds. */

@@ -1,7 +1,7 @@
 /** Fences an old primary on its own host, after a failover that could only attest the fence or run a fence command. */
 import type { CompletedFence, SiteProbe } from '../../contract/group-watch.ts'
-import { readJson, writeDurably } from '../../repository/stores/durable-files.ts'
-import { pathExists } from '../../repository/stores/missing-files.ts'
+import { readJson, writeDurably } from '../../filesystem/durable-files.ts'
+import { pathExists } from '../../filesystem/missing-files.ts'
 import { readSiteControlData } from '../control-data.ts'
 import { ensureEpochFolder, epochFolder, readEpoch } from '../epoch.ts'
 import { fenceSite } from '../fence/block-restart.ts'

@@ -11,7 +11,7 @@ import {
 } from '../../core/records.ts'
 import type { RotatedHeaderLookup } from '../stream/key-rotation.ts'
 import { listObjects, putOnce, type Store } from '../stores/store.ts'
-import { mapConcurrently } from '../../process/concurrency.ts'
+import { mapConcurrently } from '../../concurrency/parallel.ts'
 import {
   dataPrefix,
   holdsPrefix,

@@ -1,6 +1,6 @@
 /** Verifies one chain of the audit log in one repository. A chain reveals edits and gaps, but not the removal of its newest records. */
 import type { AuditRecord } from '../../core/records.ts'
-import { mapConcurrently } from '../../process/concurrency.ts'
+import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { readLink } from './audit-log.ts'
 import { listAuditNumbers } from './layout.ts'
 import type { CatalogReadContext } from './signed-records.ts'

@@ -9,7 +9,7 @@ import { AUDIT_SCOPE, type ExpectedRecords, SETS_SCOPE } from '../../contract/ex
 import { errors } from '../../core/errors.ts'
 import { formatShortList } from '../../core/format.ts'
 import { defineRecord } from '../../core/records.ts'
-import { mapConcurrently } from '../../process/concurrency.ts'
+import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { listObjects, type Store } from '../stores/store.ts'
 import { isHomeOfChain } from './audit-log.ts'
 import {

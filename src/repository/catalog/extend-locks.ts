@@ -1,6 +1,6 @@
 /** Keeps the objects that a new recovery point shares with earlier ones under object lock for as long as the new recovery point. */
 import { HoldfastError } from '../../core/errors.ts'
-import { mapConcurrently } from '../../process/concurrency.ts'
+import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { listObjects, type ObjectLock, type Store } from '../stores/store.ts'
 import { listOwnerIds, manifestKey, rotationsPrefix } from './layout.ts'
 

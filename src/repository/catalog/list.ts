@@ -5,7 +5,7 @@
 import type { PointSummary } from '../../core/records.ts'
 import { findShrinkHold } from '../../core/shrink.ts'
 import { compareKeys, type ObjectInfo } from '../stores/store.ts'
-import { mapConcurrently } from '../../process/concurrency.ts'
+import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { type IndexEntry, readGeneration, writeGeneration } from './index-cache.ts'
 import { parsePointKey, CATALOG_ROOT, sourcePrefix, type PointObject } from './layout.ts'
 import { type PublishedManifest, readManifest } from './manifests.ts'

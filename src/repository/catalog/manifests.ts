@@ -2,7 +2,7 @@
 import { errors, type HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
 import { listStoredObjects, type Manifest, manifestSchema, type VerificationCheck } from '../../core/records.ts'
 import type { StoreReader, Store } from '../stores/store.ts'
-import { mapConcurrently } from '../../process/concurrency.ts'
+import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { dataPrefix, listOwnerIds, manifestKey, reservationKey, type SourceObjects } from './layout.ts'
 import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 

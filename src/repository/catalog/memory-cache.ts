@@ -1,6 +1,6 @@
 /** Defines what a process remembers about a repository between operations, so that it does not read unchanged records again. */
 import type { AuditRecord, PointSummary } from '../../core/records.ts'
-import { createSemaphore, type Semaphore } from '../stream/semaphore.ts'
+import { createSemaphore, type Semaphore } from '../../concurrency/semaphore.ts'
 import type { IndexEntry, IndexGeneration } from './index-cache.ts'
 import type { SourceObjects } from './layout.ts'
 import type { CatalogContext, CatalogProblem } from './signed-records.ts'

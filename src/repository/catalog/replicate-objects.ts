@@ -5,7 +5,7 @@ import type { Progress } from '../../core/progress.ts'
 import { type BandwidthLimiter, uploadStream } from '../stream/multipart-upload.ts'
 import { downloadArtifact, requireStoredObject } from '../stream/download.ts'
 import type { ObjectInfo, StoreReader, Store } from '../stores/store.ts'
-import { mapConcurrently } from '../../process/concurrency.ts'
+import { mapConcurrently } from '../../concurrency/parallel.ts'
 
 /** Options for replicating objects. */
 export interface ReplicateObjectsOptions {

@@ -8,7 +8,7 @@ import { z } from 'zod'
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { isRestoreDepth, listStoredObjects, VERIFICATION_DEPTHS } from '../../core/records.ts'
 import { readObject, type Store, abortPendingUploads, compareKeys, listObjects, type StoreReader } from '../stores/store.ts'
-import { mapConcurrently } from '../../process/concurrency.ts'
+import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { describeShortLock, extendLocks } from './extend-locks.ts'
 import { type ReplicateObjectsOptions, type ReplicationTotals, replicateObjects } from './replicate-objects.ts'
 import {

@@ -6,7 +6,7 @@ import { findMissingSets } from './completeness.ts'
 import { SETS_PREFIX } from './layout.ts'
 import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 import { listObjects } from '../stores/store.ts'
-import { mapConcurrently } from '../../process/concurrency.ts'
+import { mapConcurrently } from '../../concurrency/parallel.ts'
 
 const SET_ID_PATTERN = /^\d{8}_\d{6}_[a-z0-9][a-z0-9_-]*$/
 

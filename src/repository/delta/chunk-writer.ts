@@ -5,7 +5,7 @@
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { Hasher as GearHasher } from 'gearhash-jit'
 import type { Artifact, StoredObject } from '../../core/records.ts'
-import { noteProgress } from '../../process/watchdog.ts'
+import { noteProgress } from '../../concurrency/watchdog.ts'
 import { type BaseRange, ChunkIndex, chooseChunkBytes, createDigest, IndexBuilder, type StreamEntries } from './chunk-index.ts'
 import { INSTRUCTION_BYTES } from './instructions.ts'
 import { type ChunkedPart, type ObjectUpload, type PendingInstruction, SegmentUploader } from './segment-uploader.ts'

@@ -3,10 +3,10 @@ import { randomUUID } from 'node:crypto'
 import { chmod, mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { RepositoryConfig } from '../../config/schema.ts'
-import { isObjectStorage } from '../../config/schema/repositories.ts'
-import { resolveSecret } from '../../config/secrets.ts'
+import { isObjectStorage } from '../../schema/repositories.ts'
+import { resolveSecret } from '../../schema/secrets.ts'
 import { errors, hasErrnoCode, ignoreErrorCodes } from '../../core/errors.ts'
-import { renameDurably, syncFolder, writeSynced } from './durable-files.ts'
+import { renameDurably, syncFolder, writeSynced } from '../../filesystem/durable-files.ts'
 import { createFolderStore, toFolderStoreError } from './folder.ts'
 import {
   encodeRepositoryId,

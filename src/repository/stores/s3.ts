@@ -12,7 +12,7 @@ import {
   PutObjectCommand,
   PutObjectRetentionCommand,
 } from '@aws-sdk/client-s3'
-import { isSilenceCode } from '../../process/circuit-breaker.ts'
+import { isSilenceCode } from '../../network/circuit-breaker.ts'
 import { REPOSITORY_ID_KEY } from './repository-id.ts'
 import { createS3StorageClasses } from './s3-storage-class.ts'
 import {

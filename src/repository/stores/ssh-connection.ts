@@ -10,8 +10,8 @@ import { startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
 import { type Daemon, run, startDaemon } from '../../process/run.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { until } from '../../process/wait.ts'
-import { withoutWatchdog } from '../../process/watchdog.ts'
+import { until } from '../../concurrency/wait.ts'
+import { withoutWatchdog } from '../../concurrency/watchdog.ts'
 import { EXIT_CODES, OUTPUT_MARKER } from './ssh-scripts.ts'
 
 export type SshConnection = ReturnType<typeof createSshConnection>

@@ -11,7 +11,7 @@ import { ChunkWriter, type Deltas } from '../delta/chunk-writer.ts'
 import type { ChunkedPart } from '../delta/segment-uploader.ts'
 import { type ImmutableFile, storeImmutableFile } from '../delta/whole-file.ts'
 import type { Store } from '../stores/store.ts'
-import { progressWatchdog } from '../../process/watchdog.ts'
+import { progressWatchdog } from '../../concurrency/watchdog.ts'
 import { type BandwidthLimiter, uploadStream } from './multipart-upload.ts'
 import { run } from '../../process/run.ts'
 

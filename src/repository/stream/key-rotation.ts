@@ -18,7 +18,7 @@ import {
 } from 'node:crypto'
 import { Readable } from 'node:stream'
 import { bech32 } from '@scure/base'
-import { readKeyFile } from '../../config/keys.ts'
+import { readKeyFile } from '../key-files.ts'
 import { abbreviateRecipient } from '../../core/format.ts'
 import { errors, isIntegrityError } from '../../core/errors.ts'
 import type { StoreReader } from '../stores/store.ts'

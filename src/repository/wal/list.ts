@@ -1,5 +1,5 @@
 /** Lists the contents of a WAL archive: its timelines, gaps and damaged records. */
-import { mapConcurrently } from '../../process/concurrency.ts'
+import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, parseSegmentTimeline } from '../../core/wal-lsns.ts'
 import { archivePrefix, findWalRecord, parseWalKey, parseWalName, type ReadableWalArchive, walRecordKey } from './layout.ts'
 import { detectSeries, type SegmentSeries, findWalGaps, type WalGap } from './gaps.ts'

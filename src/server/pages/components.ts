@@ -3,7 +3,7 @@ import { html } from 'ghtml'
 import { formatLocalTime } from '../../core/format.ts'
 import type { Health } from '../../status/health.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
-import { sourcePagePath } from '../urls.ts'
+import { sourcePagePath } from '../../contract/urls.ts'
 
 export const HEALTH_LABELS: Record<Health, string> = {
   failing: 'Failing',

@@ -2,7 +2,7 @@
 import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { z } from 'zod'
-import type { DoctorCheck } from '../../cli/doctor/report.ts'
+import type { DoctorCheck } from '../../doctor/report.ts'
 import type { Config } from '../../config/schema.ts'
 import { redact } from '../../observability/redaction.ts'
 import type { WebContext } from '../api.ts'
@@ -18,7 +18,7 @@ export function addDiagnosticsPage(server: FastifyInstance, { config, services }
   const options = { config: { role: 'operator', rateLimit: { max: 10 } } } as const
   server.get('/diagnostics', async ({ person }, reply) => sendHtml(reply, diagnosticsPage({ channels }, person)))
   server.post('/diagnostics/doctor', options, async ({ person }, reply) => {
-    const { runChecks } = await import('../../cli/doctor/doctor.ts')
+    const { runChecks } = await import('../../doctor/doctor.ts')
     return sendHtml(reply, diagnosticsPage({ channels, checks: await runChecks(services, config) }, person))
   })
   server.post('/diagnostics/test-message', options, async ({ body, person }, reply) => {

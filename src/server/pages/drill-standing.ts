@@ -2,7 +2,7 @@
 import { html } from 'ghtml'
 import { type DrillScope, formatDrillName } from '../../contract/drills.ts'
 import { describeDrillState, type DrillState, type DrillStatus } from '../../status/drills.ts'
-import { reportPagePath } from '../urls.ts'
+import { reportPagePath } from '../../contract/urls.ts'
 import { actionBar, badge, panel, renderTable, type Tone } from './components.ts'
 import { type FormContext, formDialog, inputField, startForm } from './forms.ts'
 

@@ -9,7 +9,7 @@ import { type GroupOverview, hasObservedProblem, isGroupReady, getCurrentSites }
 import type { Health, Overview } from '../../status/health.ts'
 import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
-import { runPagePath } from '../urls.ts'
+import { runPagePath } from '../../contract/urls.ts'
 import { type FormContext, radioGroup, inputField, startForm, checkbox } from './forms.ts'
 import { badge, card, emptyState, figureList, getHealthTone, notice, pageHeading, panel } from './components.ts'
 import { renderPage, sendHtml } from './layout.ts'

@@ -2,7 +2,7 @@
 import { html } from 'ghtml'
 import { hasRole, roleToStart, roleToUpdate, type UpdateName, type Principal } from '../roles.ts'
 import type { WorkflowType } from '../../contract/inputs.ts'
-import { toKebabCase, runPagePath } from '../urls.ts'
+import { toKebabCase, runPagePath } from '../../contract/urls.ts'
 import type { ButtonStyle } from './components.ts'
 
 export interface FormContext {

@@ -4,8 +4,8 @@ import { formatBytes, formatDuration, formatList, formatTimeSpan, plural } from 
 import type { HealthReason, SourceOverview } from '../../status/health.ts'
 import { missesRpo, missesRto } from '../../status/recovery-objectives.ts'
 import { EXPORT_KIT_COMMAND } from '../../status/recovery-kit.ts'
-import { describeMissingSandboxes, type QueueStatus } from '../../status/task-queues.ts'
-import { runPagePath } from '../urls.ts'
+import { describeMissingSandboxes, type QueueStatus } from '../../temporal/task-queues.ts'
+import { runPagePath } from '../../contract/urls.ts'
 import { actionBar, commandSnippet, linkButton, notice, renderTime } from './components.ts'
 import { type FormContext, startForm } from './forms.ts'
 

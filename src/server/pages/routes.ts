@@ -22,7 +22,7 @@ import { addRestorePage, applyRestoreScope } from './restore.ts'
 import { addRunPage } from './run.ts'
 import { addRunsPage } from './runs.ts'
 import { addSourcePage } from './source.ts'
-import { toKebabCase, runPagePath } from '../urls.ts'
+import { toKebabCase, runPagePath } from '../../contract/urls.ts'
 
 /** Registers the routes that render pages. */
 export function addPageRoutes(server: FastifyInstance, context: WebContext): void {

@@ -6,7 +6,7 @@ import { type RunView, UPDATES } from '../../contract/updates-and-signals.ts'
 import type { RunDescription } from '../../temporal/runs/describe.ts'
 import { listDecisionFacts } from '../../temporal/runs/format-decision.ts'
 import { hasRole, roleToStart, type UpdateName } from '../roles.ts'
-import { runPagePath } from '../urls.ts'
+import { runPagePath } from '../../contract/urls.ts'
 import { badge, bulletList, figureList, notice, panel, paragraphs, renderTable } from './components.ts'
 import { type FormContext, inputField, type UpdateButton, updateForm } from './forms.ts'
 

@@ -12,7 +12,7 @@ import { describeRunNow, type RunDescription } from '../../temporal/runs/describ
 import { formatWorkflowResult, listTablesToCopyBack, runName } from '../../temporal/runs/format.ts'
 import type { WebContext } from '../api.ts'
 import { hasRole } from '../roles.ts'
-import { reportPagePath, runApiPath, runPagePath, temporalUiUrl } from '../urls.ts'
+import { reportPagePath, runApiPath, runPagePath, temporalUiUrl } from '../../contract/urls.ts'
 import {
   badge,
   bulletList,

@@ -1,6 +1,6 @@
 /** Renders the sign-in pages. */
 import { html } from 'ghtml'
-import type { OidcConfig } from '../../config/schema/access.ts'
+import type { OidcConfig } from '../../schema/access.ts'
 import { commandSnippet, linkButton, notice } from './components.ts'
 import { inputField } from './forms.ts'
 import { renderPage } from './layout.ts'

@@ -15,7 +15,7 @@ import { listRecoveryPoints, type LocatedPoint, readOmissions } from '../../stat
 import { findSourcesWithoutRemoteCopy, formatRepositoryLocation } from '../../status/storage-locations.ts'
 import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
-import { sourcePagePath } from '../urls.ts'
+import { sourcePagePath } from '../../contract/urls.ts'
 import { dayCalendar, toLocalDay } from './calendar.ts'
 import { commandSnippet, emptyState, figureList, getHealthTone, healthBadge, linkButton, notice, pageHeading, panel } from './components.ts'
 import { drillDialog } from './drill-standing.ts'

@@ -9,7 +9,7 @@ import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { WorkflowHandle } from '@temporalio/client'
 import { type Daemon, startDaemon } from '../../../src/process/run.ts'
-import { until } from '../../../src/process/wait.ts'
+import { until } from '../../../src/concurrency/wait.ts'
 import { settle } from './interceptor.ts'
 import { CRASH_ENV, type CrashPlan, type CrashTime, encodePlan, markerFiles } from './plan.ts'
 

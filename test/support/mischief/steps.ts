@@ -8,7 +8,7 @@ import fc from 'fast-check'
 import { findProgram } from '../../../scripts/toolbox/find.ts'
 import { withClient } from '../../../src/postgres/client.ts'
 import { run } from '../../../src/process/run.ts'
-import { until } from '../../../src/process/wait.ts'
+import { until } from '../../../src/concurrency/wait.ts'
 import { SOURCES, type SourceName } from './installation.ts'
 import type { Oracle } from './oracle.ts'
 

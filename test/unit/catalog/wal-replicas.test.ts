@@ -15,7 +15,7 @@ import { inActivity } from '../../support/activity.ts'
 import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'
 import { addPoint, catalogOn } from '../../support/catalog.ts'
 import { type PagesLog, pagesServices } from '../../support/pages.ts'
-import { openWalArchive } from '../../../src/repository/select-readable-replica.ts'
+import { openWalArchive } from '../../../src/storage/select-readable-replica.ts'
 import { formatPointId } from '../../../src/core/ids.ts'
 
 const OLD = formatPointId(new Date(Date.now() - 7_200_000), 'full')

@@ -7,7 +7,7 @@ import { loadConfig } from '../../../src/config/load.ts'
 import { createFileSelection, walkTree } from '../../../src/drivers/files/selection.ts'
 import { run } from '../../../src/process/run.ts'
 import { createInstallation, nameSources, planInitPaths } from '../../../src/cli/init/create-installation.ts'
-import { resolveSecret } from '../../../src/config/secrets.ts'
+import { resolveSecret } from '../../../src/schema/secrets.ts'
 import { parseConnection } from '../../../src/postgres/conninfo.ts'
 import { holdfast } from './support.ts'
 

@@ -6,7 +6,7 @@ import { afterEach, beforeEach, expect, it, vi } from 'vitest'
 import { parseNewLocation, storeCredentials } from '../../../src/cli/init/new-location.ts'
 import { previewRepositoryChanges } from '../../../src/config/edit-repository.ts'
 import { loadConfig } from '../../../src/config/load.ts'
-import { resolveSecret } from '../../../src/config/secrets.ts'
+import { resolveSecret } from '../../../src/schema/secrets.ts'
 import { holdfast } from './support.ts'
 
 let dir: string

@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { parse, stringify } from 'yaml'
 import { loadConfig } from '../../../src/config/load.ts'
-import { openSigner } from '../../../src/config/keys.ts'
+import { openSigner } from '../../../src/repository/key-files.ts'
 import { run } from '../../../src/process/run.ts'
 import { holdfast } from './support.ts'
 

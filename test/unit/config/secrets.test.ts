@@ -2,7 +2,7 @@ import { chmodSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { isLiteralSecret, resolveSecret } from '../../../src/config/secrets.ts'
+import { isLiteralSecret, resolveSecret } from '../../../src/schema/secrets.ts'
 import { redact } from '../../../src/observability/redaction.ts'
 
 const env = (name: string): string => `$\{env:${name}}`

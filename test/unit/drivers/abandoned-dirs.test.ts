@@ -2,8 +2,8 @@ import { chown, mkdir, mkdtemp, readdir, rm, stat, utimes, writeFile } from 'nod
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, expect, it, vi } from 'vitest'
-import { createMarkedDir, keepDirAlive, removeAbandonedDirs, removeMarkedDir } from '../../../src/drivers/kit/scratch-dir.ts'
-import { until } from '../../../src/process/wait.ts'
+import { createMarkedDir, keepDirAlive, removeAbandonedDirs, removeMarkedDir } from '../../../src/driver-kit/scratch-dir.ts'
+import { until } from '../../../src/concurrency/wait.ts'
 
 let root: string
 beforeEach(async () => {

@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { inferBackupTime } from '../../../src/drivers/kit/import-files.ts'
+import { inferBackupTime } from '../../../src/driver-kit/import-files.ts'
 
 const modified = new Date('2025-10-20T09:30:00Z')
 const now = new Date('2025-10-21T00:00:00Z')

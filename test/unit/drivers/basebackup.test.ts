@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { describe, expect, it, onTestFinished } from 'vitest'
 import type { Manifest } from '../../../src/core/records.ts'
-import { readTar } from '../../../src/drivers/kit/tar-reader.ts'
+import { readTar } from '../../../src/driver-kit/tar-reader.ts'
 import { planWalPruning } from '../../../src/drivers/postgres-physical/basebackup/wal-archive.ts'
 
 const BLOCK = 512

@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { createUnorderedDigest } from '../../../src/drivers/kit/digest.ts'
+import { createUnorderedDigest } from '../../../src/filesystem/digest.ts'
 import { canonicalJson, isNear, isSamePayload, normalizePoint, parseJson } from '../../../src/drivers/qdrant/sample-points.ts'
 import { openReader } from '../../../src/drivers/qdrant/read-points.ts'
 import { selectCollections } from '../../../src/drivers/qdrant/collections.ts'

@@ -3,7 +3,7 @@ import { mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { beforeEach, expect, it } from 'vitest'
-import { ensureServer, type ScratchServer, serverDir, withServerDir } from '../../../src/drivers/kit/scratch-server.ts'
+import { ensureServer, type ScratchServer, serverDir, withServerDir } from '../../../src/driver-kit/scratch-server.ts'
 import { listMarkedPids } from '../../../src/process/find-processes.ts'
 
 let dir: string

@@ -4,8 +4,8 @@ import { join } from 'node:path'
 import { Writer } from 'protobufjs'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { inspectHistory, getRunStatus } from '../../../src/drivers/temporal/history.ts'
-import { mapOrdered } from '../../../src/process/concurrency.ts'
-import { EventType, History } from '../../../src/temporal/source-namespace.ts'
+import { mapOrdered } from '../../../src/concurrency/parallel.ts'
+import { EventType, History } from '../../../src/drivers/temporal/source-namespace.ts'
 import { readBundle } from '../../../src/drivers/temporal/bundles.ts'
 
 async function* from<T>(items: T[], onEnd = () => {}): AsyncGenerator<T> {

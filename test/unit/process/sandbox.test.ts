@@ -4,14 +4,14 @@ import { type AddressInfo, createServer } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it, onTestFinished, vi } from 'vitest'
-import { createMarkedDir, removeMarkedDir } from '../../../src/drivers/kit/scratch-dir.ts'
-import { findFreePorts } from '../../../src/drivers/kit/scratch-server.ts'
+import { createMarkedDir, removeMarkedDir } from '../../../src/driver-kit/scratch-dir.ts'
+import { findFreePorts } from '../../../src/driver-kit/scratch-server.ts'
 import type { Command } from '../../../src/process/command.ts'
 import { processesIn } from '../../../src/process/find-processes.ts'
 import { run, startDaemon } from '../../../src/process/run.ts'
 import { SCRATCH_USER } from '../../../src/process/launch.ts'
 import { findSandboxProblem, type Sandbox, sandboxed, sandboxedReader } from '../../../src/process/sandbox.ts'
-import { until } from '../../../src/process/wait.ts'
+import { until } from '../../../src/concurrency/wait.ts'
 
 let root: string
 let dir: string

@@ -8,7 +8,7 @@ import { withLock } from '../../../src/process/lock.mjs'
 import { runMarkerEnv, stopLeftovers } from '../../../scripts/testing/leftovers.ts'
 import { formatSlowestFiles } from '../../../scripts/testing/slowest.ts'
 import { summarizeRun } from '../../../scripts/testing/summary.ts'
-import { until } from '../../../src/process/wait.ts'
+import { until } from '../../../src/concurrency/wait.ts'
 
 let folder: string
 beforeEach(() => {

@@ -5,7 +5,7 @@ import { ORDERS_CONFIG, openSamplePage, type SamplePage } from '../../../scripts
 import { WORKFLOWS } from '../../../src/contract/inputs.ts'
 import { PROBLEM_TITLES } from '../../../src/server/errors.ts'
 import { createToken } from '../../../src/server/tokens.ts'
-import { toKebabCase } from '../../../src/server/urls.ts'
+import { toKebabCase } from '../../../src/contract/urls.ts'
 import { type ApiWatch, watchApi } from '../../support/api-contract.ts'
 
 interface Operation {

@@ -12,7 +12,7 @@ import { run } from '../../../src/process/run.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
 import { readObject, type Store } from '../../../src/repository/stores/store.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
-import { until } from '../../../src/process/wait.ts'
+import { until } from '../../../src/concurrency/wait.ts'
 
 const PREFIX = 'holdfast/v1/orders/20251018_214530_manual/data/'
 const part = (stages: Command[], name = 'database') => ({ part: name, role: 'database', required: true, stages })

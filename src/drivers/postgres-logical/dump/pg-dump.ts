@@ -11,7 +11,7 @@ import { programEnvironment, psqlSession } from '../../../postgres/session-setti
 import type { Command } from '../../../process/command.ts'
 import { startChain } from '../../../process/pipeline.ts'
 import { withProgramOutput } from '../../../process/read-output.ts'
-import type { BackupJob, Job } from '../../job.ts'
+import type { BackupJob, Job } from '../../../driver-kit/job.ts'
 import { getSplitSizes, type LogicalSourceConfig } from '../config.ts'
 import type { DatabaseInfo } from '../database-info.ts'
 import { type ArchiveReader, type DumpStats, openArchive } from './measure-archive.ts'

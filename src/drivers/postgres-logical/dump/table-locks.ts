@@ -12,7 +12,7 @@ import {
   toObjectKey,
 } from '../../../postgres/dependencies.ts'
 import { CATALOG_SETTINGS } from '../../../postgres/session-settings.ts'
-import { asPolling } from '../../../process/watchdog.ts'
+import { asPolling } from '../../../concurrency/watchdog.ts'
 import { readColumns } from '../columns.ts'
 import type { RunningDump } from './pg-dump.ts'
 

@@ -8,7 +8,7 @@ import type { Inventory, Manifest } from '../../../core/records.ts'
 import { type Client, queryColumn, queryRow, queryRows, queryValue, withClient } from '../../../postgres/client.ts'
 import { withTablesOnly } from '../../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
-import type { Job } from '../../job.ts'
+import type { Job } from '../../../driver-kit/job.ts'
 import type { EventsConfig, EventStoreConfig } from '../config.ts'
 import { columnAsText, quoteQualifiedName } from './sql.ts'
 

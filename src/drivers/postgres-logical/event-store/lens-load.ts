@@ -9,7 +9,7 @@ import { digestSettingsSql, digestWithCopy } from '../../../postgres/content-dig
 import { RowDigest } from '../../../postgres/row-digest.ts'
 import { quoteLiteral } from '../../../postgres/sql.ts'
 import { IS_SAFE_TO_QUERY_SQL, isSafeToWriteSql } from '../../../postgres/user-code.ts'
-import type { DriverRestoreOptions, RestoreJob } from '../../job.ts'
+import type { DriverRestoreOptions, RestoreJob } from '../../../driver-kit/job.ts'
 import type { EventStoreConfig } from '../config.ts'
 import { findMissingLabels, type GraphLabel } from './age-graphs.ts'
 import {

@@ -3,7 +3,7 @@ import { errors, messageOf } from '../../../core/errors.ts'
 import type { Manifest } from '../../../core/records.ts'
 import { type Client, withClient } from '../../../postgres/client.ts'
 import { withUserSearchPath } from '../../../postgres/session-settings.ts'
-import type { ReplayStopTarget, RestoreJob, RestoreOutput } from '../../job.ts'
+import type { ReplayStopTarget, RestoreJob, RestoreOutput } from '../../../driver-kit/job.ts'
 import type { EventsConfig, EventStoreConfig } from '../config.ts'
 import { restoreDatabase } from '../restore.ts'
 import {

@@ -14,7 +14,7 @@ import {
   type TocEntry,
 } from '../../../postgres/dump-toc.ts'
 import { unquoteIdentifier } from '../../../postgres/sql.ts'
-import type { RestoreJob } from '../../job.ts'
+import type { RestoreJob } from '../../../driver-kit/job.ts'
 import { findSplitArchive, readTocEntries } from '../dump/split-archive.ts'
 import { loadLargeTables } from './large-tables.ts'
 import { loadEnvironment, type LoadJob, type LocalArchive, sandboxLoader, withLoadSession } from './load-job.ts'

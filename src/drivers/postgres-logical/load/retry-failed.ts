@@ -10,7 +10,7 @@ import { describeEntry, hasInserts, loadTargetName, qualifiedEntryName, type Toc
 import { replaceRoles } from '../../../postgres/role-mapping.ts'
 import { withUserSearchPath } from '../../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
-import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../../../table-restore/run-as-owner.ts'
+import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../../../postgres/run-as-owner.ts'
 import { isInertDefinition, MAY_LOGIN_EXECUTE_SQL } from './admin-statements.ts'
 import { withRequiredMemory } from './index-memory.ts'
 import { type LoadJob, type LoadTarget, withLoadSession } from './load-job.ts'

@@ -4,7 +4,7 @@
  */
 import { isLoadedDirectly, isolateEntries, type TocEntry } from '../../../postgres/dump-toc.ts'
 import type { RowDigest } from '../../../postgres/row-digest.ts'
-import { createSemaphore } from '../../../repository/stream/semaphore.ts'
+import { createSemaphore } from '../../../concurrency/semaphore.ts'
 import type { ArchiveReader } from '../dump/measure-archive.ts'
 import type { ArchiveRecorder } from '../dump/store-archive.ts'
 import { matchIndex, type PagedTable, type PageSession } from './conditions.ts'

@@ -6,7 +6,7 @@
  */
 import { readSync, renameSync, writeFileSync, writeSync } from 'node:fs'
 import { errors, messageOf } from '../../../core/errors.ts'
-import { readTar } from '../../kit/tar-reader.ts'
+import { readTar } from '../../../driver-kit/tar-reader.ts'
 
 const CHUNK_BYTES = 256 * 1024
 

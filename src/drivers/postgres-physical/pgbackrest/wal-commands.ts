@@ -1,5 +1,5 @@
 /** Builds and checks the `archive_command` and `restore_command` of a cluster with several pgBackRest repositories. */
-import { noteCheck } from '../../kit/checks.ts'
+import { noteCheck } from '../../../driver-kit/checks.ts'
 import type { PgbackrestConfig } from '../config.ts'
 import type { ArchiverDescription } from '../engine.ts'
 import { quoteCommandWord } from '../recovery-settings.ts'

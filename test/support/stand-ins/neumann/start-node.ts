@@ -2,7 +2,7 @@
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { type Daemon, startDaemon } from '../../../../src/process/run.ts'
-import { until } from '../../../../src/process/wait.ts'
+import { until } from '../../../../src/concurrency/wait.ts'
 import type { Fault } from './faults.ts'
 
 export interface NeumannNode {

@@ -8,7 +8,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { freePort } from '../../../../scripts/toolbox/ports.ts'
 import { type RunResult, run } from '../../../../src/process/run.ts'
-import { until } from '../../../../src/process/wait.ts'
+import { until } from '../../../../src/concurrency/wait.ts'
 import { type Config, type Member, configFile, printConfig, readConfig } from './config.ts'
 import { type NeumannNode, createNode } from './start-node.ts'
 

@@ -1,0 +1,331 @@
+/** Checks the sources and their PostgreSQL servers. */
+import { join } from 'node:path'
+import { TLSSocket } from 'node:tls'
+import { listArchiveOwners, listPgbackrestRepositories, type PgbackrestRepository } from '../config/lookup.ts'
+import {
+  type Config,
+  type FailoverGroupConfig,
+  isCluster,
+  isPostgres,
+  type PostgresSourceConfig,
+  usesPgbackrest,
+} from '../config/schema.ts'
+import { applyRestoreLogin } from '../config/restore-credentials.ts'
+import { resolveSecret } from '../schema/secrets.ts'
+import { createSilentContext } from '../core/progress.ts'
+import { formatRestoreLoginHint, RESTORE_ROLE } from '../core/shell.ts'
+import type { HealthCheckResult } from '../driver-kit/job.ts'
+import { type Client, type ConnectionParams, formatConnection, parseConnection, queryRow, withClient } from '../postgres/client.ts'
+import { resolveParameters } from '../postgres/connection-parameters.ts'
+import { detectProvider } from '../postgres/providers.ts'
+import { run } from '../process/run.ts'
+import { parseMajorVersion, findBinDir, readProgramVersion } from '../postgres/programs.ts'
+import { checkSlotWalLimit } from '../failover/lag-and-slots.ts'
+import { checkServerHealth } from '../failover/checks/archiver-and-slots.ts'
+import { findClusterManager } from '../failover/checks/cluster-managers.ts'
+import { findSiteArchive } from '../failover/checks/wal-commands.ts'
+import { siteConnectionString, resolveSiteBinDir, type Site } from '../failover/site.ts'
+import type { PgbackrestConfig } from '../drivers/postgres-physical/config.ts'
+import { readStanzaSettings } from '../drivers/postgres-physical/pgbackrest/config-file.ts'
+import { checkSiteLoss } from '../status/site-loss.ts'
+import { createConnection } from '../network/temporal-connection.ts'
+import type { OpenedServices } from '../cli/context.ts'
+import { isPostgresDatabaseEmpty } from './find-server-and-databases.ts'
+import type { DoctorRecorder } from './report.ts'
+import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from './grants.ts'
+import { checkPostgresTls } from './tls.ts'
+
+const PREFLIGHT_MS = 120_000
+
+/** Runs the preflight checks of each source, which detect problems that would fail or degrade its next backup. */
+export async function checkSources(config: Config, recorder: DoctorRecorder, services: OpenedServices): Promise<void> {
+  checkArchiveOwners(config, recorder)
+  await checkSites(config, recorder, services)
+  for (const [name, source] of Object.entries(config.sources)) {
+    const repositories: Partial<PgbackrestRepository>[] = usesPgbackrest(source) ? listPgbackrestRepositories(source) : [{}]
+    // The checks of the server are the same for every repository, and are reported once.
+    const reported = new Set<string>()
+    for (const { repository = source.repository, pgbackrestConfig } of repositories) {
+      const object = repository === source.repository ? name : `${name} in ${repository}`
+      if (pgbackrestConfig && usesPgbackrest(source) && !(await hasStanza({ ...source, pgbackrestConfig }))) {
+        const detail = `${pgbackrestConfig} is not on this machine or lacks the stanza ${source.stanza}, so the host was not checked`
+        recorder.fail(object, 'preflight', detail, `also run holdfast doctor on the host ${source.host}`)
+        continue
+      }
+      await recorder.guard(object, 'preflight', async () => {
+        const driver = await services.driver(name, undefined, undefined, repository)
+        const { versions, checks } = await driver.preflight(createSilentContext(AbortSignal.timeout(PREFLIGHT_MS)))
+        const versionTexts = Object.entries(versions).map(([component, version]) => `${component} ${version}`)
+        if (reported.size === 0) recorder.pass(object, 'versions', versionTexts.join(', '))
+        for (const check of checks.filter((check) => check.name === 'stanza' || !reported.has(`${check.name} ${check.ok}`))) {
+          reported.add(`${check.name} ${check.ok}`)
+          recorder.record(object, check.name, { ...check, next: check.next ?? `correct ${check.name} of the source` })
+        }
+      })
+    }
+  }
+}
+
+/**
+ * Reports WAL archives that have a retention period (`keep`) but belong to no source, and are therefore never pruned. Configuration
+ * validation allows such archives, because a host that only archives WAL needs no sources.
+ */
+function checkArchiveOwners(config: Config, recorder: DoctorRecorder): void {
+  for (const [name, { keep }] of Object.entries(config.archives)) {
+    if (keep === undefined) continue
+    const owners = listArchiveOwners(config, name)
+    const object = `archives.${name}`
+    const next = 'name this archive in wal.archive of its source; after a restore of that source, list it in wal.previousArchives'
+    if (owners.length > 0) recorder.pass(object, 'keep', `segments older than ${keep} are deleted with the backups of ${owners.join(', ')}`)
+    else recorder.fail(object, 'keep', 'no source uses this archive, so it is never pruned', next)
+  }
+}
+
+/** Returns false for a missing file, and for an unrelated one such as Debian's default pgbackrest.conf. */
+const hasStanza = ({ pgbackrestConfig, stanza }: PgbackrestConfig): Promise<boolean> =>
+  readStanzaSettings(pgbackrestConfig, stanza).then(
+    (settings) => 'pg1-path' in settings,
+    () => false,
+  )
+
+/** Checks that each source could be restored after the loss of any one site. */
+async function checkSites(config: Config, recorder: DoctorRecorder, services: OpenedServices): Promise<void> {
+  const connection = createConnection(config.temporal)
+  const options = { config, services, client: connection.connected }
+  const next = 'set the site of each repository, and replicate the source to a repository in another site: see docs/two-regions.md'
+  for (const check of await checkSiteLoss(options, Object.keys(config.sources)).finally(() => connection.close()))
+    recorder.record('sites', check.name, { ...check, next })
+}
+
+const findFailoverGroup = ({ failoverGroups }: Config, name: string, source: PostgresSourceConfig): FailoverGroupConfig | undefined =>
+  Object.entries(failoverGroups).find(([groupName, group]) => groupName === source.group || group.source === name)?.[1]
+
+interface SourceCoverage {
+  source: string
+  params: ConnectionParams
+  /** The PostgreSQL system identifier, which is the same for every address of a server and for its standbys. */
+  server: string
+  databases: string[]
+  covered: string[]
+}
+
+/** Leaves out the old databases that restores in place keep, because they need no source. */
+const DATABASES_QUERY = `select system_identifier::text as server, current_database()::text as own,
+  array(select datname::text from pg_database where datallowconn and not datistemplate and datconnlimit <> -2
+    and datname !~ '_pre_restore_[0-9_]+$|_restore_[0-9]{8}_[0-9]{6}_|^holdfast_drill_' order by 1) as databases
+  from pg_control_system()`
+
+/**
+ * Reports databases that no source backs up. A user who creates a database on a server with backups may wrongly assume that it is covered.
+ */
+async function checkDatabaseCoverage(config: Config, recorder: DoctorRecorder): Promise<void> {
+  const coverages: SourceCoverage[] = []
+  for (const [name, source] of Object.entries(config.sources)) {
+    // The connection check has already reported an unreachable server.
+    const isUnreachable = recorder.all.some(({ object, name: check, ok }) => object === name && check === 'connection' && !ok)
+    if (!isPostgres(source) || isUnreachable) continue
+    // A failover group has no fixed server, and its physical source covers all databases.
+    if (findFailoverGroup(config, name, source)) continue
+    await recorder.guard(name, 'other databases', async () => {
+      const connection = await resolveSecret(source.connection)
+      const { server, own, databases } = await queryRow<{ server: string; own: string; databases: string[] }>(connection, DATABASES_QUERY)
+      const reserved = (await detectProvider(connection))?.databases ?? []
+      const covered = isCluster(source) ? databases : [own, ...reserved, ...(source.ignoreDatabases ?? [])]
+      coverages.push({ source: name, params: parseConnection(connection), server, databases, covered })
+    })
+  }
+  for (const sameServer of Map.groupBy(coverages, ({ server }) => server).values()) {
+    const [{ source, params, databases }] = sameServer as [SourceCoverage]
+    let uncovered = databases.filter((name) => !sameServer.some(({ covered }) => covered.includes(name)))
+    if (uncovered.includes('postgres') && (await isPostgresDatabaseEmpty(params)))
+      uncovered = uncovered.filter((name) => name !== 'postgres')
+    const next = `add a source for each, or add to ${source}: ignoreDatabases: ${JSON.stringify(uncovered)}`
+    if (uncovered.length === 0) recorder.pass(source, 'other databases', 'each database of its server has a source, or is ignored')
+    else recorder.fail(source, 'other databases', `no source backs up ${uncovered.join(', ')}`, next)
+  }
+}
+
+interface ServerTarget {
+  /** The name of a source, or of a site in a failover group. */
+  object: string
+  connection: string
+  /** The configured directory of the PostgreSQL programs, if any. */
+  binDir: string | undefined
+  /**
+   * If true, the client programs must have the server's major version, because they work on its data files. Otherwise they may be newer,
+   * and may connect through a pooler.
+   */
+  sameVersion: boolean
+  /** Checks the server's WAL archiving and replication slots, and that no other cluster manager controls it. */
+  state?(): Promise<HealthCheckResult[]>
+  /** Checks the privileges of the database roles that Holdfast uses. Not called for a standby server. */
+  roles(client: Client, recorder: DoctorRecorder): Promise<void>
+}
+
+/** The largest accepted offset between a server's clock and the local clock. A larger offset would shift point-in-time recovery targets. */
+const MAX_CLOCK_OFFSET_MS = 1_000
+
+/** Connects to the PostgreSQL server of each source and site, and checks its TLS, clock, version and privileges. */
+export async function checkServers(config: Config, recorder: DoctorRecorder): Promise<void> {
+  for (const [name, source] of Object.entries(config.sources)) {
+    if (!isPostgres(source)) continue
+    await recorder.guard(name, 'connection', async () => {
+      for (const server of await listSourceServers(config, name, source)) await checkServer(server, recorder)
+      // A whole cluster is restored without a superuser, and the sites of a failover group have their own addresses.
+      if (!findFailoverGroup(config, name, source) && (source.restore || !isCluster(source)))
+        await recorder.guard(name, 'restore login', () => checkRestoreLogin(config, name, source, recorder))
+    })
+  }
+  await checkDatabaseCoverage(config, recorder)
+  for (const [name, group] of Object.entries(config.failoverGroups)) {
+    for (const site of Object.keys(group.sites)) {
+      await recorder.guard(`${name}/${site}`, 'connection', async () =>
+        checkServer(await resolveSiteServer(config, name, group, site), recorder),
+      )
+    }
+  }
+}
+
+/** Tests `restore.connection` before an emergency needs it. A missing right is only a hint, because a run can bring its own login. */
+async function checkRestoreLogin({ access }: Config, name: string, source: PostgresSourceConfig, recorder: DoctorRecorder): Promise<void> {
+  const { config, secret } = await applyRestoreLogin(access, source, { source: name })
+  const sql = `select current_user::text as role, rolsuper or rolcreatedb and pg_has_role(datdba, 'usage') as ok
+    from pg_roles, pg_database where rolname = current_user and datname = current_database()`
+  const { role, ok } = await queryRow<{ role: string; ok: boolean }>(await secret(config.connection), sql)
+  const detail = ok
+    ? `restores log in as ${role}`
+    : `${role} lacks CREATEDB or the owner's rights, so it cannot restore the database in place`
+  recorder.record(name, 'restore login', { ok, detail, next: formatRestoreLoginHint(RESTORE_ROLE, name), isAdvice: true })
+}
+
+/** Returns the server of a source, or one server per site if the source belongs to a failover group. */
+async function listSourceServers(config: Config, name: string, source: PostgresSourceConfig): Promise<ServerTarget[]> {
+  const params = parseConnection(await resolveSecret(source.connection))
+  const failoverGroup = findFailoverGroup(config, name, source)
+  const endpoints = failoverGroup
+    ? Object.values(failoverGroup.sites).map(({ address, port }) => ({ host: address, port: String(port), hostaddr: undefined }))
+    : [{}]
+  const physical = isCluster(source)
+  return endpoints.map((endpoint) => ({
+    object: 'host' in endpoint ? `${name} on ${endpoint.host}` : name,
+    connection: formatConnection(params, endpoint),
+    binDir: source.binDir,
+    sameVersion: physical,
+    roles: async (client, recorder) => {
+      const missing = await backupGrants(client, { physical, barrier: isCluster(source) && source.barrier })
+      recordGrants(recorder, name, 'backup', missing)
+      // A logical dump is verified on a separate cluster as a superuser, so it needs no grants.
+      recordGrants(recorder, name, 'verify', usesPgbackrest(source) ? await verifyGrants(client) : [])
+    },
+  }))
+}
+
+async function resolveSiteServer(config: Config, groupName: string, group: FailoverGroupConfig, name: string): Promise<ServerTarget> {
+  const { password, replicationPassword: _, ...database } = group.database
+  const siteConfig = group.sites[name] as FailoverGroupConfig['sites'][string]
+  const binDir = await resolveSiteBinDir(siteConfig)
+  const site: Site = {
+    ...siteConfig,
+    name,
+    binDir,
+    database: { ...database, ...(password && { password: await resolveSecret(password) }) },
+  }
+  return {
+    object: `${groupName}/${name}`,
+    connection: siteConnectionString(site),
+    binDir: siteConfig.binDir,
+    sameVersion: true,
+    async state() {
+      const manager = await findClusterManager(site, true)
+      return [
+        ...(await checkServerHealth(site, findSiteArchive(config, group, site))),
+        { name: 'cluster manager', ok: !manager, detail: 'no other cluster manager found', ...manager },
+      ]
+    },
+    roles: async (client, recorder) => {
+      recordGrants(recorder, groupName, 'fence', await fenceGrants(client, { canary: database.canary }))
+      recordGrants(recorder, groupName, 'rewind', await findMissingRewindGrants(client, site))
+      recorder.record(groupName, 'slots', await checkSlotWalLimit(site))
+    },
+  }
+}
+
+/**
+ * Returns the grants that the replication user lacks for `pg_rewind`. Function privileges are granted per database, and having them in
+ * either the configured database or `postgres` is sufficient.
+ */
+async function findMissingRewindGrants(client: Client, site: Site): Promise<string[]> {
+  const { replicationUser } = site.database
+  const missing = await replicationGrants(client, replicationUser)
+  if (missing.length === 0) return []
+  const missingInPostgres = await withClient(siteConnectionString(site, { dbname: 'postgres' }), {}, (other) =>
+    replicationGrants(other, replicationUser),
+  )
+  return missingInPostgres.length === 0 ? [] : missing
+}
+
+async function checkServer(server: ServerTarget, recorder: DoctorRecorder): Promise<void> {
+  const { object, connection } = server
+  await withClient(connection, { isDirect: server.sameVersion }, async (client) => {
+    const sent = Date.now()
+    const { rows } = await client.query<{ standby: boolean; now: number; version: string }>(
+      `select pg_is_in_recovery() as standby, extract(epoch from clock_timestamp())::float8 as now, split_part(current_setting('server_version'), ' ', 1) as version`,
+    )
+    const answered = Date.now()
+    const { standby, now, version } = rows[0] as (typeof rows)[number]
+    const clock = checkClockOffset({ server: now * 1000, sent, answered })
+    recorder.record(object, 'clock', { ...clock, next: 'synchronise both clocks with chronyd or systemd-timesyncd' })
+    const { host = 'localhost', sslmode = 'prefer' } = resolveParameters(parseConnection(connection))
+    // Behind a pooler, pg_stat_ssl would describe the pooler's connection.
+    const encrypted = client.connection.stream instanceof TLSSocket
+    recorder.record(object, 'TLS', checkPostgresTls({ host, sslmode, encrypted }))
+    await recorder.guard(object, 'versions', () => checkServerVersion(server, version, recorder))
+    for (const check of (await server.state?.()) ?? []) recorder.record(object, check.name, check)
+    if (!standby) await server.roles(client, recorder)
+  })
+}
+
+/**
+ * Compares the server's clock with the local clock, allowing an uncertainty of half the round trip. All times are in epoch milliseconds.
+ */
+export function checkClockOffset({ server, sent, answered }: { server: number; sent: number; answered: number }) {
+  const offset = server - (sent + answered) / 2
+  const uncertainty = (answered - sent) / 2
+  const detail = `${Math.abs(offset / 1000).toFixed(2)} s ${offset < 0 ? 'behind' : 'ahead of'} this machine, ± ${(uncertainty / 1000).toFixed(2)} s`
+  return { ok: Math.abs(offset) - uncertainty <= MAX_CLOCK_OFFSET_MS, detail }
+}
+
+async function checkServerVersion(server: ServerTarget, version: string, recorder: DoctorRecorder): Promise<void> {
+  const { object, binDir, sameVersion } = server
+  const folder = binDir ?? (await findBinDir({ version, newer: !sameVersion, server: true }))
+  const programVersion = await readProgramVersion(join(folder, sameVersion ? 'postgres' : 'pg_dump'))
+  const [programMajor, serverMajor] = [parseMajorVersion(programVersion), parseMajorVersion(version)]
+  recorder.record(object, 'versions', {
+    ok: sameVersion ? programMajor === serverMajor : programMajor >= serverMajor,
+    detail: `the server is PostgreSQL ${version}; the programs are ${programVersion} in ${folder}, ${binDir ? 'which binDir names' : "found by the server's version"}`,
+    next: `remove binDir: the programs of PostgreSQL ${serverMajor} are then found by the server's version`,
+  })
+  await checkLibpqSupport(server, folder, recorder)
+}
+
+/** Reports security parameters that the programs would ignore. Their libpq may be newer than they are, so this asks the library itself. */
+async function checkLibpqSupport({ object, connection }: ServerTarget, binDir: string, recorder: DoctorRecorder): Promise<void> {
+  const params = resolveParameters(parseConnection(connection))
+  const used = ['require_auth', 'sslcertmode'].filter((keyword) => keyword in params).join(' and ')
+  if (!used) return
+  // libpq 16 introduced both parameters. It rejects the invalid value before it connects.
+  const env = { PGREQUIREAUTH: 'invalid', PGHOST: '/nonexistent', PGHOSTADDR: '' }
+  const { stderr } = await run({ program: join(binDir, 'pg_dump'), args: ['--no-password'], env }, { accept: [1] })
+  const ok = stderr.includes('require_auth')
+  const detail = `the programs in ${binDir} ${ok ? 'enforce' : 'have a libpq older than 16, which ignores'} ${used}`
+  recorder.record(object, 'libpq', {
+    ok,
+    detail,
+    next: 'install a newer libpq5 from apt.postgresql.org, or rely on channel_binding=require',
+  })
+}
+
+function recordGrants(recorder: DoctorRecorder, object: string, role: string, missing: string[]): void {
+  if (missing.length === 0) recorder.pass(object, `grants: ${role}`, 'the role has all required privileges')
+  else recorder.fail(object, `grants: ${role}`, `the role lacks ${missing.length} of the required grants`, missing.join('\n'))
+}

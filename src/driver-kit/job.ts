@@ -1,0 +1,254 @@
+/** The arguments that Holdfast passes to a driver, and the results that a driver returns. */
+import type { ServerDestination } from '../contract/instances.ts'
+import type { PointKind } from '../core/ids.ts'
+import type { DriverContext } from '../core/progress.ts'
+import type { Artifact, DatabaseContent, EngineBackupReference, Inventory, Manifest, Omission } from '../core/records.ts'
+import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
+import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
+import type { FetchableWalArchive } from '../repository/wal/layout.ts'
+import type { OwnStorage } from './own-storage.ts'
+
+/** The configuration of one source, and the services that its driver may use. */
+export interface SourceContext<C> {
+  /** The name of the source in holdfast.yaml. */
+  source: string
+  config: C
+  /** The libpq connection string of a PostgreSQL source, with its password. Empty for other sources. */
+  connection: string
+  /** Returns the value of a secret, given its reference in the configuration. Call this only when the value is needed. */
+  secret(reference: string): Promise<string>
+  /**
+   * Opens a WAL archive by name. With `includeReplicas`, reads also use the archive's replicas, which may have older segments. With
+   * `isPresent`, they ignore `--as-of`.
+   */
+  archive?(name: string, options?: { includeReplicas?: boolean; isPresent?: boolean }): Promise<FetchableWalArchive>
+  /** The Temporal server and namespace that Holdfast runs on, which a restore must never overwrite. */
+  orchestrator: { address: string; namespace: string }
+  /** The configured repositories and scratch directories, which a backup must leave out and a restore must not change. */
+  ownStorage?: OwnStorage
+}
+
+/** The context of one operation on a source. If the operation fails after `signal` was aborted, Holdfast reports CANCELLED. */
+export interface Job<C> extends SourceContext<C>, DriverContext {}
+
+/** The arguments of `Driver.backup`: the parameters of one backup attempt, and the sink that stores its artifacts. */
+export interface BackupJob<C> extends Job<C> {
+  request: BackupRequest
+  sink: ArtifactSink
+}
+
+/** The context of an operation that has a scratch directory. Holdfast creates the directory with mode 0700, and later removes it. */
+export interface ScratchJob<C> extends Job<C> {
+  dir: string
+}
+
+/** The arguments of a restore to a new instance, or of one step of a restore in place. */
+export interface RestoreJob<C> extends ScratchJob<C> {
+  manifest: Manifest
+  /** Reads the artifacts of the recovery point. `toFile` throws SPACE_SHORT before it downloads an artifact that does not fit. */
+  artifacts: ArtifactSource
+  /** The requested restore options. Contains only options that the driver lists in `restoreOptions`. */
+  options: DriverRestoreOptions
+  /** The position at which WAL replay stops. Only a driver with the `pointInTime` capability receives a target other than `latest`. */
+  stopAt?: ReplayStopTarget
+  /** True if an operator will use the restored instance, and false if the instance exists only for a verification. */
+  promote?: boolean
+  /** The depth of the verification that follows, if known. At depth `restore`, a driver may skip work that only `full` needs. */
+  depth?: 'restore' | 'full'
+}
+
+/** The arguments of `Driver.verify`: the restored instance, and the manifest to compare it with. */
+export interface VerifyJob<C> extends ScratchJob<C> {
+  manifest: Manifest
+  instance: RestoredInstance
+  /** The verification depth. `restore` compares names and counts, and `full` also compares contents. */
+  depth: 'restore' | 'full'
+  /** The user-defined checks from the source's `verify.checks` setting. */
+  checks: readonly UserDefinedCheck[]
+  /**
+   * Reads the artifacts of the recovery point. At depth `full`, a driver uses it to try the ways to restore that `instance` did not use.
+   * Absent if only the instance is checked, such as the staged data of a restore in place.
+   */
+  artifacts?: ArtifactSource
+}
+
+/** The result of one health check. `next` tells the operator how to fix a failure. */
+export interface HealthCheckResult {
+  name: string
+  ok: boolean
+  detail: string
+  next?: string
+}
+
+/** The result of the checks before a backup. If a check with `required: true` fails, the backup does not start. */
+export interface PreflightResult {
+  versions: Record<string, string>
+  /** The current size of the source, for progress and size checks. */
+  estimateBytes: number
+  checks: SourcePreflightCheck[]
+}
+
+export interface SourcePreflightCheck extends HealthCheckResult {
+  required: boolean
+  /**
+   * How a backup reports a failure of this check if `required` is false:
+   * - Unset: as a warning, so that the run ends as degraded (completed with problems).
+   * - `note`: as advice, which does not affect the outcome of the run.
+   * - `byBackup`: not at all, because the driver's `backup` method reports the same problem.
+   */
+  report?: 'note' | 'byBackup'
+  /** If true, `holdfast doctor` treats a failure as a suggestion, because backups are complete and can be verified regardless. */
+  isAdvice?: boolean
+  /** If true, a failure does not block the safety backup of a restore in place, because that restore may be the repair. */
+  allowsSafetyBackup?: boolean
+}
+
+/** The parameters of one backup attempt. */
+export interface BackupRequest {
+  id: string
+  kind: PointKind
+  /**
+   * The attempt number, from 1. Each attempt writes to different keys, so that a stale attempt cannot overwrite a later attempt's objects.
+   */
+  attempt: number
+  /**
+   * For engines with their own repository, such as pgBackRest: the labels of the backups that Holdfast has recorded as recovery points. An
+   * incremental backup must be based on one of them, because retention may delete any other backup. If absent, any backup may be the base.
+   */
+  recordedLabels?: readonly string[]
+  /**
+   * An earlier recovery point whose stored objects this backup may reuse. Absent if the driver sets neither `sharesObjects` nor
+   * `usesDeltas`, or if this is a full backup.
+   */
+  base?: Manifest
+  /** Reads the artifacts of the base recovery point. Fails with KEY_MISSING on a worker that has no age identity to decrypt them. */
+  baseSource?: ArtifactSource
+  /** Reads the manifest of the source's newest recovery point, to find what has disappeared since. */
+  readPrevious?(): Promise<Manifest | undefined>
+  /** The snapshot to upload, as returned by `Snapshots.create`. Absent if the driver takes no snapshots. */
+  snapshot?: SnapshotHandle
+  /**
+   * The progress of an earlier attempt of this backup, if it called `saveCheckpoint`. `checkpoint` is the stored file that lists the objects already
+   * uploaded, and `source` reads that file.
+   */
+  previousCheckpoint?: { checkpoint: Artifact; source: ArtifactSource }
+  /**
+   * Records the progress of this backup, so that a retry does not have to upload everything again. `checkpoint` is a small stored file that
+   * lists the objects uploaded so far. The retry receives it as `previousCheckpoint`.
+   */
+  saveCheckpoint?(checkpoint: Artifact): void
+}
+
+/** A driver-specific reference to a snapshot that is ready for upload. The reference is JSON-serializable and contains no secrets. */
+export type SnapshotHandle = Readonly<Record<string, string | number | boolean>>
+
+/** The result of a backup, from which the manifest is built. */
+export interface BackupOutput {
+  artifacts: Artifact[]
+  reference?: EngineBackupReference
+  consistency: Manifest['consistency']
+  content?: DatabaseContent
+  inventory?: Inventory
+  /**
+   * The number of items in the whole source, by plural noun, such as `{ keys: 1200 }`. Holdfast compares these counts between backups to
+   * detect data loss. Omit items that could not be counted. Do not include table rows, which Holdfast counts from the `content` field.
+   */
+  counts?: Record<string, number>
+  /** Size of the whole source in bytes, even for an incremental or deduplicated backup. */
+  sizeBytes: number
+  /**
+   * The storage that the backup occupies, in bytes. Needed only if this differs from the total size of the artifacts, for example because
+   * the engine stored the data itself.
+   */
+  storedBytes?: number
+  fileCount: number
+  warnings: string[]
+  /** The source data that the backup left out. Collect the omissions with `createOmissions`, and do not repeat them in `warnings`. */
+  omissions?: Omission[]
+  /** Information about how the backup was taken, which does not affect the outcome of the run. */
+  note?: string
+}
+
+/** Options that narrow or redirect a restore. A driver refuses unsupported options with INPUT_INVALID. */
+export interface DriverRestoreOptions {
+  /** Restore only these files, graphs, collections or schemas, by the names that `holdfast point show` lists. */
+  parts?: readonly string[]
+  /**
+   * The PostgreSQL tables whose rows must be restored. The driver may omit the rows of all other tables. Applies only to a restore to a new
+   * instance.
+   */
+  tables?: readonly string[]
+  /** A destination other than the configured location of the source, such as a directory or another name. */
+  into?: string
+  /**
+   * How to treat existing data in the destination: `empty` fails if data exists, `replace` deletes data that is not in the recovery point,
+   * and `upsert` keeps such data.
+   */
+  mode?: 'empty' | 'replace' | 'upsert'
+  /** Replays the WAL up to this time, which has a UTC offset. */
+  time?: string
+  /** If true, replays all archived WAL. */
+  endOfLog?: boolean
+  /** The sequence number of the last event to restore. */
+  sequence?: number
+  /** If true, restores the items that are intact, and returns a warning that names the others. */
+  skipDamaged?: boolean
+  /** A database on a named PostgreSQL server. The job's `connection` then leads to that server. */
+  server?: ServerDestination
+  /** The role that replaces each role of the source. The key `*` stands for all roles that cannot be kept. */
+  roles?: Record<string, string>
+  /** If true, a restore to a server creates the roles of the source that the server lacks. */
+  createRoles?: boolean
+}
+
+/** The position at which a point-in-time recovery stops. */
+export interface ReplayStopTarget {
+  time?: string
+  lsn?: string
+  xid?: string
+  name?: string
+  /** The sequence number of the last event to replay, for a source that is an event store. */
+  sequence?: number
+  endOfLog?: boolean
+  timeline?: number
+}
+
+/**
+ * Describes where a recovery point was restored to: an isolated scratch instance or a destination that the operator chose.
+ * JSON-serializable, because activities exchange this value.
+ */
+export interface RestoredInstance {
+  /** A `new-instance` may differ from the recovery point, for example by replayed WAL, so a verification does not compare its contents. */
+  kind: 'scratch' | 'new-instance'
+  /** The directory that contains all files of the instance. */
+  dir: string
+  /**
+   * The address of the instance without secrets: a libpq connection string, a URL or a path. A scratch instance listens on a socket in
+   * `dir`, or on the loopback interface.
+   */
+  connection: string
+  /** The name of the restored database, collection or directory. */
+  database: string
+  /** A shell command with which the operator can inspect the instance. Defaults to `psql` with the instance's connection string. */
+  connect?: string
+  /** True if restored data may be outside `dir` and is removed with the instance. Such an instance does not expire by default. */
+  hasExternalData?: boolean
+}
+
+/** The result of a restore to a new instance. */
+export interface RestoreOutput {
+  target: RestoredInstance
+  /** The position at which WAL replay stopped. Set only by engines that replay WAL. */
+  stoppedAt?: { lsn?: string; time?: string; xid?: string; sequence?: string; timeline?: number; paused: boolean }
+  bytes: number
+  /** Information for the operator. */
+  notes?: string[]
+  /** Warnings about requested data that may be missing from the restored instance. */
+  warnings?: string[]
+}
+
+/** A user-defined check of restored data (`verify.checks`). All fields except `name` are driver-specific. */
+export interface UserDefinedCheck {
+  name: string
+  [field: string]: unknown
+}
