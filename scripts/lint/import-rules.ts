@@ -17,8 +17,19 @@ interface ImportRule {
 const NODE = `node:|(?:${builtinModules.join('|')})$`
 const NO_TEMPORAL = /^@temporalio\//
 
-/** These folders must not import Temporal, so that they can be used and tested without it. */
-const TEMPORAL_FREE_FOLDERS = ['drivers', 'postgres', 'repository', 'process', 'failover', 'table-restore', 'config', 'notify']
+/** The folders of `src`, lowest first. Each may import only the folders before it. docs/architecture.md describes them. */
+export const LAYERS = [
+  ...['core', 'contract', 'observability', 'concurrency', 'filesystem', 'process', 'network', 'programs'],
+  ...['schema', 'applications', 'repository', 'driver-kit', 'postgres', 'drivers'],
+  ...['config', 'storage', 'table-restore', 'failover'],
+  ...['temporal', 'download', 'status', 'notify', 'reports', 'doctor'],
+  ...['server', 'service', 'cli'],
+].map((name) => `src/${name}`)
+
+/** The folders that may use Temporal's SDK. All others can be used and tested without it. */
+const TEMPORAL_FOLDERS = ['network', 'temporal', 'download', 'status', 'reports', 'doctor', 'server', 'cli'].map((name) => `src/${name}`)
+
+const listLayersUpTo = (folder: string): string[] => LAYERS.slice(0, LAYERS.indexOf(folder) + 1)
 
 export const RULES: readonly ImportRule[] = [
   { from: 'src/core', allowed: ['src/core'], forbidden: new RegExp(`^(?:${NODE}|@temporalio/(?!common$))`) },
@@ -29,8 +40,15 @@ export const RULES: readonly ImportRule[] = [
     types: ['activities'],
     forbidden: new RegExp(`^(?:${NODE}|@temporalio/(?!common$|workflow$))`),
   },
-  ...TEMPORAL_FREE_FOLDERS.map((name) => ({ from: `src/${name}`, allowed: ['src'], forbidden: NO_TEMPORAL })),
-  { from: 'src', allowed: ['src'] },
+  ...LAYERS.slice(2).map((from) => ({
+    from,
+    allowed: listLayersUpTo(from),
+    forbidden: TEMPORAL_FOLDERS.includes(from) ? undefined : NO_TEMPORAL,
+  })),
+  // This driver backs up a Temporal server.
+  { from: 'src/drivers/temporal', allowed: listLayersUpTo('src/drivers') },
+  // A new folder needs a place in LAYERS.
+  { from: 'src', allowed: [] },
   { from: 'activities', allowed: ['activities', 'src'] },
   { from: 'workers', allowed: ['workers', 'activities', 'workflows', 'src'] },
   // Scripts are Temporal clients, so they need the result types of workflows and activities.

@@ -2,29 +2,14 @@
 import { userInfo } from 'node:os'
 import type { Client } from '@temporalio/client'
 import { InvalidArgumentError, Option } from 'commander'
-import type { Catalog } from '../repository/catalog/catalog.ts'
 import { viewConfigAsOf } from '../config/as-of.ts'
 import type { Config } from '../config/schema.ts'
 import { errors, EXIT } from '../core/errors.ts'
 import { quoteShellArg } from '../core/shell.ts'
-import type { Source } from '../drivers/source.ts'
 import type { SandboxProblem } from '../process/sandbox.ts'
-import type { Store } from '../repository/stores/store.ts'
 import type { TemporalEndpoint } from '../network/temporal-connection.ts'
 import type { CommandOutput } from './output.ts'
-import type { WalDrivers } from '../status/recovery-windows.ts'
-
-/** Direct access to repositories and drivers, without Temporal. */
-export interface OpenedServices {
-  store(repository: string): Promise<Store>
-  catalog(repository: string): Promise<Catalog>
-  driver(source: string, host?: string, restore?: undefined, repository?: string): Promise<Source>
-  /** Returns the driver methods that read only the repository. These methods work while the source is down. */
-  repositoryDriver: WalDrivers['repositoryDriver']
-  /** Resolves the connection string of a PostgreSQL source. Fails if this process lacks the source's secrets. */
-  liveConnection(source: string): Promise<string>
-  close(): Promise<void>
-}
+import type { OpenedServices } from '../status/opened-services.ts'
 
 /** Options of `holdfast worker`. */
 export interface WorkerCommandOptions {

@@ -6,7 +6,8 @@ import type { DriverContext } from '../core/progress.ts'
 import type { Manifest, VerificationCheck } from '../core/records.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArchivedWalFile } from '../repository/wal/list.ts'
-import type { BackupOutput, BackupRequest, Job, ReplayStopTarget, SnapshotHandle, SourceContext } from './job.ts'
+import type { BackupRequest, Job, ReplayStopTarget, SnapshotHandle, SourceContext } from './job.ts'
+import type { BackupOutput } from '../core/driver-results.ts'
 import type { WalPrunePlan } from '../core/wal-retention.ts'
 
 /**

@@ -6,17 +6,8 @@
  */
 import type { VerificationCheck } from '../core/records.ts'
 import type { ExternalRepository, Importer, PointInTime, Snapshots } from './capabilities.ts'
-import type {
-  BackupJob,
-  BackupOutput,
-  DriverRestoreOptions,
-  Job,
-  PreflightResult,
-  RestoreJob,
-  RestoreOutput,
-  ScratchJob,
-  VerifyJob,
-} from './job.ts'
+import type { BackupJob, DriverRestoreOptions, Job, PreflightResult, RestoreJob, RestoreOutput, ScratchJob, VerifyJob } from './job.ts'
+import type { BackupOutput } from '../core/driver-results.ts'
 
 /** Backs up, restores and verifies the sources of one engine. `C` is the configuration of a source. */
 export interface Driver<C> {

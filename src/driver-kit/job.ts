@@ -1,8 +1,9 @@
 /** The arguments that Holdfast passes to a driver, and the results that a driver returns. */
 import type { ServerDestination } from '../contract/instances.ts'
+import type { HealthCheckResult } from '../core/driver-results.ts'
 import type { PointKind } from '../core/ids.ts'
 import type { DriverContext } from '../core/progress.ts'
-import type { Artifact, DatabaseContent, EngineBackupReference, Inventory, Manifest, Omission } from '../core/records.ts'
+import type { Artifact, Manifest } from '../core/records.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { FetchableWalArchive } from '../repository/wal/layout.ts'
@@ -72,14 +73,6 @@ export interface VerifyJob<C> extends ScratchJob<C> {
   artifacts?: ArtifactSource
 }
 
-/** The result of one health check. `next` tells the operator how to fix a failure. */
-export interface HealthCheckResult {
-  name: string
-  ok: boolean
-  detail: string
-  next?: string
-}
-
 /** The result of the checks before a backup. If a check with `required: true` fails, the backup does not start. */
 export interface PreflightResult {
   versions: Record<string, string>
@@ -141,33 +134,6 @@ export interface BackupRequest {
 
 /** A driver-specific reference to a snapshot that is ready for upload. The reference is JSON-serializable and contains no secrets. */
 export type SnapshotHandle = Readonly<Record<string, string | number | boolean>>
-
-/** The result of a backup, from which the manifest is built. */
-export interface BackupOutput {
-  artifacts: Artifact[]
-  reference?: EngineBackupReference
-  consistency: Manifest['consistency']
-  content?: DatabaseContent
-  inventory?: Inventory
-  /**
-   * The number of items in the whole source, by plural noun, such as `{ keys: 1200 }`. Holdfast compares these counts between backups to
-   * detect data loss. Omit items that could not be counted. Do not include table rows, which Holdfast counts from the `content` field.
-   */
-  counts?: Record<string, number>
-  /** Size of the whole source in bytes, even for an incremental or deduplicated backup. */
-  sizeBytes: number
-  /**
-   * The storage that the backup occupies, in bytes. Needed only if this differs from the total size of the artifacts, for example because
-   * the engine stored the data itself.
-   */
-  storedBytes?: number
-  fileCount: number
-  warnings: string[]
-  /** The source data that the backup left out. Collect the omissions with `createOmissions`, and do not repeat them in `warnings`. */
-  omissions?: Omission[]
-  /** Information about how the backup was taken, which does not affect the outcome of the run. */
-  note?: string
-}
 
 /** Options that narrow or redirect a restore. A driver refuses unsupported options with INPUT_INVALID. */
 export interface DriverRestoreOptions {

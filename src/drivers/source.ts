@@ -11,7 +11,15 @@ import { requireResponsive } from '../filesystem/mounts.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { ConfirmedJob, Driver, InPlace, LiveTarget, RestoreOption } from '../driver-kit/driver.ts'
-import type { BackupRequest, DriverRestoreOptions, Job, ReplayStopTarget, RestoredInstance, SourceContext, VerifyJob } from '../driver-kit/job.ts'
+import type {
+  BackupRequest,
+  DriverRestoreOptions,
+  Job,
+  ReplayStopTarget,
+  RestoredInstance,
+  SourceContext,
+  VerifyJob,
+} from '../driver-kit/job.ts'
 import { requireConfirmed } from '../driver-kit/confirm-in-place.ts'
 import { requireFreeSpace } from '../filesystem/free-space.ts'
 import { createMarkedDir, ensureMarkedDir, removeMarkedDir, requireMarkedDir } from '../driver-kit/scratch-dir.ts'

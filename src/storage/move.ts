@@ -15,7 +15,14 @@ import { toFolderStoreError } from '../repository/stores/folder.ts'
 import { openUnguardedStore } from '../repository/stores/open.ts'
 import { PROBE_ROOT } from '../repository/stores/probe.ts'
 import { encodeRepositoryId, readRepositoryMarker } from '../repository/stores/repository-id.ts'
-import { abortPendingUploads, listObjects, measureStream, type ObjectInfo, type Store, tolerateDeniedCleanup } from '../repository/stores/store.ts'
+import {
+  abortPendingUploads,
+  listObjects,
+  measureStream,
+  type ObjectInfo,
+  type Store,
+  tolerateDeniedCleanup,
+} from '../repository/stores/store.ts'
 import { type UploadOptions, uploadStream } from '../repository/stream/multipart-upload.ts'
 
 const ROOT = 'holdfast/'

@@ -9,7 +9,13 @@ import { plural } from '../core/format.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { type Client, queryRows } from '../postgres/client.ts'
 import { compareRows, planTableRestore } from './choose-strategy.ts'
-import { buildRowTextSql, countRows, type TableRestoreDatabases, type TableRestoreSessions, withSessions } from '../postgres/restore-sessions.ts'
+import {
+  buildRowTextSql,
+  countRows,
+  type TableRestoreDatabases,
+  type TableRestoreSessions,
+  withSessions,
+} from '../postgres/restore-sessions.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 
 interface IncomingKey {

@@ -10,7 +10,13 @@ import { quoteIdentifier } from '../postgres/sql.ts'
 import { findPartitionChanges, type PartitionChanges } from './changed-partitions.ts'
 import { compareRows, type TableRestorePlan } from './choose-strategy.ts'
 import { requireNoReusedKeys } from './sequences.ts'
-import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows, withoutUserCode } from '../postgres/restore-sessions.ts'
+import {
+  buildRowTextSql,
+  generateTempName,
+  type TableRestoreSessions,
+  transferRows,
+  withoutUserCode,
+} from '../postgres/restore-sessions.ts'
 import { findTable, type TableColumn, type TableInfo } from './table-info.ts'
 
 export interface StagedRows {

@@ -6,7 +6,7 @@ import { AckPolicy, headers, Match, RetentionPolicy, StorageType, type StreamCon
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
 import type { Source } from '../../src/drivers/source.ts'
-import type { BackupOutput } from '../../src/driver-kit/job.ts'
+import type { BackupOutput } from '../../src/core/driver-results.ts'
 import type { ArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { findMessage, streamInfo } from '../../src/drivers/nats/client.ts'
 import { withScratch } from '../../src/drivers/nats/scratch.ts'

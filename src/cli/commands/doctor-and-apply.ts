@@ -2,14 +2,15 @@
 import type { OptionValues } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import { listDefaultRetentionRules } from '../../config/merge-retention-settings.ts'
-import { EXIT } from '../../core/errors.ts'
+import { EXIT, errors } from '../../core/errors.ts'
 import { readNotices, writeNotice } from '../../temporal/notices.ts'
 import { listUpcomingClockChanges, reconcileSchedules } from '../../temporal/schedules.ts'
 import { registerSearchAttributes } from '../../temporal/search-attributes.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { collectRepeated, type CommandContext, withTemporalClient } from '../context.ts'
-import { DOCTOR_AREAS, formatDoctorReport } from '../../doctor/report.ts'
-import { runDoctor } from '../../doctor/doctor.ts'
+import { collectRepeated, type CommandContext, withServices, withTemporalClient } from '../context.ts'
+import { DOCTOR_AREAS, type DoctorArea, type DoctorCheck, formatDoctorReport } from '../../doctor/report.ts'
+import { resolveStateDir } from '../../process/state-lock.ts'
+import { runChecks } from '../../doctor/doctor.ts'
 import { formatRecoveryPrerequisites, listRecoveryPrerequisites } from '../../doctor/recovery-prerequisites.ts'
 
 /** Registers `doctor` and `apply`. */
@@ -28,6 +29,19 @@ export function addSetupCommands(program: CliCommand): void {
     .option('--no-schedules', 'create only the search attributes, as after a total loss')
     .option('--take-over', 'replace the schedules of an installation that no longer exists', false)
     .handle(applyConfig)
+}
+
+/**
+ * Runs the checks of the selected areas.
+ *
+ * @throws INPUT_INVALID if an area is unknown.
+ * @throws CONFIG_INVALID if the configuration cannot be loaded.
+ */
+async function runDoctor(context: CommandContext, only: readonly string[] = DOCTOR_AREAS): Promise<DoctorCheck[]> {
+  const unknown = only.find((area) => !DOCTOR_AREAS.includes(area as DoctorArea))
+  const next = `choose from ${DOCTOR_AREAS.join(', ')}`
+  if (unknown) throw errors.inputInvalid(`holdfast doctor has no area "${unknown}"`, { object: unknown, next })
+  return withServices(context, (services, config) => runChecks(services, config, only, resolveStateDir(context.options.config)))
 }
 
 async function checkInstallation(context: CommandContext, showAll: boolean, areas?: string[]): Promise<number> {

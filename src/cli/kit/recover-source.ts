@@ -19,7 +19,7 @@ import { formatConnection, parseConnection, queryColumn, queryRows, queryValue, 
 import { formatAddress } from '../../postgres/login-rights.ts'
 import { type ArtifactSource, createArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { tryRepositories } from '../../repository/try-repositories.ts'
-import type { OpenedServices } from '../context.ts'
+import type { OpenedServices } from '../../status/opened-services.ts'
 import { readOfflineDefaults, restoreOffline } from '../offline/restore.ts'
 import { restoreToServer } from '../offline/server.ts'
 import type { RecoveredConfig } from './unpack.ts'

@@ -5,7 +5,8 @@ import type { WalArchiveListing } from '../../core/wal-lsns.ts'
 import type { Client } from '../../postgres/client.ts'
 import type { PointInTime } from '../../driver-kit/capabilities.ts'
 import type { Driver, RequiredProgram } from '../../driver-kit/driver.ts'
-import type { BackupJob, BackupOutput, Job, PreflightResult, RestoreJob, SourceContext, SourcePreflightCheck } from '../../driver-kit/job.ts'
+import type { BackupJob, Job, PreflightResult, RestoreJob, SourceContext, SourcePreflightCheck } from '../../driver-kit/job.ts'
+import type { BackupOutput } from '../../core/driver-results.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 
 /** The parts of the driver that differ between pgBackRest and pg_basebackup. */

@@ -10,7 +10,8 @@ import type { Artifact, Inventory } from '../../core/records.ts'
 import { mapOrdered } from '../../concurrency/parallel.ts'
 import { run } from '../../process/run.ts'
 import { type ExecutionInfo, type NamespaceSession, paginate } from './source-namespace.ts'
-import type { BackupJob, BackupOutput, PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
+import type { BackupJob, PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
+import type { BackupOutput } from '../../core/driver-results.ts'
 import { noteCheck, warningCheck } from '../../driver-kit/checks.ts'
 import {
   getBundleArtifacts,

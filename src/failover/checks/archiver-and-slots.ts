@@ -1,6 +1,6 @@
 /** Checks the WAL archiver and the replication slots of a running site. */
 import { messageOf } from '../../core/errors.ts'
-import type { HealthCheckResult } from '../../driver-kit/job.ts'
+import type { HealthCheckResult } from '../../core/driver-results.ts'
 import type { StanzaRepositories } from '../../drivers/postgres-physical/pgbackrest/wal-commands.ts'
 import { queryRow } from '../../postgres/client.ts'
 import { checkIdleSlots } from '../lag-and-slots.ts'

@@ -1,7 +1,7 @@
 /** Checks that the `archive_command` and `restore_command` of a site use every pgBackRest repository of the group's source. */
 import { listPgbackrestRepositories } from '../../config/lookup.ts'
 import { type Config, type FailoverGroupConfig, usesPgbackrest } from '../../config/schema.ts'
-import type { HealthCheckResult } from '../../driver-kit/job.ts'
+import type { HealthCheckResult } from '../../core/driver-results.ts'
 import { checkWalCommand, type StanzaRepositories } from '../../drivers/postgres-physical/pgbackrest/wal-commands.ts'
 import { querySite, type Site } from '../site.ts'
 

@@ -1,7 +1,7 @@
 /** Probes the server of a site over the network, with one short read-only session. */
 import type { SiteProbe } from '../../contract/group-watch.ts'
 import { messageOf } from '../../core/errors.ts'
-import type { HealthCheckResult } from '../../driver-kit/job.ts'
+import type { HealthCheckResult } from '../../core/driver-results.ts'
 import { type Client, queryColumn, queryRow, withClient } from '../../postgres/client.ts'
 import { epochFolder } from '../epoch.ts'
 import { probePort } from '../fence/connection-probes.ts'

@@ -2,7 +2,7 @@
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { type PointKind, formatPointId } from '../../core/ids.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { BackupOutput } from '../../driver-kit/job.ts'
+import type { BackupOutput } from '../../core/driver-results.ts'
 import { readObject, type Store } from '../stores/store.ts'
 import { listSourceObjects, pointPrefix, reservationKey } from './layout.ts'
 import { summarizeObjects } from './list.ts'

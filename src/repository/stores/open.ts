@@ -2,7 +2,7 @@
 import { randomUUID } from 'node:crypto'
 import { chmod, mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import type { RepositoryConfig } from '../../config/schema.ts'
+import type { RepositoryConfig } from '../../schema/repositories.ts'
 import { isObjectStorage } from '../../schema/repositories.ts'
 import { resolveSecret } from '../../schema/secrets.ts'
 import { errors, hasErrnoCode, ignoreErrorCodes } from '../../core/errors.ts'

@@ -6,7 +6,7 @@
  */
 import { createHash, randomBytes } from 'node:crypto'
 import { Readable } from 'node:stream'
-import type { SshRepositoryConfig } from '../../config/schema.ts'
+import type { SshRepositoryConfig } from '../../schema/repositories.ts'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import * as scripts from './ssh-scripts.ts'
 import { readLines } from '../../process/output.ts'

@@ -8,7 +8,7 @@ import { parseLsn, segmentName, segmentNumberAt, segmentNumberBefore } from '../
 import { buildRunName, terminateNamedSessions } from '../../../postgres/backup-sessions.ts'
 import { formatConnection, parseConnection, queryColumn, queryValue } from '../../../postgres/client.ts'
 import { asPolling } from '../../../concurrency/watchdog.ts'
-import type { BackupOutput } from '../../../driver-kit/job.ts'
+import type { BackupOutput } from '../../../core/driver-results.ts'
 import { keepDirAlive, removeAbandonedDirs } from '../../../driver-kit/scratch-dir.ts'
 import { ARCHIVE_TIMEOUT_MS, ARCHIVER_HINT } from '../archiver-health.ts'
 import { listSegmentsToRestorePoint, storeBundledWal } from '../bundled-wal.ts'
