@@ -31,6 +31,12 @@ export interface Damage {
 /** The health states that promise a recovery. */
 const RECOVERABLE = ['recoverable', 'degraded', 'missed']
 
+/** Errors name an object by its key, or by its part and its recovery point. */
+function mentionsObject(text: string, key: string): boolean {
+  const [, id, name] = /([^/]+)\/data\/(.*?)(\.delta)?(\.zst)?\.age$/.exec(key) ?? []
+  return text.includes(key) || (id !== undefined && text.includes(id) && text.includes(`object ${name}`))
+}
+
 async function readFolder(root: string): Promise<Buffer> {
   const parts: Buffer[] = []
   for (const name of (await readdir(root, { recursive: true })).filter((path) => !path.endsWith('.tmp')).sort()) {
@@ -60,7 +66,7 @@ export class Oracle {
   /** Notes the errors that blame a bug, and the damaged objects that Holdfast has found. */
   observe = (args: string[], { text }: CommandResult): void => {
     if (/looks like a bug|"UNEXPECTED"/.test(text)) this.#bugs.push(`holdfast ${args.join(' ')}: ${text.slice(0, 2000)}`)
-    for (const damage of this.damages.filter(({ isHidden, key }) => isHidden && text.includes(key))) {
+    for (const damage of this.damages.filter(({ isHidden, key }) => isHidden && mentionsObject(text, key))) {
       damage.isHidden = false
       this.recheck(damage.source)
     }
