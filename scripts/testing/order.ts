@@ -3,7 +3,19 @@ import { relative, sep } from 'node:path'
 import { BaseSequencer, type TestSpecification } from 'vitest/node'
 
 /** The test folders, slowest first. Within a folder, vitest orders the files by size or previous duration. */
-export const FOLDERS = ['deploy', 'e2e', 'chaos', 'workflows', 'drivers', 'stand-ins', 'replay', 'conformance', 'unit']
+export const FOLDERS = [
+  'deploy',
+  'e2e',
+  'chaos',
+  'workflows',
+  'failover',
+  'drivers',
+  'table-restore',
+  'stand-ins',
+  'replay',
+  'conformance',
+  'unit',
+]
 
 export class LongestFirst extends BaseSequencer {
   override async sort(files: TestSpecification[]): Promise<TestSpecification[]> {
