@@ -1,6 +1,6 @@
 # Meridian: a RocksDB folder that one program has open, on one machine.
 # A checkpoint every night, verified at once. Keeps the newest 7, and the newest 10 incremental ones.
-# This follows docs/plans/meridian.md.
+# This follows examples/meridian/README.md.
 
 repositories: # create each one once, which adds its id: holdfast repository init <name>
   backups:

@@ -1,6 +1,6 @@
 # Mind v5: six stores behind one event-sourced application on Kubernetes.
 # PostgreSQL can be recovered to any moment of the last 30 days, and one full backup a year is kept for 7 years. The graph and the
-# streams are backed up every hour, the rest every day. This follows docs/plans/mind-v5.md.
+# streams are backed up every hour, the rest every day. This follows examples/mind-v5/README.md.
 
 temporal: { address: temporal.mind.internal:7233, namespace: holdfast }
 

@@ -1,7 +1,7 @@
 # MNX in production: an event store on PostgreSQL with pgvector and Apache AGE, its lenses and its configuration.
 # A backup every night, kept for 30 days, and one a week for a year. Any moment of the last month can be recovered. Back up the
 # configuration on every deployment: holdfast backup configuration --description "deploy v1.2.3".
-# This follows docs/plans/mnx-event-store.md. holdfast.development.yaml is for developers.
+# This follows examples/mnx-event-store/README.md. holdfast.development.yaml is for developers.
 
 temporal: { address: temporal.mnx.internal:7233, namespace: holdfast }
 

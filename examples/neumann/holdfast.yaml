@@ -1,6 +1,6 @@
 # Neumann: a Raft cluster of three nodes that archives its WAL.
 # A snapshot every 10,000 entries, kept for a week; a full backup every day, kept for 30 days; a weekly off-site replica, kept for a
-# year. The WAL is kept for recovery to any moment. This follows docs/plans/neumann.md.
+# year. The WAL is kept for recovery to any moment. This follows examples/neumann/README.md.
 # The nodes archive their WAL with: archive_command = "holdfast --config /etc/holdfast.yaml wal push neumann-1 %p"
 
 repositories: # create each one once, which adds its id: holdfast repository init <name>

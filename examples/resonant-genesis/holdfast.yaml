@@ -1,6 +1,6 @@
 # ResonantGenesis: PostgreSQL with failover between two regions, a bucket, configuration, Vault and logs.
 # A full backup every Sunday, incremental ones on the other days. Any moment of the last 7 days can be recovered. Files and
-# configuration are backed up every day. This follows docs/plans/resonant-genesis.md and docs/two-regions.md.
+# configuration are backed up every day. This follows examples/resonant-genesis/README.md and docs/two-regions.md.
 # Temporal and the control worker run outside both regions.
 
 temporal: { address: temporal.resonant.internal:7233, namespace: holdfast }
@@ -152,7 +152,7 @@ sources:
     verify: { restore: monthly }
     freshness: 25h
 
-  logs: # Elasticsearch, with the script from src/drivers/command/README.md
+  logs: # Elasticsearch, with the script from docs/drivers/command.md
     driver: command
     host: es-east
     osUser: elasticsearch
@@ -223,7 +223,7 @@ failoverGroups:
     # fence, and the worker on db-east stops the old primary as soon as it returns.
     fence: [{ type: stop-instance }]
     traffic:
-      - type: route53 # AWS runs this API in us-east-1; see docs/plans/resonant-genesis.md
+      - type: route53 # AWS runs this API in us-east-1; see examples/resonant-genesis/README.md
         zone: Z0EXAMPLE
         record: api.resonantgenesis.xyz
         recordType: ALIAS

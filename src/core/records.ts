@@ -1,5 +1,5 @@
 /**
- * Schemas of the records in a repository: manifests, verifications, holds, key rotations and the audit log. FORMAT.md specifies them.
+ * Schemas of the records in a repository: manifests, verifications, holds, key rotations and the audit log. docs/format.md specifies them.
  *
  * Records keep unknown top-level fields when they are parsed, so that an older Holdfast can read a newer record.
  */

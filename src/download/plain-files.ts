@@ -151,7 +151,7 @@ const listExtensionRequirements = (manifest: Manifest): string[] =>
     ...(needsSameVersion ? [`# The new server's default version of ${name} must be that of the source: ${version}`] : []),
   ])
 
-/** The heading of the manual restore section in every driver's README. */
+/** The heading of the manual restore section in every driver's manual. */
 export const MANUAL_RESTORE_HEADING = 'Manual restore without Holdfast'
 const TAR = "tar --extract --numeric-owner --same-permissions --acls --xattrs --xattrs-include='*'"
 
@@ -185,10 +185,10 @@ const STEPS_BY_DRIVER: Readonly<Record<string, (manifest: Manifest, into: string
   'postgres-physical': listBaseBackupSteps,
 }
 
-/** Returns the steps that load the files of a recovery point by hand. Falls back to a reference to the driver's README. */
+/** Returns the steps that load the files of a recovery point by hand. Falls back to a reference to the driver's manual. */
 export const listManualSteps = (manifest: Manifest, into: string, script?: SqlScript): string[] =>
   STEPS_BY_DRIVER[manifest.driver]?.(manifest, into, script) ?? [
-    `# The decrypted files are in ${quoteShellArg(into)}. How to load them: src/drivers/${manifest.driver}/README.md, "${MANUAL_RESTORE_HEADING}"`,
+    `# The decrypted files are in ${quoteShellArg(into)}. How to load them: docs/drivers/${manifest.driver}.md, "${MANUAL_RESTORE_HEADING}"`,
   ]
 
 function listBaseBackupSteps({ artifacts, versions }: Manifest, into: string): string[] {

@@ -153,7 +153,7 @@ describe('example configurations', () => {
 
   it('are each mentioned on the page of their plan', () => {
     for (const file of files)
-      expect(readFileSync(new URL(`../../docs/plans/${file.split('/')[0]}.md`, import.meta.url), 'utf8')).toContain(`examples/${file}`)
+      expect(readFileSync(new URL(`../../examples/${file.split('/')[0]}/README.md`, import.meta.url), 'utf8')).toContain(`examples/${file}`)
   })
 })
 

@@ -1,4 +1,4 @@
-/** Tests that the commands, options, configuration keys, error codes and tests that docs/plans refers to exist. */
+/** Tests that the commands, options, configuration keys, error codes and tests that the plans in examples/ refer to exist. */
 import { existsSync, readdirSync, readFileSync } from 'node:fs'
 import { describe, expect, it } from 'vitest'
 import { createProgram } from '../../src/cli/program.ts'
@@ -9,7 +9,9 @@ import { ERRORS } from '../../src/core/errors.ts'
 const ROOT = new URL('../../', import.meta.url)
 const at = (path: string) => new URL(path, ROOT)
 const read = (path: string) => readFileSync(at(path), 'utf8')
-const pages = readdirSync(at('docs/plans')).filter((name) => name !== 'README.md')
+const pages = readdirSync(at('examples'))
+  .filter((name) => name !== 'README.md')
+  .map((name) => `${name}/README.md`)
 const { command: program } = createProgram({ serve: async () => {}, up: async () => {}, openServices: () => ({}) as never })
 
 /** Matches one test reference in the third column. References are separated by "; ". */
@@ -22,7 +24,7 @@ interface Row {
 
 /** Returns the body rows of all tables on a page. All tables have the same header. */
 function rowsOf(page: string): Row[] {
-  const lines = read(`docs/plans/${page}`).split('\n')
+  const lines = read(`examples/${page}`).split('\n')
   return lines.flatMap((text, index) => {
     if (!text.startsWith('|') || /^[|\s-]+$/.test(text)) return []
     const cells = text
@@ -66,9 +68,9 @@ function hasKey(config: Config, span: string): boolean {
 const TOP =
   /^(temporal|repositories|encryption|signing|sources|archives|sets|applications|projections|failoverGroups|notifications)\.[\w.-]+(: .*)?$/
 
-describe.each(pages)('docs/plans/%s', (page) => {
+describe.each(pages)('examples/%s', (page) => {
   const rows = rowsOf(page)
-  const text = read(`docs/plans/${page}`)
+  const text = read(`examples/${page}`)
   const place = ({ line, cells }: Row) => `line ${line}: ${cells[0]}`
 
   it('cites a test in every row, or marks the row as unsupported', () => {
@@ -96,8 +98,12 @@ describe.each(pages)('docs/plans/%s', (page) => {
   })
 
   it('uses only configuration keys from its example', async () => {
-    const folder = `examples/${page.replace('.md', '')}/`
-    const examples = await Promise.all(readdirSync(at(folder)).map((file) => loadConfig(at(folder + file).pathname)))
+    const folder = `examples/${page.replace('/README.md', '')}/`
+    const examples = await Promise.all(
+      readdirSync(at(folder))
+        .filter((file) => file.endsWith('.yaml'))
+        .map((file) => loadConfig(at(folder + file).pathname)),
+    )
     const keys = spansOf(text).filter((span) => TOP.test(span))
     expect(keys.length).toBeGreaterThan(5)
     for (const key of keys)
@@ -113,12 +119,13 @@ describe.each(pages)('docs/plans/%s', (page) => {
     for (const { cells } of rows)
       for (const code of spansOf(cells.slice(1).join(' ')).filter((span) => /^[A-Z]+(_[A-Z]+)+$/.test(span)))
         expect.soft(Object.keys(ERRORS), code).toContain(code)
-    for (const [, link = ''] of text.matchAll(/\]\(([^)#]+)[^)]*\)/g)) expect(existsSync(at(`docs/plans/${link}`)), link).toBe(true)
+    for (const [, link = ''] of text.matchAll(/\]\(([^)#]+)[^)]*\)/g))
+      expect(existsSync(new URL(link, at(`examples/${page}`))), link).toBe(true)
   })
 })
 
-describe('docs/plans/README.md', () => {
-  const text = read('docs/plans/README.md')
+describe('examples/README.md', () => {
+  const text = read('examples/README.md')
   it('links to every page, and uses only valid commands', () => {
     for (const page of pages) expect(text).toContain(`](${page})`)
     for (const line of spansOf(text).filter((span) => span.startsWith('holdfast '))) expect(findCommandError(line), line).toBeUndefined()

@@ -164,7 +164,7 @@ function toSourceError(error: unknown, bucket: string): unknown {
     return amendError(error, { object: bucket, cause, next: 'create the bucket, or correct its name' })
   const sourceCode = SOURCE_ERROR_CODES[code]
   if (!sourceCode) return error
-  const generic = sourceCode === 'SOURCE_UNFIT' ? 'grant the permissions listed in src/drivers/bucket/README.md' : ERRORS[sourceCode].next
+  const generic = sourceCode === 'SOURCE_UNFIT' ? 'grant the permissions listed in docs/drivers/bucket.md' : ERRORS[sourceCode].next
   const next = error.next === ERRORS[code].next || getS3ErrorName(error) === 'AccessDenied' ? generic : error.next
   return new HoldfastError(sourceCode, message, { object: bucket, cause: error, retryable, next })
 }

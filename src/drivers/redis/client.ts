@@ -163,7 +163,7 @@ function toRedisError(address: string, error: unknown, connectionError: unknown)
     return errors.sourceUnfit(`${address}: ${message}`, {
       object: address,
       cause,
-      next: 'grant the command to the ACL user of the source: ACL SETUSER <user> +<command>; src/drivers/redis/README.md lists the required commands',
+      next: 'grant the command to the ACL user of the source: ACL SETUSER <user> +<command>; docs/drivers/redis.md lists the required commands',
     })
   const { code = '' } = cause as { code?: string }
   const advice = cause === connectionError ? explainNetworkError(code, 'tls.caFile') : undefined

@@ -98,7 +98,7 @@ async function rejectOwnNamespace({ orchestrator, signal }: TemporalJob, session
   if (!live || own?.namespaceInfo.id !== live.namespaceInfo.id) return
   throw errors.sourceUnfit(`Cannot restore ${session.namespace} at ${session.address} in place: Holdfast itself runs in it`, {
     object: session.namespace,
-    next: 'restore to a new namespace, and copy what you need manually; or run Holdfast in another namespace. To restore the Temporal database, see src/drivers/temporal/README.md',
+    next: 'restore to a new namespace, and copy what you need manually; or run Holdfast in another namespace. To restore the Temporal database, see docs/drivers/temporal.md',
   })
 }
 

@@ -108,7 +108,7 @@ function responseError(url: string, path: string, status: number, text: string):
   const options = { object: url, details: { status } }
   const message = `${url}: ${path}: ${reason}`
   // The server gives the same answer for an invalid token as for a missing permission.
-  const tokenAdvice = 'check that the token is valid, belongs to the root namespace, and has the policy from src/drivers/vault/README.md'
+  const tokenAdvice = 'check that the token is valid, belongs to the root namespace, and has the policy from docs/drivers/vault.md'
   if (status === 403) return errors.sourceUnfit(message, { ...options, next: tokenAdvice })
   if (status === 503 && /sealed/i.test(reason)) return errors.sourceUnfit(message, { ...options, next: 'unseal the server' })
   if (status >= 300 && status < 400)

@@ -30,7 +30,7 @@ export const vaultSource = z.strictObject({
     }),
   ),
   url: serverUrl,
-  token: secret.describe('token with the policy from src/drivers/vault/README.md; a secret reference'),
+  token: secret.describe('token with the policy from docs/drivers/vault.md; a secret reference'),
   restore: buildRestoreSchema('token=${file:/path}'),
   tls,
   namespace: z.string().optional().describe('namespace that a verification compares and checks; a snapshot has all namespaces'),

@@ -1,4 +1,4 @@
-/** The catalog API, which reads and writes the metadata stored with the recovery points of a repository (specified in FORMAT.md). */
+/** The catalog API, which reads and writes the metadata stored with the recovery points of a repository (specified in docs/format.md). */
 import { hasErrorCode, ignoreErrorCodes } from '../../core/errors.ts'
 import { tolerateDeniedCleanup } from '../stores/store.ts'
 import { createRotatedHeaderLookup, findCommonRecipients, holdRecords, keyRotationRecords, verificationRecords } from './annotations.ts'

@@ -1,4 +1,4 @@
-/** Builds, parses and lists the object keys of a repository, as specified in FORMAT.md. */
+/** Builds, parses and lists the object keys of a repository, as specified in docs/format.md. */
 import { errors } from '../../core/errors.ts'
 import { parsePointId, formatKeyTimestamp } from '../../core/ids.ts'
 import { listObjects, type StoreReader, type ObjectInfo } from '../stores/store.ts'

@@ -1,5 +1,5 @@
 /**
- * Defines the content of a delta object, and rebuilds the original bytes from it. FORMAT.md specifies the format.
+ * Defines the content of a delta object, and rebuilds the original bytes from it. docs/format.md specifies the format.
  *
  * A delta is a sequence of instructions. Each copies a range from an object of the full backup, and then inserts the bytes that follow it.
  */

@@ -1,4 +1,4 @@
-/** The file names, object keys and signed records of a WAL archive, as specified in FORMAT.md. */
+/** The file names, object keys and signed records of a WAL archive, as specified in docs/format.md. */
 import { z } from 'zod'
 import { misplacedRecordError, readRecord } from '../catalog/signed-records.ts'
 import type { Verifier } from '../catalog/signing.ts'

@@ -369,7 +369,7 @@ describe('a diff', () => {
   })
 })
 
-const readme = await readFile('src/drivers/bucket/README.md', 'utf8')
+const readme = await readFile('docs/drivers/bucket.md', 'utf8')
 const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
 
 describe('the README of the bucket driver', () => {
@@ -380,7 +380,7 @@ describe('the README of the bucket driver', () => {
 
   it('shows commands that extract one object from a full backup, a delta and a download', async () => {
     const root = shop.scratchRoot
-    const unpack = /```sh unpack\n(.*?)```/s.exec(await readFile('src/repository/catalog/FORMAT.md', 'utf8'))?.[1]
+    const unpack = /```sh unpack\n(.*?)```/s.exec(await readFile('docs/format.md', 'utf8'))?.[1]
     const extract = async (dir: string, first = '') => {
       await run({ program: 'bash', args: ['-e', '-c', first + block('sh')], cwd: dir })
       return readFile(join(dir, 'logo.png'), 'utf8')

@@ -22,8 +22,8 @@ import { describeTree, fillTree, waitUntilSettled } from '../../support/files/tr
 import { commandOf } from '../../support/format.ts'
 
 const readmes = {
-  files: await readFile('src/drivers/files/README.md', 'utf8'),
-  command: await readFile('src/drivers/command/README.md', 'utf8'),
+  files: await readFile('docs/drivers/files.md', 'utf8'),
+  command: await readFile('docs/drivers/command.md', 'utf8'),
 }
 const blocks = (readme: keyof typeof readmes, mark: string) =>
   [...readmes[readme].matchAll(new RegExp(`\`\`\`${mark}\n([^]*?)\`\`\``, 'g'))].map(([, text]) => text ?? '')
@@ -67,7 +67,7 @@ it('the documented commands restore a tree and its index with age, zstd and tar'
   await expectManualRestore(delta)
 })
 
-/** Restores the recovery point by following FORMAT.md and the README, and by the commands that an offline restore prints. */
+/** Restores the recovery point by following docs/format.md and the README, and by the commands that an offline restore prints. */
 async function expectManualRestore(manifest: Manifest): Promise<void> {
   const folder = join(dir, manifest.id)
   await mkdir(join(folder, 'data/tree.tar'), { recursive: true })

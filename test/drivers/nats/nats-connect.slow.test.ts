@@ -134,7 +134,7 @@ describe('a scratch server', () => {
   })
 })
 
-const readme = await readFile('src/drivers/nats/README.md', 'utf8')
+const readme = await readFile('docs/drivers/nats.md', 'utf8')
 const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
 /** Directory of the natscli command, or of its stand-in if natscli is not installed. */
 const cli = dirname(lookUpProgram('nats') ?? join(import.meta.dirname, '../../support/stand-ins/nats-cli/nats'))

@@ -13,7 +13,7 @@ import { nextRequest, openRepository, type Repository, takePoint } from '../../c
 import { eventsConfig } from '../../support/events.ts'
 import { openLogicalSource } from '../../support/logical-cases.ts'
 
-const readme = await readFile('src/drivers/postgres-logical/event-store/README.md', 'utf8')
+const readme = await readFile('docs/drivers/event-store.md', 'utf8')
 const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
 
 describe('the README of the event store', () => {

@@ -137,7 +137,7 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17 with summarize_wal
     }
   })
 
-  it('restores with standard tools by following FORMAT.md', async () => {
+  it('restores with standard tools by following docs/format.md', async () => {
     const folder = join(source.root, 'by-hand')
     await writeStored(source, second, folder)
     const as = {

@@ -283,7 +283,7 @@ describe('a portable export', () => {
   })
 })
 
-const readme = await readFile('src/drivers/qdrant/README.md', 'utf8')
+const readme = await readFile('docs/drivers/qdrant.md', 'utf8')
 const blocks = (language: string) => [...readme.matchAll(new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``, 'g'))].map(([, text]) => text ?? '')
 const [snapshotByHand = '', exportByHand = ''] = blocks('sh')
 

@@ -262,7 +262,7 @@ describe('after a worker is killed while writes are paused', () => {
   })
 })
 
-const readme = await readFile('src/drivers/raft-cluster/README.md', 'utf8')
+const readme = await readFile('docs/drivers/raft-cluster.md', 'utf8')
 const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
 
 it('the README has a valid configuration example', () => {

@@ -191,7 +191,7 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
     })
 
     it('can be backed up with only the ACL permissions that the README lists', async () => {
-      const readme = await readFile('src/drivers/redis/README.md', 'utf8')
+      const readme = await readFile('docs/drivers/redis.md', 'utf8')
       const rights = [...readme.matchAll(/ACL SETUSER holdfast ([^`\n]*)/g)].flatMap(([, words]) => words?.split(' ') ?? [])
       await ask(server.url, 'ACL', 'SETUSER', 'holdfast', ...rights)
       const limited = redisDriver(falkorConfig(server.url, scratchDir, { username: 'holdfast', password: 'password' }))

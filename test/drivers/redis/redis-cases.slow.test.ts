@@ -264,7 +264,7 @@ describe('redis', () => {
 
   it('works with the ACL permissions listed in the README, and names a missing permission', async () => {
     await fillRedis(server.url)
-    const rights = /^ACL SETUSER holdfast (.*)$/m.exec(await readFile('src/drivers/redis/README.md', 'utf8'))?.[1]?.split(' ') ?? []
+    const rights = /^ACL SETUSER holdfast (.*)$/m.exec(await readFile('docs/drivers/redis.md', 'utf8'))?.[1]?.split(' ') ?? []
     await ask(server.url, 'ACL', 'SETUSER', 'holdfast', ...rights.map((right) => (right.startsWith('>') ? '>sesame' : right)))
     const driver = over({ username: 'holdfast', password: 'sesame' })
     expect((await driver.preflight(contextFor())).checks.filter(({ ok }) => !ok)).toEqual([])

@@ -22,7 +22,7 @@ import { ask, contentsOf, fillRedis, REDIS_PROGRAMS, redisConfig, redisDriver } 
 
 describeDriver('redis', () => openHarness({ start: startRedis, programs: REDIS_PROGRAMS() }))
 
-const readme = await readFile('src/drivers/redis/README.md', 'utf8')
+const readme = await readFile('docs/drivers/redis.md', 'utf8')
 const blocks = (language: string) => [...readme.matchAll(new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``, 'g'))].map(([, text]) => text ?? '')
 const [byHand = '', graphByHand = ''] = blocks('sh')
 

@@ -276,7 +276,7 @@ it('a restore refuses a point-in-time target', async () => {
   })
 })
 
-const readme = await readFile('src/drivers/rocksdb/README.md', 'utf8')
+const readme = await readFile('docs/drivers/rocksdb.md', 'utf8')
 const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
 
 describe('the RocksDB README', () => {

@@ -207,7 +207,7 @@ describe('replay during verification', () => {
   })
 })
 
-const readme = await readFile('src/drivers/temporal/README.md', 'utf8')
+const readme = await readFile('docs/drivers/temporal.md', 'utf8')
 const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
 
 describe('the Temporal README', () => {

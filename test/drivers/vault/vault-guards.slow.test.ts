@@ -164,7 +164,7 @@ describe('the Vault driver', () => {
   })
 })
 
-const README = await readFile('src/drivers/vault/README.md', 'utf8')
+const README = await readFile('docs/drivers/vault.md', 'utf8')
 const META = Buffer.from(JSON.stringify({ Index: 7, Term: 2, Configuration: { Servers: [{ Address: 'a:8201' }] } }))
 const STATE = Buffer.alloc(300_000, 'state')
 const SUMS = Buffer.from(sumsOf({ 'meta.json': META, 'state.bin': STATE }))

@@ -1,4 +1,4 @@
-/** Runs the commands in FORMAT.md verbatim, using only the repository and the keys, without Holdfast. */
+/** Runs the commands in docs/format.md verbatim, using only the repository and the keys, without Holdfast. */
 import { execFile } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
 import { copyFile, mkdir, mkdtemp, readdir, readFile, rm, truncate, writeFile } from 'node:fs/promises'
@@ -34,11 +34,11 @@ import { addPoint, manifestOf, signer, SIGNING } from '../../support/catalog.ts'
 import { addChunkIndex, openDeltas } from '../../support/deltas.ts'
 import { commandOf } from '../../support/format.ts'
 
-const FORMAT = join(import.meta.dirname, '../../../src/repository/catalog/FORMAT.md')
+const FORMAT = join(import.meta.dirname, '../../../docs/format.md')
 const ID = '20251018_214530_manual'
 const exec = promisify(execFile)
 
-describe('FORMAT.md', () => {
+describe('docs/format.md', () => {
   let dir: string
   const shell = async (name: string, env: Record<string, string>, cwd = dir) =>
     exec('bash', ['-eu', '-o', 'pipefail', '-c', await commandOf(name)], { cwd, env: { ...process.env, ...env } })

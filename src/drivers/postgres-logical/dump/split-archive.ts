@@ -1,6 +1,6 @@
 /**
  * Reassembles a pg_dump archive that is stored as a table of contents and a stream of data, so that single tables can be read.
- * store-archive.ts writes this layout, and FORMAT.md specifies it.
+ * store-archive.ts writes this layout, and docs/format.md specifies it.
  */
 import { open, writeFile } from 'node:fs/promises'
 import { buffer } from 'node:stream/consumers'
