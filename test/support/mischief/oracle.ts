@@ -154,16 +154,17 @@ export class Oracle {
     const { health = '', verified } = sources.find((status) => status.source === source) ?? {}
     const claims = points.filter((point) => point.verified).map(({ id }) => ({ name: `${id} is verified`, args: [id], since: id }))
     if (RECOVERABLE.includes(health))
-      claims.push({ name: `it is recoverable with ${points.at(-1)?.id}`, args: [], since: verified?.id ?? '' })
+      claims.unshift({ name: `it is recoverable with ${points.at(-1)?.id}`, args: [], since: verified?.id ?? '' })
     const countHidden = () => this.damages.filter(({ isHidden }) => isHidden).length
     const getTime = (id: string) => this.#points.get(`${source}/${id}`)?.createdAt ?? ''
-    for (const { name, args, since } of claims.filter((claim) => !this.#checked[source].has(claim.name))) {
+    for (const { name, args, since } of claims) {
+      if (this.#checked[source].has(name)) continue
       const hidden = countHidden()
       const { isDone, value, text } = await this.restore(source, ...args)
       if (countHidden() < hidden) return false
       if (!isDone) throw new Error(`Holdfast says of ${source} that ${name}, but the restore fails: ${text}`)
       if (getTime(value.id) < getTime(since)) throw new Error(`Holdfast promised ${source}/${since}, but restored the older ${value.id}`)
-      this.#checked[source].add(name)
+      this.#checked[source].add(name).add(`${value.id} is verified`)
     }
     return true
   }

@@ -216,8 +216,8 @@ const damageAndRestoreInPlace: Action = async (oracle, source, choice) => {
 
 /** Each action with its weight. */
 const ACTIONS = {
-  write: [write, 8],
-  writeAndBackUp: [writeAndBackUp, 14],
+  write: [write, 4],
+  writeAndBackUp: [writeAndBackUp, 12],
   migrateDuringBackup: [migrateDuringBackup, 2],
   verify: [verify, 4],
   restore: [restore, 2],
@@ -225,17 +225,18 @@ const ACTIONS = {
   damageAndRestoreInPlace: [damageAndRestoreInPlace, 3],
   replicate: [replicate, 3],
   prune: [prune, 2],
-  rotateKey: [rotateKey, 1],
-  damageObject: [damageObject, 4],
+  rotateKey: [rotateKey, 2],
+  damageObject: [damageObject, 5],
   repairObjects: [repairObjects, 1],
-  killDuringRun: [killDuringRun, 1],
-  fillDiskDuringRun: [fillDiskDuringRun, 3],
+  killDuringRun: [killDuringRun, 2],
+  fillDiskDuringRun: [fillDiskDuringRun, 4],
 } as const satisfies Record<string, [Action, number]>
 
 const weightedActions = Object.entries(ACTIONS).map(([name, [, weight]]) => ({ arbitrary: fc.constant(name as Step['action']), weight }))
 
+/** Steps on the folder are more frequent, because they take a fifth of the time. */
 export const stepArbitrary: fc.Arbitrary<Step> = fc.noBias(
-  fc.record({ action: fc.oneof(...weightedActions), source: fc.constantFrom(...SOURCES), choice: fc.nat(999_999) }),
+  fc.record({ action: fc.oneof(...weightedActions), source: fc.constantFrom('shop', 'site', 'site'), choice: fc.nat(999_999) }),
 )
 
 /** Converts a step to a command of fast-check, which checks the invariants after its action. */
