@@ -30,7 +30,7 @@ import { createLocalClock, isInWeeklyWindow, parseWeeklyWindow } from '../src/co
 import { openSource, type Source } from '../src/drivers/source.ts'
 import type { OwnStorage } from '../src/driver-kit/own-storage.ts'
 import { formatConnection, parseConnection } from '../src/postgres/client.ts'
-import { loadDriver } from '../src/drivers/registry.ts'
+import { loadDriver, getTraits } from '../src/drivers/registry.ts'
 import { createSemaphore } from '../src/concurrency/semaphore.ts'
 import { createBandwidthLimiter } from '../src/repository/stream/multipart-upload.ts'
 import { openStore } from '../src/repository/stores/open.ts'
@@ -151,6 +151,7 @@ async function openConfiguredSource(
   return openSource(await loadDriver(login.config), {
     ...login,
     source: name,
+    path: getTraits(login.config).path,
     connection,
     archive: (archive, options) =>
       openWalArchive((options?.isPresent && config.present) || config, archive, { ...options, only: walRepository }),
@@ -169,7 +170,7 @@ function listOwnStorage(config: Config, host: string | undefined): OwnStorage {
     buckets: repositories.flatMap((repository) =>
       repository.type === 's3' ? [{ bucket: repository.bucket, prefix: repository.prefix }] : [],
     ),
-    stanzas: sources.flatMap((source) => ('stanza' in source && source.stanza ? [source.stanza] : [])),
+    stanzas: sources.flatMap((source) => getTraits(source).stanza ?? []),
   }
 }
 

@@ -97,8 +97,8 @@ function resolveSource(input: RestoreInput): Promise<ResolvedSource> {
 async function inspectServer(run: Run, input: RestoreInput): Promise<RestoreInput> {
   const { source, server, into = '' } = input
   if (server === undefined) return input
-  const { driver, host } = await control.resolveSource({ source, repositoryOnly: true, server })
-  if (driver !== 'postgres-logical')
+  const { format, host } = await control.resolveSource({ source, repositoryOnly: true, server })
+  if (format !== 'dump')
     throw workflowFailure('INPUT_INVALID', `Cannot restore ${source} to a server: only the driver postgres-logical makes dumps`, {
       object: source,
       next: `restore to a new instance: holdfast restore ${source}`,

@@ -12,7 +12,7 @@ import { listRecipients } from '../../src/repository/key-files.ts'
 import { getConfigEntry, listReplicaTargets, listSourceRepositories, listStanzaCatalogs } from '../../src/config/lookup.ts'
 import { isCluster, type SourceConfig, usesPgbackrest } from '../../src/config/schema.ts'
 import type { WalCatchUp } from '../../src/contract/results.ts'
-import { canUseBase, findSimilarPoint, planDelta } from '../../src/core/delta-policy.ts'
+import { canUseBase, findSimilarPoint, planDelta, usesDeltas } from '../../src/core/delta-policy.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import type { Manifest, PointSummary } from '../../src/core/records.ts'
@@ -21,7 +21,7 @@ import { checkRepositoryQuota, computeRepositoryUsage, type PlannedBackup } from
 import { getWindowState, parseWindows } from '../../src/core/time-windows.ts'
 import type { BackupDueResult } from '../../src/driver-kit/capabilities.ts'
 import type { SnapshotHandle } from '../../src/driver-kit/job.ts'
-import { loadDriver } from '../../src/drivers/registry.ts'
+import { loadDriver, getFormat } from '../../src/drivers/registry.ts'
 import { writeCanary } from '../../src/failover/checks/canary.ts'
 import { readWithReplicaFallback } from '../../src/storage/select-readable-replica.ts'
 import { type ArtifactSink, createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
@@ -42,10 +42,12 @@ import { openSourceRepository, type RecoveryPointRef, resolveRepositoryName, typ
 import { resolveSite } from '../failover/resolve-site.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
 import type { RecoveryObjectives } from '../../src/core/measurement.ts'
+import type { BackupFormat } from '../../src/core/driver-results.ts'
 
 /** Where and how the activities of a source run. Without `host`, any data worker runs them. */
 export interface ResolvedSource {
   driver: string
+  format?: BackupFormat
   host?: string
   /** The failover group (primary and standby) that the source belongs to. Set only if `resolveSource` was called with `inPlace`. */
   group?: string
@@ -101,7 +103,7 @@ export function createBackupActivities(services: Services) {
       const objectives = resolveObjectives(config, configured.objectives, input.scenario)
       const targets = listReplicaTargets(configured)
       const isBackedUpSeparately = targets.some(({ pgbackrestConfig }) => pgbackrestConfig)
-      const common = { driver, repositories: listSourceRepositories(configured), isBackedUpSeparately }
+      const common = { driver, format: getFormat(configured), repositories: listSourceRepositories(configured), isBackedUpSeparately }
       const serverHost = input.server === undefined ? undefined : getConfigEntry('server', config.servers, input.server).host
       if (repositoryOnly) return { ...common, objectives, host: serverHost ?? (await resolveRepositoryHost(config, source)) }
       if (inPlace)
@@ -243,10 +245,10 @@ export async function checkQuota(
   if (!limit) return undefined
   const catalog = await services.catalog(repository)
   const estimateStoredBytes = (points: PointSummary[]) => {
-    if (!driver?.usesDeltas) return undefined
+    if (!driver || !usesDeltas(driver.increments)) return undefined
     const own = points.filter(({ source }) => source === request.source)
     const { keyId } = services.config.signing
-    const { base } = canUseBase(request.kind, driver.isIncremental) ? planDelta(own, deltas, keyId, Date.now()) : {}
+    const { base } = canUseBase(request.kind, driver.increments) ? planDelta(own, deltas, keyId, Date.now()) : {}
     // The size of a base's first delta is unknown.
     return findSimilarPoint(own, base)?.storedBytes ?? (base && 0)
   }
@@ -301,7 +303,9 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
       sink,
     )
     const chunkIndex =
-      driver.isIncremental || output.sizeBytes >= MIN_DELTA_SOURCE_BYTES ? await sink.storeChunkIndex(output.artifacts) : undefined
+      driver.increments === 'requested-deltas' || output.sizeBytes >= MIN_DELTA_SOURCE_BYTES
+        ? await sink.storeChunkIndex(output.artifacts)
+        : undefined
     return {
       ...output,
       chunkIndex,

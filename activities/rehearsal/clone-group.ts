@@ -2,7 +2,7 @@
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { resolveObjectives } from '../../src/config/objectives.ts'
-import { type FailoverGroupConfig, usesPgbackrest } from '../../src/config/schema.ts'
+import { type FailoverGroupConfig, usesPgbackrest, isCluster } from '../../src/config/schema.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
@@ -22,7 +22,7 @@ import { getFailoverGroup, getOtherSiteName, resolveSite } from '../failover/res
 import { instanceDir, withAttemptInstance } from '../restore/instance-dirs.ts'
 import { type InstanceRecord, writeInstanceRecord } from '../restore/instance-records.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
-import { openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
+import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
 
 interface PlanRequest {
   group: string
@@ -60,7 +60,7 @@ export function createRehearsalActivities(services: Services) {
     planRehearsal: withContext(async ({ group: name, host, scenario, hasOutage }: PlanRequest, { signal }) => {
       const group = getFailoverGroup(services.config, name)
       const { source, primary, sites } = group
-      if (source === undefined || services.config.sources[source]?.driver !== 'postgres-physical')
+      if (source === undefined || !isCluster(getSourceConfig(services.config, source)))
         throw errors.configInvalid(`Cannot rehearse ${name}: it has no physical backups to clone`, {
           object: name,
           next: `set failoverGroups.${name}.source to a postgres-physical source`,
@@ -169,7 +169,7 @@ function listSkippedParts(group: FailoverGroupConfig): string[] {
 
 async function findServerPrograms(services: Services, manifest: Manifest, source: string, host: string | undefined) {
   const config = getSourceConfigOnHost(services.config, source, host)
-  if (config.driver !== 'postgres-physical') throw errors.configInvalid(`${source} is not a postgres-physical source`, { object: source })
+  if (!isCluster(config)) throw errors.configInvalid(`${source} is not a postgres-physical source`, { object: source })
   return { config, binDir: await resolveServerBinDir({ config, manifest }) }
 }
 

@@ -1,6 +1,6 @@
 /** Activities that stop and start the dependent applications of a source and rebuild its projections. */
 import { getConfigEntry } from '../../src/config/lookup.ts'
-import type { Config } from '../../src/config/schema.ts'
+import { type Config, isDump } from '../../src/config/schema.ts'
 import { type ApplicationState, openApplication } from '../../src/applications/application.ts'
 import { rebuildProjection } from '../../src/applications/rebuild-projection.ts'
 import { resolveSecret } from '../../src/schema/secrets.ts'
@@ -58,7 +58,7 @@ export function createApplicationActivities(services: Services) {
         const { watermark } = configured
         if (!watermark) return { projection, ...(await rebuildProjection(request)) }
         const source = getSourceConfig(config, watermark.source)
-        const events = 'events' in source ? source.events : undefined
+        const events = isDump(source) ? source.events : undefined
         if (!events)
           throw errors.configInvalid(`Cannot rebuild ${projection}: ${watermark.source} has no events section`, { object: projection })
         return withClient(await services.liveConnection(watermark.source), { signal }, async (client) => {

@@ -1,7 +1,7 @@
 /** Previews and copies tables from a restored instance back into the live database. */
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { isPostgres, type SourceConfig } from '../../src/config/schema.ts'
+import { isPostgres, type SourceConfig, isDump } from '../../src/config/schema.ts'
 import type { Preview } from '../../src/contract/decisions.ts'
 import type { CopyBackInput } from '../../src/contract/inputs.ts'
 import type { CopyBackResult, LostDependents, RestoredTable } from '../../src/contract/results.ts'
@@ -102,7 +102,7 @@ interface RestoredInstance {
 }
 
 /** Returns true if a restore of selected tables leaves the other tables empty. Works while a failover group has no primary. */
-const isPartial = (config: SourceConfig): boolean => config.driver === 'postgres-logical' && !config.events
+const isPartial = (config: SourceConfig): boolean => isDump(config) && !config.events
 
 /**
  * Returns the tables of a recovery point that must be restored with `tables`, because they may have lost rows together with them. Returns

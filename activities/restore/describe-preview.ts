@@ -8,6 +8,7 @@ import type { LiveTarget, RestoreDiff } from '../../src/driver-kit/driver.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import { formatChangeLines } from '../../src/driver-kit/confirm-in-place.ts'
 import type { TablesPreview } from '../../src/table-restore/preview.ts'
+import { getFormat } from '../../src/drivers/registry.ts'
 
 interface InPlaceFacts {
   manifest: Manifest
@@ -30,7 +31,7 @@ export function describeRestorePreview({ manifest, options, safetyBackup, target
   // The safety backup contains the source, which is not the destination if `into` is set.
   const isBackedUp = safetyBackup && options.into === undefined
   const omitted = omissions.map((omission) =>
-    manifest.driver === 'postgres-logical' && omission.names.includes('role passwords')
+    getFormat(manifest) === 'dump' && omission.names.includes('role passwords')
       ? 'Existing roles keep their passwords. The backup has none, so a role that the restore has to recreate needs a new one.'
       : `Not in the backup, and so not restored: ${omittedNames(omission)} (${omission.reason}).`,
   )

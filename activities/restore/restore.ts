@@ -9,7 +9,7 @@ import type { Manifest } from '../../src/core/records.ts'
 import { toWalTarget } from '../../src/core/pitr-plan.ts'
 import type { InPlaceCommitResult } from '../../src/driver-kit/driver.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
-import { loadDriver } from '../../src/drivers/registry.ts'
+import { loadDriver, getTraits } from '../../src/drivers/registry.ts'
 import { type SourceDependents, listSourceDependents } from './applications.ts'
 import { getActivityHost, type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { listRelatedTables, prepareCopyBack } from './copy-back.ts'
@@ -235,8 +235,7 @@ export type RestoreActivities = ReturnType<typeof createRestoreActivities>
  * @throws SOURCE_UNFIT if the source `name` is that database, as declared by the setting `temporalPersistence`.
  */
 export function refuseSelfRestore(config: Config, name: string): void {
-  const source = getSourceConfig(config, name)
-  if (!('temporalPersistence' in source) || !source.temporalPersistence) return
+  if (!getTraits(getSourceConfig(config, name)).isTemporalDatabase) return
   throw errors.sourceUnfit(
     `Cannot restore ${name} in place: it is the database of the Temporal server that runs this restore (temporalPersistence)`,
     { object: name, next: `stop that Temporal server, then restore without it: holdfast restore ${name} --offline` },

@@ -10,6 +10,7 @@ import { isSameServer } from '../../src/postgres/login-rights.ts'
 import { runUserChecks } from '../../src/postgres/verification-checks.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, type Services } from '../runtime/services.ts'
+import { isDump } from '../../src/config/schema.ts'
 
 interface ServerRequest {
   source: string
@@ -81,7 +82,7 @@ export function createServerActivities(services: Services) {
 
 /** Returns the sources whose database is `database` on the server of `connection`. Contacts only the sources with that database name. */
 async function findSourcesOfDatabase(services: Services, connection: string, database: string): Promise<string[]> {
-  const dumped = Object.entries(services.config.sources).filter(([, { driver }]) => driver === 'postgres-logical')
+  const dumped = Object.entries(services.config.sources).filter(([, source]) => isDump(source))
   const found = await Promise.all(
     dumped.map(async ([source]) => {
       // A worker may lack the secret of a source, and a failover group may have no primary.

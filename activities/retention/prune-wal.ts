@@ -23,9 +23,10 @@ import { type ArchivedWalFile, listWalFiles } from '../../src/repository/wal/lis
 import { withProgress, getActivityHost } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, requireSameRepository, resolveRepositoryName, type Services } from '../runtime/services.ts'
 import type { WalPrunePlan, WalPruneReport } from '../../src/core/wal-retention.ts'
+import { getTraits } from '../../src/drivers/registry.ts'
 
 /** Returns the source's point-in-time recovery window, a duration such as `7d`, if it has one. */
-export const getPitrWindow = (source: SourceConfig): string | undefined => ('pitrWindow' in source ? source.pitrWindow : undefined)
+export const getPitrWindow = (source: SourceConfig): string | undefined => getTraits(source).pitrWindow
 
 /** Identifies a `holdfast wal push` archive of a source. */
 interface WalArchiveLocation {

@@ -3,7 +3,8 @@ import { errors } from '../core/errors.ts'
 import { kindOfSchedule } from '../core/ids.ts'
 import { ENTRY_RANGE_PATTERN } from '../core/wal-entry-ranges.ts'
 import { listPgbackrestRepositories, type PgbackrestRepository } from '../drivers/postgres-physical/pgbackrest/repositories.ts'
-import type { Config, DrillConfig, SourceConfig } from './schema.ts'
+import { type Config, type DrillConfig, type SourceConfig, usesPgbackrest } from './schema.ts'
+import { getTraits } from '../drivers/registry.ts'
 
 export { listPgbackrestRepositories, type PgbackrestRepository }
 
@@ -62,10 +63,10 @@ export function listSourceRepositories(source: Pick<SourceConfig, 'repository' |
  */
 export function listStanzaCatalogs(config: Pick<Config, 'sources'>, name: string, repository?: string) {
   const own = getSourceConfig(config, name)
-  if (!('stanza' in own)) return []
+  if (!usesPgbackrest(own)) return []
   const replicaFile = listReplicaTargets(own).find(({ to }) => to === repository)?.pgbackrestConfig
   return Object.entries(config.sources).flatMap(([source, other]) => {
-    if (!('stanza' in other) || other.stanza !== own.stanza) return []
+    if (!usesPgbackrest(other) || other.stanza !== own.stanza) return []
     const match = listPgbackrestRepositories(other).find(
       ({ pgbackrestConfig }) => pgbackrestConfig === (replicaFile ?? own.pgbackrestConfig),
     )
@@ -101,10 +102,7 @@ export function selectRepositories(
 }
 
 /** Returns the names of the source's `holdfast wal push` archives: the current archive first, then the archives that it used earlier. */
-export function listSourceArchives(source: SourceConfig): string[] {
-  const wal = 'wal' in source ? source.wal : undefined
-  return wal && 'archive' in wal ? [wal.archive, ...wal.previousArchives] : []
-}
+export const listSourceArchives = (source: SourceConfig): string[] => getTraits(source).archives ?? []
 
 /** Returns the names of the sources that use the archive. */
 export const listArchiveOwners = ({ sources }: Pick<Config, 'sources'>, archive: string): string[] =>
@@ -155,7 +153,7 @@ export function listArchiveRepositories(config: Pick<Config, 'sources' | 'archiv
 /** Returns true if no schedule backs up the source and no limit would notice that, unless `freshness: off` says that this is intended. */
 export function isUnscheduled(config: Pick<Config, 'sources' | 'sets'>, name: string): boolean {
   const source = getSourceConfig(config, name)
-  if (source.freshness !== undefined || source.objectives?.rpo !== undefined || ('every' in source && source.every)) return false
+  if (source.freshness !== undefined || source.objectives?.rpo !== undefined || getTraits(source).isBackedUpWhenDue) return false
   const isInScheduledSet = Object.values(config.sets).some(
     ({ schedule, sources }) => schedule && sources.some((member) => (typeof member === 'string' ? member : member.name) === name),
   )

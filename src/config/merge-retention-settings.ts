@@ -4,7 +4,8 @@ import { kindOfSchedule } from '../core/ids.ts'
 import type { RetentionRules } from '../core/retention-policy.ts'
 import { longestInterval, parseCalendar } from '../core/schedule-calendar.ts'
 import type { Config, SourceConfig } from './schema.ts'
-import { DEFAULT_KEEP_LAST, retention as retentionSchema, getDefaultRetention } from '../schema/retention.ts'
+import { DEFAULT_KEEP_LAST } from '../schema/retention.ts'
+import { DRIVERS } from '../drivers/registry.ts'
 
 type RetentionSettings = Pick<SourceConfig, 'driver' | 'retention' | 'schedules'>
 
@@ -60,7 +61,8 @@ function markDriverDefaults(
   kinds: RetentionSettings['retention']['kinds'],
   { driver, retention }: RetentionSettings,
 ): RetentionRules['kinds'] {
-  if (!isDeepStrictEqual(retention, retentionSchema.parse(getDefaultRetention(driver)))) return kinds
+  const schema = DRIVERS[driver].config
+  if (!('shape' in schema) || !isDeepStrictEqual(retention, schema.shape.retention.parse(undefined))) return kinds
   return Object.fromEntries(Object.entries(kinds).map(([kind, rules]) => [kind, { ...rules, byDefault: true }]))
 }
 

@@ -7,7 +7,7 @@
  */
 import { basename, dirname, join, resolve } from 'node:path'
 import { errors, type HoldfastError } from '../core/errors.ts'
-import { DRIVERS } from '../drivers/registry.ts'
+import { DRIVERS, getTraits } from '../drivers/registry.ts'
 import { hideSecret } from '../observability/redaction.ts'
 import { type ConnectionParams, formatConnection, parseConnection, parseKeywordValues } from '../postgres/conninfo.ts'
 import { type Config, isPostgres, type PostgresSourceConfig, type SourceConfig } from './schema.ts'
@@ -46,7 +46,7 @@ export async function applyRestoreLogin<C extends SourceConfig>(
   request: RestoreLoginRequest,
 ): Promise<SourceLogin<C>> {
   const file = request.credentials === undefined ? undefined : resolveCredentialsFile(access.credentialsDir, request)
-  const reference = file ? `\${file:${file}}` : 'restore' in config && config.restore?.connection
+  const reference = file ? `\${file:${file}}` : getTraits(config).restoreLogin
   if (!reference) return { config, secret: resolveSecret }
   const origin = file ?? `sources.${request.source}.restore.connection`
   const login = await (isPostgres(config) ? readPostgresLogin(config, reference, origin) : readLoginSettings(config, reference, origin))

@@ -1,6 +1,7 @@
 /** Failure domains: the sites that the configuration names, and the sources that belong to a failover group. */
 import { getHostSite } from './lookup.ts'
 import type { Config, FailoverGroupConfig } from './schema.ts'
+import { getTraits } from '../drivers/registry.ts'
 
 /**
  * Returns the names of the sites that could be lost, in alphabetical order. The sites of a failover group on one machine count only if a
@@ -19,7 +20,7 @@ const isOnOneMachine = ({ sites }: FailoverGroupConfig): boolean =>
 /** Returns the names of the sources that back up a failover group. */
 export const listGroupSources = ({ sources, failoverGroups }: Config, group: string): string[] =>
   Object.entries(sources).flatMap(([name, source]) =>
-    name === failoverGroups[group]?.source || ('group' in source && source.group === group) ? name : [],
+    name === failoverGroups[group]?.source || getTraits(source).group === group ? name : [],
   )
 
 /** Returns the failover group that a source backs up, if any. */

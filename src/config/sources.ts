@@ -1,6 +1,6 @@
 /** Schemas of `sources`, whose entries are defined by the drivers, and of `sets`, which group sources. */
 import { z } from 'zod'
-import { DRIVERS } from '../drivers/registry.ts'
+import { DRIVERS, getFormat } from '../drivers/registry.ts'
 import { name } from '../schema/values.ts'
 
 type SourceShape = (typeof DRIVERS)[keyof typeof DRIVERS]['config']
@@ -14,9 +14,14 @@ export type PostgresSourceConfig = Extract<SourceConfig, { driver: `postgres-${s
 /** A source that backs up a whole PostgreSQL cluster with its WAL. */
 export type ClusterSourceConfig = Extract<SourceConfig, { driver: 'postgres-physical' }>
 /** True if the source backs up a whole PostgreSQL cluster with its WAL. */
-export const isCluster = (source: SourceConfig): source is ClusterSourceConfig => source.driver === 'postgres-physical'
-/** Returns true if the source uses one of the `postgres-*` drivers. */
-export const isPostgres = (source: SourceConfig): source is PostgresSourceConfig => source.driver.startsWith('postgres-')
+export const isCluster = (source: SourceConfig): source is ClusterSourceConfig => getFormat(source) === 'cluster'
+/** True if the source dumps one PostgreSQL database. */
+export const isDump = (source: SourceConfig): source is Extract<SourceConfig, { driver: 'postgres-logical' }> =>
+  getFormat(source) === 'dump'
+/** True if the source is on a PostgreSQL server. */
+export const isPostgres = (source: SourceConfig): source is PostgresSourceConfig => isDump(source) || isCluster(source)
+/** True if the source is a folder. */
+export const isFolder = (source: SourceConfig): source is Extract<SourceConfig, { driver: 'files' }> => getFormat(source) === 'tree'
 export { logicalSource, type LogicalSourceConfig } from '../drivers/postgres-logical/config.ts'
 export { physicalSource, type PhysicalSourceConfig, usesPgbackrest } from '../drivers/postgres-physical/config.ts'
 

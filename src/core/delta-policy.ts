@@ -1,6 +1,6 @@
 /** Decides from the listing of a source whether a backup is a full backup, or which earlier recovery point it builds on. */
 import { parseDurationSeconds, plural } from './format.ts'
-import type { PointKind } from './ids.ts'
+import { type PointKind, getRequestedMethod } from './ids.ts'
 import type { PointSummary } from './records.ts'
 import { isFutureDated, newestFirst } from './select-point.ts'
 
@@ -19,9 +19,22 @@ const ISOLATED_KINDS: readonly PointKind[] = ['pre_restore', 'pre_migration', 'i
 /** Returns true if later backups may build on a full backup of this kind. */
 export const canBeBase = (kind: PointKind): boolean => !ISOLATED_KINDS.includes(kind)
 
-/** Returns true if a backup of this kind may build on an earlier one. `isIncremental` is the driver's flag of that name. */
-export const canUseBase = (kind: PointKind, isIncremental: boolean): boolean =>
-  isIncremental ? kind === 'incremental' || kind === 'differential' : kind !== 'full' && canBeBase(kind)
+/**
+ * How the backups of a driver build on earlier ones.
+ *
+ * - `deltas`: the driver stores its data with `storeChunked` or `openChunked`, and any backup may be a delta of the last full backup.
+ * - `requested-deltas`: the same, but only for the methods `incremental` and `differential`.
+ * - `native`: with the method `incremental`, the driver gets the previous backup as `BackupRequest.base`, and uses the engine's own method.
+ */
+export type Increments = 'deltas' | 'requested-deltas' | 'native'
+
+export const usesDeltas = (increments: Increments | undefined): boolean => increments !== undefined && increments !== 'native'
+
+/** Returns true if a backup of this kind may be a delta, for a driver that uses deltas. */
+export function canUseBase(kind: PointKind, increments: Increments | undefined): boolean {
+  const method = getRequestedMethod(kind)
+  return method ? method !== 'full' : increments === 'deltas' && canBeBase(kind)
+}
 
 /** The base of a backup, or else the reason for a full backup: a `note` if it is routine, and a `warning` if it needs attention. */
 export interface BasePlan {

@@ -35,3 +35,9 @@ export interface HealthCheckResult {
   detail: string
   next?: string
 }
+
+/**
+ * What the backups of a driver are: a PostgreSQL `dump`, a whole PostgreSQL `cluster`, a `tree` of files, the `output` of a command, or an
+ * engine's `native` files.
+ */
+export type BackupFormat = 'dump' | 'cluster' | 'tree' | 'output' | 'native'

@@ -1,19 +1,15 @@
 /** Kinds and IDs of recovery points. An ID contains its creation time and kind, and sorts chronologically. */
 
-/** The kinds of recovery points. `pre_restore` is the safety backup before a restore in place, and `imported` is an imported backup. */
-export const POINT_KINDS = [
-  'manual',
-  'scheduled',
-  'snapshot',
-  'full',
-  'incremental',
-  'differential',
-  'pre_migration',
-  'pre_restore',
-  'post_failover',
-  'imported',
-] as const
+/** Why a backup was taken. `pre_restore` is the safety backup before a restore in place. The driver chooses how. */
+const REASONS = ['manual', 'scheduled', 'snapshot', 'pre_migration', 'pre_restore', 'post_failover', 'imported'] as const
+/** How a backup must be taken. The `isScheduled` of its recovery point then says why. */
+const METHODS = ['full', 'incremental', 'differential'] as const
+/** The kinds of recovery points, by which retention groups them. A kind is either a reason or a method. */
+export const POINT_KINDS = [...REASONS, ...METHODS] as const
 export type PointKind = (typeof POINT_KINDS)[number]
+
+/** Returns the method that a kind asks for, or undefined if the kind is a reason. */
+export const getRequestedMethod = (kind: PointKind) => METHODS.find((method) => method === kind)
 
 /** The tag of every imported recovery point, whatever its kind. */
 export const IMPORTED_TAG = 'imported'

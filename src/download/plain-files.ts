@@ -10,6 +10,7 @@ import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { Progress } from '../core/progress.ts'
 import { createArchiveFile, findSplitArchive } from '../drivers/postgres-logical/dump/split-archive.ts'
 import { prepareSqlScript, type SqlScript } from './sql-script.ts'
+import { getFormat } from '../drivers/registry.ts'
 
 export interface OfflineTarget {
   /** The target directory, which the restore creates. */
@@ -173,21 +174,21 @@ const listCommandDriverSteps = (_: Manifest, into: string): string[] => [
   `# Pass the data to the restore command of the source: HOLDFAST_TARGET=scratch HOLDFAST_DIR=<a folder> <program> < ${quoteShellArg(join(into, 'data'))}`,
 ]
 
-const STEPS_BY_DRIVER: Readonly<Record<string, (manifest: Manifest, into: string, script?: SqlScript) => string[]>> = {
-  files: listExtractCommands,
-  command: listCommandDriverSteps,
-  'postgres-logical': (manifest, into, script) => [
+const STEPS_BY_FORMAT: Readonly<Record<string, (manifest: Manifest, into: string, script?: SqlScript) => string[]>> = {
+  tree: listExtractCommands,
+  output: listCommandDriverSteps,
+  dump: (manifest, into, script) => [
     DUMP_INSTRUCTIONS,
     ...listExtensionRequirements(manifest),
     ...listDumpLoadCommands(manifest, into, script),
   ],
   // A recovery point with a pgBackRest `reference` is restored by pgbackrest-cluster.ts instead.
-  'postgres-physical': listBaseBackupSteps,
+  cluster: listBaseBackupSteps,
 }
 
 /** Returns the steps that load the files of a recovery point by hand. Falls back to a reference to the driver's manual. */
 export const listManualSteps = (manifest: Manifest, into: string, script?: SqlScript): string[] =>
-  STEPS_BY_DRIVER[manifest.driver]?.(manifest, into, script) ?? [
+  STEPS_BY_FORMAT[getFormat(manifest)]?.(manifest, into, script) ?? [
     `# The decrypted files are in ${quoteShellArg(into)}. How to load them: docs/drivers/${manifest.driver}.md, "${MANUAL_RESTORE_HEADING}"`,
   ]
 

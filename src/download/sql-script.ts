@@ -10,6 +10,7 @@ import { startChain } from '../process/pipeline.ts'
 import { sandboxedReader } from '../process/sandbox.ts'
 import { readSegments } from '../repository/delta/segments.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
+import { getFormat } from '../drivers/registry.ts'
 
 const ARGS_BY_FORMAT = { plain: [], schema: ['--schema-only'], data: ['--data-only'] }
 
@@ -38,7 +39,7 @@ export async function prepareSqlScript(manifest: Manifest, format: SqlFormat): P
   )
   const script = { format, name: `${format}.sql`, others }
   const isScript = dump[0]?.role === 'plain'
-  if (manifest.driver !== 'postgres-logical' || (isScript && format !== 'plain')) {
+  if (getFormat(manifest) !== 'dump' || (isScript && format !== 'plain')) {
     const reason = isScript ? 'it is an imported SQL script, which cannot be split' : 'it is not a PostgreSQL dump'
     throw errors.downloadUnsupported(`Cannot write ${name} ${id} in the format ${format}: ${reason}`, {
       object: id,

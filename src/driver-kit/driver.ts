@@ -8,6 +8,7 @@ import type { VerificationCheck } from '../core/records.ts'
 import type { ExternalRepository, Importer, PointInTime, Snapshots } from './capabilities.ts'
 import type { BackupJob, DriverRestoreOptions, Job, PreflightResult, RestoreJob, RestoreOutput, ScratchJob, VerifyJob } from './job.ts'
 import type { BackupOutput } from '../core/driver-results.ts'
+import type { Increments } from '../core/delta-policy.ts'
 
 /** Backs up, restores and verifies the sources of one engine. `C` is the configuration of a source. */
 export interface Driver<C> {
@@ -31,18 +32,8 @@ export interface Driver<C> {
    * Describes what the restore option `parts` selects for this driver, such as `collections`. Shown in the restore form of the web page.
    */
   partsHint?: string
-  /** True if the driver takes backups of the kinds `incremental` and `differential`. */
-  isIncremental?: boolean
-  /**
-   * True if a backup of the kind `incremental` builds on the previous backup (`BackupRequest.base`) with the engine's own method, and lists
-   * that backup's objects among its artifacts.
-   */
-  sharesObjects?: boolean
-  /**
-   * True if the driver stores its data with `storeChunked` or `openChunked`, so that a backup can be a delta of the last full backup. In a
-   * driver that sets `isIncremental`, only incremental and differential backups are deltas.
-   */
-  usesDeltas?: boolean
+  /** How a backup builds on an earlier recovery point. Absent if Holdfast chooses no base for the driver. */
+  increments?: Increments
   /** True if the driver starts servers in `job.dir`. Holdfast then stops all processes in that directory before removing the directory. */
   startsServers?: boolean
   /** Lists the external programs that the source needs, for `holdfast doctor`. */

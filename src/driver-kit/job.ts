@@ -14,6 +14,8 @@ export interface SourceContext<C> {
   /** The name of the source in holdfast.yaml. */
   source: string
   config: C
+  /** The local file or folder that has the data, if any. */
+  path?: string
   /** The libpq connection string of a PostgreSQL source, with its password. Empty for other sources. */
   connection: string
   /** Returns the value of a secret, given its reference in the configuration. Call this only when the value is needed. */
@@ -110,8 +112,8 @@ export interface BackupRequest {
    */
   recordedLabels?: readonly string[]
   /**
-   * An earlier recovery point whose stored objects this backup may reuse. Absent if the driver sets neither `sharesObjects` nor
-   * `usesDeltas`, or if this is a full backup.
+   * An earlier recovery point whose stored objects this backup may reuse. Absent if the driver does not set
+   * `increments`, or if this is a full backup.
    */
   base?: Manifest
   /** Reads the artifacts of the base recovery point. Fails with KEY_MISSING on a worker that has no age identity to decrypt them. */

@@ -66,9 +66,7 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
   const requireOptions = (options: DriverRestoreOptions) => refuseUnsupportedOptions(source, driver, options, false)
   return {
     kind: source.config.driver,
-    isIncremental: driver.isIncremental ?? false,
-    sharesObjects: driver.sharesObjects ?? false,
-    usesDeltas: driver.usesDeltas ?? false,
+    increments: driver.increments,
     /** The options that a restore to a new instance or a restore in place supports. */
     restoreOptions: [...new Set([...(driver.restoreOptions ?? []), ...(driver.inPlace?.restoreOptions ?? [])])],
     partsHint: driver.partsHint,
@@ -194,10 +192,10 @@ function openInPlace<C extends { driver: string }>(source: SourceContext<C>, dri
  * @param usesLiveData - If true, the operation fails with SOURCE_UNREACHABLE if the source's local path does not answer.
  */
 function createJobRunner<C>(source: SourceContext<C>, { usesLiveData = false } = {}) {
-  const { root, path = root } = source.config as { root?: string; path?: string }
+  const path = usesLiveData && source.path
   return async <T>({ signal, onProgress, requireCurrent }: DriverContext, operation: (job: Job<C>) => Promise<T>): Promise<T> => {
     try {
-      if (usesLiveData && path) await requireResponsive(path, 'SOURCE_UNREACHABLE')
+      if (path) await requireResponsive(path, 'SOURCE_UNREACHABLE')
       return await operation({ ...source, signal, onProgress, requireCurrent })
     } catch (error) {
       if (!signal.aborted || hasErrorCode(error, 'CANCELLED')) throw error

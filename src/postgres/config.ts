@@ -2,6 +2,7 @@
 import { z } from 'zod'
 import { buildRestoreSchema, buildVerifySchema, checkNameSchema, commonSourceFields } from '../schema/source-common.ts'
 import { binDir, name, osUser, secret } from '../schema/values.ts'
+import type { SourceTraits } from '../driver-kit/description.ts'
 
 /** Zod schemas of the configuration fields that all PostgreSQL sources share. */
 export const postgresSourceFields = {
@@ -22,3 +23,11 @@ export const postgresSourceFields = {
   binDir,
   osUser,
 }
+
+/** Returns the traits that all PostgreSQL sources have. */
+export const getPostgresTraits = (source: Omit<z.infer<z.ZodObject<typeof postgresSourceFields>>, 'verify'>): SourceTraits => ({
+  connection: source.connection,
+  restoreLogin: source.restore?.connection,
+  group: source.group,
+  isTemporalDatabase: source.temporalPersistence,
+})

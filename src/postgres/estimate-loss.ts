@@ -39,6 +39,8 @@ interface EstimateRequest {
   connection: string
   manifest: Manifest
   options: DriverRestoreOptions
+  /** True if the recovery point is a dump. */
+  isDump?: true
   signal: AbortSignal
 }
 
@@ -49,7 +51,7 @@ interface EstimateRequest {
  * @throws INPUT_INVALID if the inventory is missing, or does not describe the result of a restore with these options.
  * @throws SOURCE_UNREACHABLE if the live database is down.
  */
-export async function estimateLoss({ connection, manifest, options, signal }: EstimateRequest): Promise<RestoreDiff> {
+export async function estimateLoss({ connection, manifest, options, signal, isDump }: EstimateRequest): Promise<RestoreDiff> {
   const refuse = (reason: string) =>
     errors.inputInvalid(reason, {
       object: manifest.id,
@@ -63,8 +65,7 @@ export async function estimateLoss({ connection, manifest, options, signal }: Es
   const all = await withClient(connection, limited, (client) => queryRows<LiveTable>(client, LIVE_TABLES_SQL))
   // A dump has no rows of most extension tables, because CREATE EXTENSION fills them again.
   const omitted = new Set(manifest.omissions?.flatMap(({ names }) => names))
-  const isComparable = ({ name, hasBuiltInRows }: LiveTable) =>
-    !hasBuiltInRows || !backedUp.has(name) || manifest.driver !== 'postgres-logical'
+  const isComparable = ({ name, hasBuiltInRows }: LiveTable) => !hasBuiltInRows || !backedUp.has(name) || !isDump
   const live = all
     .filter(({ name, isExtensionMember }) => !isExtensionMember || backedUp.has(name) || omitted.has(name))
     .map((table) => ({ ...table, growth: isComparable(table) ? table.rows - (backedUp.get(table.name) ?? 0) : 0 }))

@@ -1,6 +1,6 @@
 /** Schemas of retention rules: general, per kind of recovery point, per repository and per schedule. */
 import { z } from 'zod'
-import { POINT_KINDS, type PointKind } from '../core/ids.ts'
+import { POINT_KINDS } from '../core/ids.ts'
 import { duration, name } from './values.ts'
 
 const periodCount = (period: string) =>
@@ -36,14 +36,6 @@ const kinds = z
  * it from a configured value.
  */
 export const DEFAULT_KEEP_LAST = 7
-/**
- * The default number of recovery points to keep, by driver and then by kind of backup. Only drivers that take frequent backups have these
- * defaults.
- */
-const DEFAULT_KEEP_LAST_BY_KIND: Readonly<Record<string, Readonly<Partial<Record<PointKind, number>>>>> = {
-  rocksdb: { scheduled: 7, incremental: 10 },
-  bucket: { scheduled: 7, incremental: 30 },
-}
 
 const keepLast = z
   .number()
@@ -62,12 +54,6 @@ export const retention = z.strictObject({
     .default({})
     .describe('rules per repository, which replace all other rules in that repository'),
 })
-
-/** Returns the default `retention` setting for sources that use this driver. */
-export function getDefaultRetention(driver: string) {
-  const defaults = Object.entries(DEFAULT_KEEP_LAST_BY_KIND[driver] ?? {})
-  return { kinds: Object.fromEntries(defaults.map(([kind, count]) => [kind, { keepLast: count }])) }
-}
 
 const optionalPeriodCount = (period: string) =>
   z.number().int().positive().optional().describe(`number of ${period} for which the newest recovery point is kept`)

@@ -15,6 +15,7 @@ import { renderPage, sendHtml } from './pages/layout.ts'
 import { nameSchema } from './pages/lists.ts'
 import { hasRole, type Principal } from './roles.ts'
 import { sourcePagePath } from '../contract/urls.ts'
+import { getFormat } from '../drivers/registry.ts'
 
 type DownloadContext = { config: Config; services: RepositoryOpener }
 
@@ -104,7 +105,7 @@ export function downloadPage({ manifest, repository }: { manifest: DownloadSumma
     ['Size of the data', formatBytes(sizeBytes)],
     ['Repository', html`${repository}`],
   ])
-  const hasArchive = manifest.driver === 'postgres-logical' && manifest.artifacts.every(({ role }) => role !== 'plain')
+  const hasArchive = getFormat(manifest) === 'dump' && manifest.artifacts.every(({ role }) => role !== 'plain')
   const omitted = omissions.map((omission) => html`<p>${omittedNames(omission)} <span class="quiet">(${omission.reason})</span></p>`)
   const main = html`!${pageHeading(title, { parent: [source, sourcePagePath(source)] })}
 !${notice('warn', 'The download is not encrypted', html`<p>Anyone who gets the file can read all data in this backup. The audit log records the download under your name.</p>`)}

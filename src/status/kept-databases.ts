@@ -1,6 +1,6 @@
 /** Finds the old databases that restores in place have kept on the server of a source. */
 import { getSourceConfig } from '../config/lookup.ts'
-import type { Config } from '../config/schema.ts'
+import { type Config, isDump } from '../config/schema.ts'
 import { errors } from '../core/errors.ts'
 import { queryRows, withClient } from '../postgres/client.ts'
 import { listRecoveryRecords, readAuditRecords } from './audit-records.ts'
@@ -34,7 +34,7 @@ const TIMEOUT_MS = 30_000
  * @throws STORE_UNREACHABLE if a database may have its record in a repository that cannot be read.
  */
 export async function listKeptDatabases(services: CatalogProvider, config: Config, source: string, connect: () => Promise<string>) {
-  if (getSourceConfig(config, source).driver !== 'postgres-logical')
+  if (!isDump(getSourceConfig(config, source)))
     throw errors.inputInvalid(`${source} has no kept databases: only the driver postgres-logical keeps them`, { object: source })
   const candidates = await withClient(await connect(), { signal: AbortSignal.timeout(TIMEOUT_MS) }, (client) =>
     queryRows<Omit<KeptDatabase, 'keptAt'>>(client, CANDIDATES_SQL),

@@ -20,6 +20,7 @@ import { callPeer } from '../network/circuit-breaker.ts'
 import { withoutWatchdog } from '../concurrency/watchdog.ts'
 import type { CatalogProvider } from './list-points.ts'
 import { countWorkers } from '../temporal/task-queues.ts'
+import { getTraits } from '../drivers/registry.ts'
 
 /** Opens the operations of a source's driver that only read from a repository. See `Services.repositoryDriver`. */
 export interface WalDrivers {
@@ -183,7 +184,7 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
 
   const read = async (source: string, { now, unusable = [], isOffline }: InspectionRequest): Promise<WalInspections> => {
     const settings = getSourceConfig(config, source)
-    const archive = 'wal' in settings && settings.wal && 'archive' in settings.wal ? settings.wal.archive : undefined
+    const archive = getTraits(settings).archives?.[0]
     if (archive === undefined && !usesPgbackrest(settings)) return {}
     const all = archive === undefined ? listSourceRepositories(settings) : listArchiveRepositories(config, archive)
     const repositories = all.filter((name) => !unusable.includes(name))

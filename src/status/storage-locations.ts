@@ -8,6 +8,7 @@ import { usesPgbackrest } from '../drivers/postgres-physical/config.ts'
 import { inspectFileSystem } from '../filesystem/mounts.ts'
 import { resolveParameters } from '../postgres/connection-parameters.ts'
 import { parseConnection } from '../postgres/conninfo.ts'
+import { getTraits } from '../drivers/registry.ts'
 
 /** Returns the location of a repository without credentials, such as `/var/backups` or `s3://bucket/prefix at minio:9000`. */
 export function formatRepositoryLocation(repository: RepositoryConfig): string {
@@ -43,22 +44,15 @@ async function isLocalRepository(repository: RepositoryConfig): Promise<boolean>
 
 /** Returns true if the data of a source is on this machine, judging by its address. Throws if a secret cannot be resolved. */
 export async function isLocalSource(source: SourceConfig): Promise<boolean> {
-  // These drivers read files, so they run on the machine that has the data.
-  if ('root' in source || 'path' in source) return true
-  if ('connection' in source) {
-    const { host = '', hostaddr: address = host } = resolveParameters(parseConnection(await resolveSecret(source.connection)))
+  const { path, connection, urls = [] } = getTraits(source)
+  // A driver that reads files runs on the machine that has the data.
+  if (path) return true
+  if (connection) {
+    const { host = '', hostaddr: address = host } = resolveParameters(parseConnection(await resolveSecret(connection)))
     return address.startsWith('/') || isThisMachine(address)
   }
-  const urls = listServerUrls(source)
   for (const url of urls) if (!isThisMachine(new URL(await resolveSecret(url)).hostname)) return false
   return urls.length > 0
-}
-
-function listServerUrls(source: SourceConfig): string[] {
-  if ('url' in source && source.url) return [source.url]
-  if ('endpoint' in source && source.endpoint) return [source.endpoint]
-  if ('servers' in source) return source.servers
-  return source.driver === 'temporal' ? [`grpc://${source.address}`] : []
 }
 
 function isThisMachine(host: string): boolean {

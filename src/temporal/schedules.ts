@@ -12,6 +12,7 @@ import { parseDurationSeconds } from '../core/format.ts'
 import { kindOfSchedule } from '../core/ids.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import { clockChangeSpec, describeMovedRun } from './daylight-saving.ts'
+import { getTraits } from '../drivers/registry.ts'
 
 /** A Temporal schedule that the configuration requires. */
 export interface DesiredSchedule {
@@ -104,7 +105,7 @@ function* draftSourceSchedules(source: string, config: SourceConfig): Generator<
     yield { subject, name, calendar, timezone, ...selectWorkflow(name, source) }
   if (!('walSwitch' in config.schedules) && listReplicaTargets(config).some(({ pgbackrestConfig }) => pgbackrestConfig))
     yield { subject, name: 'walSwitch', calendar: CATCH_UP_CALENDAR, ...selectWorkflow('walSwitch', source) }
-  if ('every' in config && config.every)
+  if (getTraits(config).isBackedUpWhenDue)
     yield { subject, name: 'entries', workflowType: 'backupWhenDue', input: { source, kind: 'snapshot' }, calendar: DUE_CHECK_CALENDAR }
   for (const depth of ['read', 'restore'] as const) {
     const calendar = config.verify[depth]

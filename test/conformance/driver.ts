@@ -22,6 +22,7 @@ import { type Identity, makeIdentity } from '../support/age.ts'
 import { addChunkIndex, openDeltas } from '../support/deltas.ts'
 import { manifestOf } from '../support/manifest.ts'
 import { expectSandboxed } from './sandbox.ts'
+import { usesDeltas } from '../../src/core/delta-policy.ts'
 
 /** A reversible change to a restored instance that verification must detect. `red` matches the names of the checks that must fail. */
 export interface Tampering {
@@ -104,7 +105,7 @@ export async function takePoint(
     signal: context.signal,
     onProgress: (progress) => context.onProgress(progress),
     firstPartBytes: 256 * 1024,
-    deltas: driver.usesDeltas ? await openDeltas(store, request.base, previous) : undefined,
+    deltas: usesDeltas(driver.increments) ? await openDeltas(store, request.base, previous) : undefined,
   })
   const capture = async (): Promise<BackupOutput> => {
     const snapshot = await driver.snapshots?.create(context, request)

@@ -20,6 +20,7 @@ import { inActivity } from './activity.ts'
 import type { Identity } from './age.ts'
 import { SIGNING } from './catalog.ts'
 import { createMemoryStore } from './memory-store.ts'
+import type { Increments } from '../../src/core/delta-policy.ts'
 
 export const source = 'orders'
 const SIGNING_KEYS = { first: SIGNING, second: { keyId: 'second-key', ...generateSigningKey() } }
@@ -33,8 +34,8 @@ interface DeltaSourceOptions {
   /** Settings of the source and of the repository `hot`, as in holdfast.yaml. */
   settings?: object
   repository?: object
-  /** Overrides of the driver's flags. */
-  flags?: { isIncremental?: boolean; usesDeltas?: boolean; sharesObjects?: boolean }
+  /** Overrides how the driver builds on earlier backups. */
+  flags?: { increments: Increments | undefined }
 }
 
 export function createDeltaSource({ identity, hot = createMemoryStore(), dr = createMemoryStore(), ...options }: DeltaSourceOptions) {
@@ -56,14 +57,14 @@ export function createDeltaSource({ identity, hot = createMemoryStore(), dr = cr
     preflights: 0,
   }
   const driver = {
-    ...{ isIncremental: false, sharesObjects: false, usesDeltas: true, ...options.flags },
+    ...{ increments: 'deltas' as Increments | undefined, ...options.flags },
     async preflight() {
       state.preflights += 1
       return { versions: {}, checks: [], estimateBytes: state.data.length }
     },
     async backup(_: unknown, { base }: BackupRequest, sink: ArtifactSink) {
       const part = { part: 'data', role: 'data', required: true, stream: Readable.from([state.data]) }
-      const artifacts = driver.sharesObjects && base ? base.artifacts : [await sink.storeChunked(part)]
+      const artifacts = driver.increments === 'native' && base ? base.artifacts : [await sink.storeChunked(part)]
       return { artifacts, consistency: { time: new Date().toISOString() }, sizeBytes: state.data.length, fileCount: 1, warnings: [] }
     },
   }

@@ -107,7 +107,7 @@ describe('a delta', () => {
   })
 
   it('of a driver with incremental backups builds on an incremental backup that became a full one', async () => {
-    const { backUp } = open({ flags: { isIncremental: true } })
+    const { backUp } = open({ flags: { increments: 'requested-deltas' } })
     const [first, second, scheduled] = [await backUp('incremental'), await backUp('incremental'), await backUp('scheduled')]
     expect([first.parents, second.parents, scheduled.parents]).toEqual([[], [first.id], []])
   })
@@ -188,7 +188,7 @@ it.each<[string, (orders: Orders, full: Point, delta: Point) => Promise<unknown>
 })
 
 describe("an engine's own incremental backup stores everything again", () => {
-  const flags = { isIncremental: true, sharesObjects: true, usesDeltas: false }
+  const flags = { increments: 'native' } as const
 
   it('with a warning if an object of its base is missing', async () => {
     const { hot, backUp } = open({ flags })

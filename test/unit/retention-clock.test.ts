@@ -22,7 +22,7 @@ const skipDays = (days: number) => vi.setSystemTime(Date.now() + days * 86_400_0
 /** Opens a source that has three backups, `intervalDays` apart. */
 async function open(settings: object = {}, intervalDays = 1) {
   const retention = { keepLast: 1, keepWithin: '30d' }
-  const orders = createDeltaSource({ identity, flags: { usesDeltas: false }, settings: { retention, ...settings } })
+  const orders = createDeltaSource({ identity, flags: { increments: undefined }, settings: { retention, ...settings } })
   const backUpAfter = async (days: number) => {
     skipDays(days)
     return (await orders.backUp()).id

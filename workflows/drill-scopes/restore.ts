@@ -149,8 +149,8 @@ async function testOnServer(drill: RestoreDrill, { source, id = '' }: DrillChoic
   const { run, request, checks } = drill
   const { server, scenario } = drill.settings
   if (server === undefined) return false
-  const { driver, host } = await control.resolveSource({ source, repositoryOnly: true, server })
-  if (driver !== 'postgres-logical') {
+  const { format, host } = await control.resolveSource({ source, repositoryOnly: true, server })
+  if (format !== 'dump') {
     drill.skipped.push(`${source} was not restored to ${server}, because it is not a PostgreSQL dump`)
     return false
   }

@@ -4,7 +4,7 @@ import { mkdir, readdir } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { dirname, join, resolve } from 'node:path'
 import { getSourceConfig } from '../../config/lookup.ts'
-import type { Config, SourceConfig } from '../../config/schema.ts'
+import { type Config, type SourceConfig, isDump, isFolder } from '../../config/schema.ts'
 import { resolveSecret } from '../../schema/secrets.ts'
 import { errors, FALLBACK_ERROR_CODES, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
 import { omissionWarnings } from '../../core/omissions.ts'
@@ -69,7 +69,7 @@ export async function recoverSource(job: SourceRecovery): Promise<SourceOutcome>
     return end('failed', `FAILED: no readable repository has ${job.id ?? 'a recovery point of it'}`, next)
   }
   if (job.blocker) return end('skipped', `skipped, because ${job.blocker} must be restored first`)
-  if (target === undefined && getSourceConfig(job.config, source).driver === 'postgres-logical')
+  if (target === undefined && isDump(getSourceConfig(job.config, source)))
     return end('skipped', 'skipped, because no server was named', "add --server 'host=HOST user=ADMIN', with the password in PGPASSWORD")
   try {
     const { found, failures } = await tryRepositories(
@@ -95,10 +95,10 @@ async function restoreFrom(job: SourceRecovery, repository: string, id: string):
   const { manifest } = await catalog.readManifest(name, id)
   const { identityFile = '' } = config.encryption
   const artifacts = createArtifactSource({ store: await services.store(repository), identityFile, findHeaders: catalog.headers(), signal })
-  if (source.driver === 'postgres-logical') return restoreDatabase(job, manifest, artifacts)
+  if (isDump(source)) return restoreDatabase(job, manifest, artifacts)
   const into = resolve(job.target ?? join(dirname(job.recovered.file), 'restored-data', name))
   await mkdir(dirname(into), { recursive: true })
-  if (source.driver === 'files') return restoreFolder(job, source, manifest, artifacts, into)
+  if (isFolder(source)) return restoreFolder(job, source, manifest, artifacts, into)
   // Unless a recovery point was named, a cluster with pgBackRest also replays its WAL.
   const target = manifest.reference && job.id === undefined ? { endOfLog: true as const } : undefined
   const request = { source: name, point: id, repository, identityFile, into, target, asOf: config.asOf, signal, onProgress }

@@ -4,7 +4,7 @@ import { viewConfigAsOf } from '../../config/as-of.ts'
 import { parseConfig } from '../../config/load.ts'
 import { getConfigEntry, getSourceConfig, listSourceRepositories } from '../../config/lookup.ts'
 import { DEFAULT_CONFIG_FILE } from '../../config/read-file.ts'
-import type { Config } from '../../config/schema.ts'
+import { type Config, isDump, isFolder } from '../../config/schema.ts'
 import { errors, EXIT, HoldfastError, messageOf } from '../../core/errors.ts'
 import { formatBytes } from '../../core/format.ts'
 import { sortByDependencies } from '../../core/sets.ts'
@@ -192,10 +192,10 @@ async function askForTargets({ config, folder, plan, targets, server }: TargetRe
     const askFor = (what: string, suggestion?: string) =>
       ask(`Where should ${name} go? Enter ${what}, "keep" if it is intact, or "skip"`, suggestion)
     let target: string | undefined
-    if (source.driver === 'postgres-logical') {
+    if (isDump(source)) {
       target = server ?? (await askFor('a server, like host=db user=postgres', lastServer))
       if (target !== 'keep' && target !== 'skip') lastServer = target
-    } else if (source.driver !== 'files') target = await askFor('a new folder', join(folder, 'restored-data', name))
+    } else if (!isFolder(source)) target = await askFor('a new folder', join(folder, 'restored-data', name))
     else if (source.root !== folder) target = await askFor('an empty folder', source.root)
     if (target !== undefined) targets.set(name, target)
   }

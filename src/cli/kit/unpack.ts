@@ -4,12 +4,13 @@ import { basename, dirname, join, relative, resolve } from 'node:path'
 import { Document, isCollection, parseDocument, visit } from 'yaml'
 import { loadConfigText, mapPaths, parseConfig } from '../../config/load.ts'
 import type { ConfigPath } from '../../config/locate-problems.ts'
-import type { Config } from '../../config/schema.ts'
+import { type Config, isFolder } from '../../config/schema.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import { renameDurably, writeSynced } from '../../filesystem/durable-files.ts'
 import { CONNECTION_FILE } from '../../doctor/recovery-prerequisites.ts'
 import { writeNewFile } from '../init/create-installation.ts'
 import type { RecoveryKit } from './kit-file.ts'
+import { getTraits } from '../../drivers/registry.ts'
 
 /** The recovered configuration file. */
 export interface RecoveredConfig {
@@ -107,8 +108,8 @@ function relocateConfig(kit: RecoveryKit, folder: string): Document {
       },
     })
   for (const [name, source] of Object.entries(sources)) {
-    if (source.driver === 'files' && resolve(source.root) === oldFolder) document.setIn(['sources', name, 'root'], folder)
-    if ('connection' in source && typeof source.connection === 'string') {
+    if (isFolder(source) && resolve(source.root) === oldFolder) document.setIn(['sources', name, 'root'], folder)
+    if (getTraits(source).connection) {
       const at = ['sources', name, 'connection']
       document.setIn(at, String(document.getIn(at)).replace(CONNECTION_FILE, relocate))
     }

@@ -8,7 +8,7 @@ import { createSilentContext, type DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { logicalSource } from '../../drivers/postgres-logical/config.ts'
-import { loadDriver } from '../../drivers/registry.ts'
+import { loadDriver, getFormat } from '../../drivers/registry.ts'
 import { openSource } from '../../drivers/source.ts'
 import { formatAddress } from '../../postgres/login-rights.ts'
 import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
@@ -51,7 +51,7 @@ export async function restoreToServer(
   const { source } = manifest
   const refuse = () =>
     errors.inputInvalid(`Cannot restore ${source} to a server: it is not a PostgreSQL dump`, { object: source, next: 'leave --server out' })
-  if (manifest.driver !== 'postgres-logical') throw refuse()
+  if (getFormat(manifest) !== 'dump') throw refuse()
   const connection = await resolveSecret(server)
   const config = logicalSource.parse({ driver: manifest.driver, connection: server, repository: 'offline' })
   const orchestrator = { address: '', namespace: '' }

@@ -7,8 +7,9 @@ import {
   buildRestoreSchema,
   buildVerifySchema,
 } from '../../schema/source-common.ts'
-import { retention, getDefaultRetention } from '../../schema/retention.ts'
+import { retention } from '../../schema/retention.ts'
 import { awsKey, duration, secret, size } from '../../schema/values.ts'
+import { describeDriver } from '../../driver-kit/description.ts'
 
 const objectCheck = z.strictObject({
   name: checkNameSchema,
@@ -48,7 +49,7 @@ export const bucketSource = z.strictObject({
   ...commonSourceFields,
   schedules: buildSchedulesSchema('scheduled', 'incremental'),
   verify: buildVerifySchema(z.union([objectCheck, prefixCheck])),
-  retention: retention.prefault(getDefaultRetention('bucket')),
+  retention: retention.prefault({ kinds: { scheduled: { keepLast: 7 }, incremental: { keepLast: 30 } } }),
   bucket: z.string().min(3).describe('name of the bucket'),
   region: z.string().default('us-east-1').describe('region of the bucket'),
   endpoint: z.url().optional().describe('URL of the S3 endpoint, if not AWS, like https://s3.example:9000'),
@@ -69,3 +70,9 @@ export const bucketSource = z.strictObject({
   concurrency: z.int().min(1).max(64).default(8).describe('number of small objects to read concurrently'),
 })
 export type BucketSourceConfig = z.infer<typeof bucketSource>
+
+/** The entry of this driver in the registry. */
+export const bucket = describeDriver(bucketSource, 'native', ({ endpoint, restore }) => ({
+  urls: endpoint ? [endpoint] : [],
+  restoreLogin: restore?.connection,
+}))

@@ -22,9 +22,7 @@ export const driver = ({ copyTo }: BucketSourceConfig): Driver<BucketSourceConfi
   verify,
   restoreOptions: copyTo ? ['parts'] : ['parts', 'skipDamaged'],
   partsHint: 'keys or prefixes, like invoices/2026/',
-  isIncremental: true,
-  usesDeltas: !copyTo,
   // `copyTo` compares with the index of the previous backup, but its recovery points do not depend on that backup.
-  sharesObjects: Boolean(copyTo),
+  increments: copyTo ? 'native' : 'requested-deltas',
   inPlace,
 })

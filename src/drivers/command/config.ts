@@ -8,6 +8,7 @@ import {
   buildVerifySchema,
 } from '../../schema/source-common.ts'
 import { duration, secret } from '../../schema/values.ts'
+import { describeDriver } from '../../driver-kit/description.ts'
 
 const program = z
   .array(z.string().regex(/^(?![\s\S]*\$\{(?:env|file):)/, 'arguments are visible to all users of the machine: put secrets into env'))
@@ -56,3 +57,6 @@ export const commandSource = z.strictObject({
   osUser: z.string().optional().describe('user that runs the commands if the worker runs as root'),
 })
 export type CommandSourceConfig = z.infer<typeof commandSource>
+
+/** The entry of this driver in the registry. */
+export const command = describeDriver(commandSource, 'output', () => ({}))

@@ -10,7 +10,7 @@ import { verifyStore } from './verify.ts'
  * `fingerprint` command, which identifies the data store to be overwritten.
  */
 export const driver = ({ commands }: CommandSourceConfig): Driver<CommandSourceConfig> => ({
-  usesDeltas: true,
+  increments: 'deltas',
   preflight,
   backup,
   restore,

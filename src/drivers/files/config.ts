@@ -3,6 +3,7 @@ import { z } from 'zod'
 import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../schema/source-common.ts'
 import { duration } from '../../schema/values.ts'
 import { SECRET_NAMES } from './secrets.ts'
+import { describeDriver } from '../../driver-kit/description.ts'
 
 const globs = z.array(z.string().min(1).regex(/^[^!]/, 'do not use "!": use include and exclude instead'))
 
@@ -60,3 +61,6 @@ export const filesSource = z.strictObject({
     .describe('also encrypt with GPG. The worker then needs the secret key to verify and restore'),
 })
 export type FilesSourceConfig = z.infer<typeof filesSource>
+
+/** The entry of this driver in the registry. */
+export const files = describeDriver(filesSource, 'tree', ({ root }) => ({ path: root }))

@@ -11,7 +11,7 @@ export const driver: Driver<FilesSourceConfig> = {
   backup,
   restore,
   verify,
-  usesDeltas: true,
+  increments: 'deltas',
   restoreOptions: ['parts', 'into', 'skipDamaged'],
   partsHint: 'files or folders, like etc/nginx',
   inPlace,

@@ -8,6 +8,7 @@ import {
   buildVerifySchema,
 } from '../../schema/source-common.ts'
 import { secret, size } from '../../schema/values.ts'
+import { describeDriver } from '../../driver-kit/description.ts'
 
 const userCheckSchema = z.strictObject({
   name: checkNameSchema,
@@ -57,3 +58,6 @@ export const natsSource = z.strictObject({
   verify: buildVerifySchema(userCheckSchema),
 })
 export type NatsSourceConfig = z.infer<typeof natsSource>
+
+/** The entry of this driver in the registry. */
+export const nats = describeDriver(natsSource, 'native', ({ servers, restore }) => ({ urls: servers, restoreLogin: restore?.connection }))

@@ -8,7 +8,7 @@ import { restore } from './restore.ts'
 import { verify } from './verify.ts'
 
 export const driver: Driver<NatsSourceConfig> = {
-  usesDeltas: true,
+  increments: 'deltas',
   preflight,
   backup,
   restore,

@@ -2,7 +2,8 @@
 import { z } from 'zod'
 import { buildSchedulesSchema, buildVerifySchema, checkNameSchema } from '../../schema/source-common.ts'
 import { command, duration, name } from '../../schema/values.ts'
-import { postgresSourceFields } from '../../postgres/config.ts'
+import { postgresSourceFields, getPostgresTraits } from '../../postgres/config.ts'
+import { describeDriver } from '../../driver-kit/description.ts'
 
 const IDENTIFIER = '[a-z_][a-z0-9_]*'
 const identifier = z.string().regex(new RegExp(`^${IDENTIFIER}$`), 'use lower case letters, digits and "_", like global_seq')
@@ -178,3 +179,6 @@ type PartName = (typeof DUMP_PARTS | typeof EVENT_PARTS)[number]
 export function listParts({ parts, events }: LogicalSourceConfig): PartName[] {
   return parts ?? [...DUMP_PARTS, ...(events ? EVENT_PARTS : [])]
 }
+
+/** The entry of this driver in the registry. */
+export const logical = describeDriver(logicalSource, 'dump', getPostgresTraits)

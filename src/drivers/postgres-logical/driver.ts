@@ -19,7 +19,7 @@ import { verifyDatabase } from './verify.ts'
 const PROGRAMS = ['postgres', 'pg_ctl', 'pg_amcheck', 'pg_dump', 'pg_dumpall', 'pg_restore', 'psql', 'initdb', 'vacuumdb']
 
 const common = {
-  usesDeltas: true,
+  increments: 'deltas',
   // Without `binDir`, the programs depend on the version of the server.
   programs: ({ binDir }) => (binDir ? PROGRAMS.map((name) => ({ program: join(binDir, name), purpose: 'backs up and verifies' })) : []),
   mark: ({ connection }, label) => markWalPosition(connection, label),

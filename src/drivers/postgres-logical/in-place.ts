@@ -46,7 +46,7 @@ export const databaseInPlace = {
   restoreOptions: ['server', 'roles', 'createRoles'],
   identify: ({ connection }, options) => identifyDatabase({ connection, options }),
   check: checkTarget,
-  diff: async (job) => estimateLoss({ ...job, connection: withDatabase(job.connection, (await locateTarget(job)).live) }),
+  diff: async (job) => estimateLoss({ ...job, isDump: true, connection: withDatabase(job.connection, (await locateTarget(job)).live) }),
   stage: stageDatabase,
   commit: commitStagingDatabase,
   async rollback(job) {

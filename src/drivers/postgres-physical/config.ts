@@ -2,7 +2,8 @@
 import { z } from 'zod'
 import { buildSchedulesSchema } from '../../schema/source-common.ts'
 import { command, duration, name, taskHost } from '../../schema/values.ts'
-import { postgresSourceFields } from '../../postgres/config.ts'
+import { postgresSourceFields, getPostgresTraits } from '../../postgres/config.ts'
+import { describeDriver, listArchives } from '../../driver-kit/description.ts'
 
 const clusterFields = {
   driver: z.literal('postgres-physical'),
@@ -72,3 +73,10 @@ export type PhysicalSourceConfig = z.infer<typeof physicalSource>
  */
 export const usesPgbackrest = (source: { driver?: unknown; engine?: unknown } | undefined): source is PgbackrestConfig =>
   source?.driver === 'postgres-physical' && source.engine !== 'basebackup'
+
+/** The entry of this driver in the registry. */
+export const physical = describeDriver(physicalSource, 'cluster', (source) => ({
+  ...getPostgresTraits(source),
+  pitrWindow: source.pitrWindow,
+  ...(source.engine === 'basebackup' ? { archives: listArchives(source.wal) } : { stanza: source.stanza }),
+}))

@@ -29,7 +29,6 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
   return {
     ...engine.capabilities,
     restoreOptions: ['time', 'endOfLog'],
-    isIncremental: true,
     startsServers: true,
     programs: () => [
       ...[...SERVER_PROGRAMS, ...engine.serverPrograms].flatMap((name) =>

@@ -11,7 +11,7 @@ import type { PhysicalSourceConfig } from './config.ts'
 
 /** The parts of the driver that differ between pgBackRest and pg_basebackup. */
 export interface PhysicalEngine<C = PhysicalSourceConfig> {
-  capabilities: Pick<Driver<C>, 'sharesObjects' | 'externalRepository' | 'importer'>
+  capabilities: Pick<Driver<C>, 'increments' | 'externalRepository' | 'importer'>
   pointInTime: PointInTime<C>
   /** The programs that the engine needs on PATH. */
   programs: RequiredProgram[]

@@ -8,6 +8,7 @@ import {
   buildVerifySchema,
 } from '../../schema/source-common.ts'
 import { duration, secret, size } from '../../schema/values.ts'
+import { describeDriver } from '../../driver-kit/description.ts'
 
 const serverUrl = z
   .string()
@@ -95,3 +96,9 @@ export const qdrantSource = shape
     message: 'works only with scratch.url',
   })
 export type QdrantSourceConfig = z.infer<typeof qdrantSource>
+
+/** The entry of this driver in the registry. */
+export const qdrant = describeDriver(qdrantSource, 'native', ({ url, nodes, restore }) => ({
+  urls: url ? [url] : nodes,
+  restoreLogin: restore?.connection,
+}))

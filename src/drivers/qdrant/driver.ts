@@ -9,7 +9,7 @@ import { createSnapshots, removeSnapshots } from './snapshots.ts'
 import { verify } from './verify.ts'
 
 export const driver: Driver<QdrantSourceConfig> = {
-  usesDeltas: true,
+  increments: 'deltas',
   preflight,
   backup,
   restore,

@@ -2,6 +2,7 @@
 import { z } from 'zod'
 import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../schema/source-common.ts'
 import { command, duration, name } from '../../schema/values.ts'
+import { describeDriver, listArchives } from '../../driver-kit/description.ts'
 
 const folder = z.string().regex(/^\/.*[^/]$/, 'write the full path, like /var/lib/neumann')
 const metric = (description: string, name: string) => z.string().default(name).describe(description)
@@ -95,3 +96,9 @@ export const raftClusterSource = z.strictObject({
     .describe('temporary node to verify backups on. Without it, only the restored files are checked'),
 })
 export type RaftClusterConfig = z.infer<typeof raftClusterSource>
+
+/** The entry of this driver in the registry. */
+export const raftCluster = describeDriver(raftClusterSource, 'native', ({ wal, every }) => ({
+  archives: wal && 'archive' in wal ? listArchives(wal) : [],
+  isBackedUpWhenDue: Boolean(every),
+}))

@@ -18,7 +18,7 @@ import { verify } from './verify.ts'
 import { listRecoveryWindows, selectBaseBackup } from './wal.ts'
 
 export const driver = ({ wal, keepSnapshots }: RaftClusterConfig): Driver<RaftClusterConfig> => ({
-  usesDeltas: true,
+  increments: 'deltas',
   preflight,
   backup,
   restore,

@@ -8,6 +8,7 @@ import {
   buildVerifySchema,
 } from '../../schema/source-common.ts'
 import { secret } from '../../schema/values.ts'
+import { describeDriver } from '../../driver-kit/description.ts'
 
 const db = z.number().int().nonnegative().default(0).describe('database number')
 
@@ -90,3 +91,6 @@ export const redisSource = shape
     message: 'works only with fetch: folder',
   })
 export type RedisSourceConfig = z.infer<typeof redisSource>
+
+/** The entry of this driver in the registry. */
+export const redis = describeDriver(redisSource, 'native', ({ url, restore }) => ({ urls: [url], restoreLogin: restore?.connection }))

@@ -9,7 +9,7 @@ import { restore } from './restore.ts'
 import { verify } from './verify.ts'
 
 export const driver: Driver<RedisSourceConfig> = {
-  usesDeltas: true,
+  increments: 'deltas',
   preflight,
   backup,
   restore,

@@ -7,9 +7,10 @@ import {
   buildSchedulesSchema,
   buildVerifySchema,
 } from '../../schema/source-common.ts'
-import { retention, getDefaultRetention } from '../../schema/retention.ts'
+import { retention } from '../../schema/retention.ts'
 import { command, taskHost } from '../../schema/values.ts'
 import type { Job } from '../../driver-kit/job.ts'
+import { describeDriver } from '../../driver-kit/description.ts'
 
 const keyCheck = z.strictObject({
   name: checkNameSchema,
@@ -33,7 +34,7 @@ export const rocksdbSource = z.strictObject({
     .describe('folder of the database'),
   schedules: buildSchedulesSchema('scheduled', 'incremental'),
   verify: buildVerifySchema(z.union([keyCheck, commandCheck])),
-  retention: retention.prefault(getDefaultRetention('rocksdb')),
+  retention: retention.prefault({ kinds: { scheduled: { keepLast: 7 }, incremental: { keepLast: 10 } } }),
   autoVerify: commonSourceFields.autoVerify.default(true),
   freshness: freshnessSchema.default('48h'),
   sizeLimit: commonSourceFields.sizeLimit.default('100GB'),
@@ -80,3 +81,6 @@ export type RocksdbSourceConfig = z.infer<typeof rocksdbSource> & {
   checkpointTimeoutMs?: number
 }
 export type RocksdbJob = Job<RocksdbSourceConfig>
+
+/** The entry of this driver in the registry. */
+export const rocksdb = describeDriver(rocksdbSource, 'native', ({ path }) => ({ path }))

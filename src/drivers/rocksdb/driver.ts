@@ -11,8 +11,7 @@ import { verify } from './verify.ts'
 
 export const driver: Driver<RocksdbSourceConfig> = {
   restoreOptions: ['into'],
-  isIncremental: true,
-  usesDeltas: true,
+  increments: 'requested-deltas',
   programs: ({ programs }) => [{ program: programs.ldb, purpose: 'takes checkpoints and reads restored stores' }],
   preflight,
   backup,

@@ -2,6 +2,7 @@
 import { z } from 'zod'
 import { buildSchedulesSchema, buildVerifySchema, commonSourceFields } from '../../schema/source-common.ts'
 import { duration } from '../../schema/values.ts'
+import { describeDriver } from '../../driver-kit/description.ts'
 
 /** A user-defined check in `verify.checks`. */
 export const sqlCheckSchema = z.strictObject({
@@ -24,3 +25,6 @@ export const sqliteSource = z.strictObject({
 
 /** The validated configuration of a SQLite source, with defaults applied. */
 export type SqliteConfig = z.infer<typeof sqliteSource>
+
+/** The entry of this driver in the registry. */
+export const sqlite = describeDriver(sqliteSource, 'native', ({ path }) => ({ path }))

@@ -22,7 +22,7 @@ const snapshotDir = ({ config, source }: SqliteJob, id: string) => join(config.s
 /** Backs up, verifies and restores one SQLite database file with the sqlite3 program. */
 export const driver: Driver<SqliteConfig> = {
   programs: () => [{ program: 'sqlite3', purpose: 'copies, checks and restores SQLite databases' }],
-  usesDeltas: true,
+  increments: 'deltas',
   inPlace,
 
   async preflight(job) {

@@ -8,6 +8,7 @@ import {
   buildVerifySchema,
 } from '../../schema/source-common.ts'
 import { duration, secret } from '../../schema/values.ts'
+import { describeDriver } from '../../driver-kit/description.ts'
 
 const WORKFLOW_STATUS = ['Running', 'Completed', 'Failed', 'Canceled', 'Terminated', 'ContinuedAsNew', 'TimedOut'] as const
 
@@ -71,3 +72,9 @@ export type TemporalSourceConfig = z.infer<typeof temporalSource> & {
 }
 /** The settings needed to connect to a namespace. */
 export type ClusterConfig = Pick<TemporalSourceConfig, 'address' | 'tls' | 'apiKey' | 'namespace'>
+
+/** The entry of this driver in the registry. */
+export const temporal = describeDriver(temporalSource, 'native', ({ address, restore }) => ({
+  urls: [`grpc://${address}`],
+  restoreLogin: restore?.connection,
+}))

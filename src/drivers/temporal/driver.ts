@@ -14,8 +14,7 @@ export const driver: Driver<TemporalSourceConfig> = {
   inPlace,
   restoreOptions: ['parts'],
   partsHint: 'parts of the namespace, like schedules or histories',
-  isIncremental: true,
-  sharesObjects: true,
+  increments: 'native',
   startsServers: true,
   programs: ({ programs }) => [{ program: programs.temporal, purpose: 'starts a temporary server for verification' }],
 }

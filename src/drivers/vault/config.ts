@@ -8,6 +8,7 @@ import {
   buildVerifySchema,
 } from '../../schema/source-common.ts'
 import { duration, secret } from '../../schema/values.ts'
+import { describeDriver } from '../../driver-kit/description.ts'
 
 const serverUrl = z
   .string()
@@ -66,3 +67,6 @@ export const vaultSource = z.strictObject({
 })
 export type VaultSourceConfig = z.infer<typeof vaultSource>
 export type ScratchServerConfig = NonNullable<VaultSourceConfig['scratch']>
+
+/** The entry of this driver in the registry. */
+export const vault = describeDriver(vaultSource, 'native', ({ url, restore }) => ({ urls: [url], restoreLogin: restore?.connection }))

@@ -1,5 +1,13 @@
 /** Selects the earlier recovery point whose objects a new backup may reuse, and checks that they are intact and stay locked. */
-import { type BasePlan, canBeBase, canUseBase, type DeltaSettings, planDelta } from '../../core/delta-policy.ts'
+import {
+  type BasePlan,
+  canBeBase,
+  canUseBase,
+  type DeltaSettings,
+  planDelta,
+  type Increments,
+  usesDeltas,
+} from '../../core/delta-policy.ts'
 import { hasErrorCode, ignoreErrorCodes } from '../../core/errors.ts'
 import type { PointKind } from '../../core/ids.ts'
 import { listStoredObjects, type Manifest, type PointSummary } from '../../core/records.ts'
@@ -21,7 +29,7 @@ export interface NewBackup {
   source: string
   id: string
   kind: PointKind
-  driver: { isIncremental: boolean; sharesObjects: boolean; usesDeltas: boolean }
+  driver: { increments?: Increments }
   settings: DeltaSettings
   recipients: readonly string[]
   /** The size of the source in bytes, which determines the chunk size of a new index. */
@@ -45,15 +53,16 @@ export async function selectBasePoint(catalog: Catalog, store: Store, backup: Ne
   const keyId = catalog.getSigningKeyId()
   const plan = async (): Promise<BasePlan> => {
     const listPoints = () => catalog.listEarlierPoints(source, id)
-    if (!driver.usesDeltas) return driver.sharesObjects && kind === 'incremental' ? { base: selectIncrementalBase(await listPoints()) } : {}
-    if (!settings.enabled || !canUseBase(kind, driver.isIncremental)) return {}
+    if (!usesDeltas(driver.increments))
+      return driver.increments && kind === 'incremental' ? { base: selectIncrementalBase(await listPoints()) } : {}
+    if (!settings.enabled || !canUseBase(kind, driver.increments)) return {}
     if (keyId === undefined) return { note: 'the worker that reads the source has no usable signing.privateKeyFile' }
     return planDelta(await listPoints(), settings, keyId, Date.now())
   }
   const { base: planned, ...reasons } = await plan()
   const chosen: ChosenBase = planned ? await openBase(catalog, store, backup, planned.id) : reasons
   if (chosen.base) return chosen
-  const isIndexed = driver.usesDeltas && settings.enabled && canBeBase(kind) && keyId !== undefined
+  const isIndexed = usesDeltas(driver.increments) && settings.enabled && canBeBase(kind) && keyId !== undefined
   const explain = (reason?: string) => reason && `this is a full backup, because ${reason}`
   const readPreviousAttachment = async () => {
     const [previous] = (await catalog.listEarlierPoints(source, id)).filter(({ indexKeyId }) => indexKeyId === keyId).sort(newestFirst)
@@ -75,7 +84,7 @@ async function openBase(catalog: Catalog, store: Store, backup: NewBackup, id: s
   const base = await catalog.findManifest(source, id)
   if (!base) return { warning: `${id} was deleted` }
   // A removed key could still read the shared data, and a new key could not.
-  if (driver.usesDeltas && base.encryption.recipients.toSorted().join() !== recipients.toSorted().join())
+  if (usesDeltas(driver.increments) && base.encryption.recipients.toSorted().join() !== recipients.toSorted().join())
     return { note: `${id} was encrypted for other recipients` }
   const keys = listStoredObjects(base).map(({ key }) => key)
   const found = new Map(await mapConcurrently(keys, async (key) => [key, await store.head(key)] as const))
@@ -95,7 +104,7 @@ async function openBase(catalog: Catalog, store: Store, backup: NewBackup, id: s
   }
   const refusal = await extendLocks(store, { source, keys })
   if (refusal === undefined) return { base, deltas }
-  const alternative = driver.usesDeltas ? `, or set sources.${source}.deltas.enabled to false` : ''
+  const alternative = usesDeltas(driver.increments) ? `, or set sources.${source}.deltas.enabled to false` : ''
   return { warning: `the object lock of ${id} would end too early: ${refusal}${alternative}` }
 }
 

@@ -2,7 +2,7 @@
 import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { getConfigEntry } from '../../config/lookup.ts'
-import { isPostgres } from '../../config/schema.ts'
+import { isPostgres, isDump } from '../../config/schema.ts'
 import { errors } from '../../core/errors.ts'
 import { formatBytes, formatLocalTime, formatTimeSpan, getLocalTimeZone, plural } from '../../core/format.ts'
 import type { RecoveryWindows } from '../../core/pitr-plan.ts'
@@ -55,7 +55,7 @@ export function addRestorePage(server: FastifyInstance, context: WebContext): vo
     const selected = point === 'latest' ? chooseForRestore(points, Date.now()) : choosePoint(points, source, point)
     const tables =
       selected && isPostgres(settings) && canRestore(form) ? await readTableChoices(context, { source, id: selected.id }) : undefined
-    const servers = settings.driver === 'postgres-logical' ? Object.keys(config.servers) : []
+    const servers = isDump(settings) ? Object.keys(config.servers) : []
     return sendHtml(
       reply,
       restorePage({ source, points, selected, tables, servers, isPointInTime: query.time !== undefined, ...choices }, form),

@@ -27,6 +27,7 @@ import { parseQuery, withQuery } from './lists.ts'
 import { retentionPanel, schedulesPanel } from './policies.ts'
 import { pointPlots, type PointQuery, pointQuerySchema, pointsPanel, pointsUrl } from './recovery-points.ts'
 import { latestRunsPanel } from './runs.ts'
+import { getFormat } from '../../drivers/registry.ts'
 
 interface SourcePageData {
   overview: Overview
@@ -92,7 +93,7 @@ function sourcePage(data: SourcePageData, context: FormContext): string {
   const unreadable = problem && panel('Recovery points', emptyState('The recovery points cannot be read', html`${problem}`))
   const main = html`!${heading}!${reasons.length === 0 ? '' : notice(tone, undefined, renderReasons(reasons, context))}
 !${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
-!${panel(undefined, [figureList(listSourceFigures(source, now)), renderLocations(source, config), driver === 'postgres-logical' ? keptDatabases : ''])}
+!${panel(undefined, [figureList(listSourceFigures(source, now)), renderLocations(source, config), getFormat(source) === 'dump' ? keptDatabases : ''])}
 !${unreadable ?? pointsPanel(source, points, data.query, context)}!${omissionsPanel(data.omissions)}
 !${pointPlots(points)}!${points.length === 0 ? '' : calendarPanel(source, points, now)}
 <div class="columns">!${data.schedules}!${settings && retentionPanel(settings)}</div>

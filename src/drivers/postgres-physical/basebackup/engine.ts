@@ -30,7 +30,7 @@ import {
 import { walRequestCommand } from './serve-wal.ts'
 
 export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
-  capabilities: { sharesObjects: true },
+  capabilities: { increments: 'native' },
   programs: [{ program: 'tar', purpose: 'archives and unpacks folders' }],
   serverPrograms: ['pg_basebackup'],
   describeArchiver: ({ wal }) => ({

@@ -24,6 +24,7 @@ import { markBackupEnd } from '../backup-end-barrier.ts'
 import type { BackupType, StanzaBackup } from './client.ts'
 import { getPublicRepoOptions } from './config-file.ts'
 import { openStanza, type Stanza } from './stanza.ts'
+import { getRequestedMethod } from '../../../core/ids.ts'
 
 type PgbackrestJob = PhysicalBackupJob<PgbackrestConfig>
 
@@ -66,7 +67,7 @@ async function takeOrReuseBackup(job: PgbackrestJob, stanza: Stanza) {
   const { id, kind, attempt, recordedLabels } = job.request
   if (attempt > 1) await awaitIdle(stanza, job, EARLIER_ATTEMPT_TIMEOUT_MS)
   const { backups } = await stanza.info()
-  const requested: BackupType = kind === 'incremental' || kind === 'differential' ? kind : 'full'
+  const requested: BackupType = getRequestedMethod(kind) ?? 'full'
   const earlier = backups.find(({ pointId, isOrphan }) => pointId === id && !isOrphan)
   const unprotected = earlier ? undefined : findUnprotectedBase(backups, requested, recordedLabels)
   const sessionOptions = await withClient(job.connection, {}, buildNoTimeoutOptions)

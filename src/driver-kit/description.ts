@@ -1,0 +1,37 @@
+/** What a driver says about itself and its sources. Code outside the drivers reads this, and never the settings of a particular driver. */
+import type { z } from 'zod'
+import type { BackupFormat } from '../core/driver-results.ts'
+
+/** The properties of one source that follow from its configuration. Values may be secret references. */
+export interface SourceTraits {
+  /** The local file or folder that has the data. */
+  path?: string
+  /** The URLs of the servers that have the data. */
+  urls?: readonly string[]
+  /** The libpq connection string of the server that has the data. */
+  connection?: string
+  /** The privileged login for restores into the live system. */
+  restoreLogin?: string
+  /** The failover group whose primary has the data. */
+  group?: string
+  /** True if the source is the database of Holdfast's own Temporal server. */
+  isTemporalDatabase?: boolean
+  /** The pgBackRest stanza, which other sources may share. */
+  stanza?: string
+  /** The archives of `holdfast wal push`: the current one first, then those that the source used earlier. */
+  archives?: string[]
+  /** How far back point-in-time recovery must reach, such as `7d`. */
+  pitrWindow?: string
+  /** True if the driver says when the next backup is due. */
+  isBackedUpWhenDue?: boolean
+}
+
+/** Describes a driver without loading its code. Each driver exports the result from its config.ts. */
+export const describeDriver = <Schema extends z.ZodType>(
+  config: Schema,
+  format: BackupFormat,
+  getTraits: (source: z.infer<Schema>) => SourceTraits,
+) => ({ config, format, getTraits })
+
+/** Converts the setting `wal` of a source to {@link SourceTraits.archives}. */
+export const listArchives = (wal: { archive: string; previousArchives: string[] }): string[] => [wal.archive, ...wal.previousArchives]
