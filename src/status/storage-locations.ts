@@ -5,6 +5,7 @@ import type { Config, RepositoryConfig, SourceConfig } from '../config/schema.ts
 import { isObjectStorage } from '../schema/repositories.ts'
 import { resolveSecret } from '../schema/secrets.ts'
 import { usesPgbackrest } from '../drivers/postgres-physical/config.ts'
+import { pathExists } from '../filesystem/missing-files.ts'
 import { inspectFileSystem } from '../filesystem/mounts.ts'
 import { resolveParameters } from '../postgres/connection-parameters.ts'
 import { parseConnection } from '../postgres/conninfo.ts'
@@ -39,7 +40,7 @@ export async function findSourcesWithoutRemoteCopy({ sources, repositories }: Co
 async function isLocalRepository(repository: RepositoryConfig): Promise<boolean> {
   if (repository.type === 'ssh') return isThisMachine(repository.host)
   if (isObjectStorage(repository)) return repository.endpoint !== undefined && isThisMachine(new URL(repository.endpoint).hostname)
-  return (await inspectFileSystem(repository.path)) === 'local'
+  return (await inspectFileSystem(repository.path)) === 'local' && pathExists(repository.path)
 }
 
 /** Returns true if the data of a source is on this machine, judging by its address. Throws if a secret cannot be resolved. */

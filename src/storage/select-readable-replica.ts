@@ -132,6 +132,9 @@ export async function searchRepositories<T extends { id: string }>(
   const { found = archived, failures } = await tryRepositories(await sortByRank(ranks, own), searchOne, search.canFallBack)
   if (found) return found
   const [first, ...others] = failures
+  // The source may well have the recovery point in another repository.
+  if (first && first.repository !== own && others.length === 0 && first.error.code === 'NOT_FOUND')
+    throw amendError(first.error, { message: `In ${first.repository}, ${first.error.message}` })
   if (!first || others.length === 0) throw first?.error
   const messages = [first.error.message, ...others.map(({ repository, error }) => `${repository}: ${error.message}`)]
   throw amendError(first.error, { message: messages.join('; in ') })
