@@ -33,8 +33,9 @@ ${exits.join('\n')}
 `
 }
 
+/** Escapes `|`, and the `<` of a placeholder such as `<source>`, which Markdown would take for an HTML tag. */
 function escapeCell(text: string): string {
-  return text.replaceAll('|', '\\|')
+  return text.replace(/[|<]/g, '\\$&')
 }
 
 if (import.meta.main) {
