@@ -21,6 +21,9 @@ export interface PackageLock {
   packages: Record<string, LockedPackage>
 }
 
+/** The lockfiles of Holdfast and of its documentation site, as paths from the project's root. */
+export const LOCK_FILES = ['package-lock.json', 'docs/package-lock.json']
+
 const OS = ['android', 'darwin', 'freebsd', 'linux', 'win32', 'openharmony', 'wasm32']
 const CPU = ['arm64', 'arm', 'x64', 'ia32', 'ppc64', 's390x', 'riscv64', 'loong64', 'wasm32']
 
@@ -65,8 +68,8 @@ function sortFields(entry: LockedPackage): LockedPackage {
   return Object.fromEntries(Object.entries(entry).sort(([a], [b]) => (a < b ? -1 : 1)))
 }
 
-function main(): void {
-  const file = join(import.meta.dirname, '..', 'package-lock.json')
+function completeLock(path: string): void {
+  const file = join(import.meta.dirname, '..', path)
   const lock = JSON.parse(readFileSync(file, 'utf8')) as PackageLock
   const missing = findMissingPackages(lock)
   const names = Object.keys(missing)
@@ -77,7 +80,7 @@ function main(): void {
       file,
       `${JSON.stringify({ ...lock, packages: Object.fromEntries([root, ...ordered] as [string, LockedPackage][]) }, null, 2)}\n`,
     )
-  process.stdout.write(`${names.length} optional packages added to package-lock.json\n`)
+  process.stdout.write(`${names.length} optional packages added to ${path}\n`)
 }
 
-if (import.meta.main) main()
+if (import.meta.main) for (const path of LOCK_FILES) completeLock(path)

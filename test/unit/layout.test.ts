@@ -3,7 +3,7 @@ import { execFileSync } from 'node:child_process'
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { describe, expect, it } from 'vitest'
-import { type PackageLock, findMissingPackages } from '../../scripts/complete-lock.ts'
+import { LOCK_FILES, type PackageLock, findMissingPackages } from '../../scripts/complete-lock.ts'
 import { renderErrorsReference } from '../../scripts/errors-reference.ts'
 import { ERRORS, type ErrorEntry, EXIT } from '../../src/core/errors.ts'
 
@@ -46,12 +46,12 @@ describe('the source tree', () => {
     expect(long).toEqual([])
   })
 
-  it('has a lock file that npm ci accepts on every platform: node scripts/complete-lock.ts', () => {
-    expect(Object.keys(findMissingPackages(JSON.parse(read('package-lock.json')) as PackageLock))).toEqual([])
+  it.each(LOCK_FILES)('has a %s that npm ci accepts on every platform: node scripts/complete-lock.ts', (file) => {
+    expect(Object.keys(findMissingPackages(JSON.parse(read(file)) as PackageLock))).toEqual([])
   })
 
-  it('has no registry URLs in its lock file', () => {
-    expect(read('package-lock.json')).not.toContain('"resolved"')
+  it.each(LOCK_FILES)('has no registry URLs in %s', (file) => {
+    expect(read(file)).not.toContain('"resolved"')
   })
 
   it('has the same version of Node in the package and in the image', () => {

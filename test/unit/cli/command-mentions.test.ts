@@ -34,7 +34,7 @@ it('recognizes unknown commands and subcommands', () => {
 })
 
 it('finds no unknown command in the production code or the documentation', () => {
-  const files = globSync(FILES, { cwd: ROOT, exclude: GENERATED_FILES })
+  const files = globSync(FILES, { cwd: ROOT, exclude: [...GENERATED_FILES, 'docs/node_modules'] })
   expect(files.length).toBeGreaterThan(100)
   const unknown = files.flatMap((file) => findUnknownCommands(readFileSync(join(ROOT, file), 'utf8')).map((text) => `${file}: ${text}`))
   expect(unknown).toEqual([])

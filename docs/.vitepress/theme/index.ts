@@ -1,0 +1,10 @@
+/** Extends the default theme with diagrams. */
+import type { Theme } from 'vitepress'
+import DefaultTheme from 'vitepress/theme'
+import MermaidDiagram from './MermaidDiagram.vue'
+import './style.css'
+
+export default {
+  extends: DefaultTheme,
+  enhanceApp: ({ app }) => void app.component('MermaidDiagram', MermaidDiagram),
+} satisfies Theme
