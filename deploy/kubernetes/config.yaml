@@ -39,7 +39,7 @@ data:
         scratchDir: /var/lib/holdfast
         repository: hot
         schedules:
-          full: { calendar: "daily 02:00", retention: 30d, yearly: 7 }
+          full: { calendar: "daily 02:00", keepWithin: 30d, yearly: 7 }
         pitrWindow: 30d
         verify: { read: weekly, restore: monthly }
         freshness: 25h
@@ -53,7 +53,7 @@ data:
         scratchDir: /var/lib/holdfast
         repository: hot
         schedules:
-          scheduled: { calendar: hourly, retention: 7d }
+          scheduled: { calendar: hourly, keepWithin: 7d }
         applications: [mind-api]
         verify: { read: weekly, restore: monthly }
         freshness: 2h
@@ -66,7 +66,7 @@ data:
         scratchDir: /var/lib/holdfast
         repository: hot
         schedules:
-          scheduled: { calendar: daily, retention: 7d }
+          scheduled: { calendar: daily, keepWithin: 7d }
         applications: [mind-api]
         verify: { read: weekly, restore: monthly }
         freshness: 25h

@@ -35,7 +35,7 @@ sources:
     pgbackrestConfig: /etc/pgbackrest/pgbackrest.conf
     repository: hot
     schedules:
-      full: { calendar: "daily 02:00", retention: 30d, yearly: 7 }
+      full: { calendar: "daily 02:00", keepWithin: 30d, yearly: 7 }
     pitrWindow: 30d
     barrier: true # so that a verification compares every row
     verify:
@@ -53,7 +53,7 @@ sources:
     modules: [/opt/falkordb/falkordb.so]
     repository: hot
     schedules:
-      scheduled: { calendar: hourly, retention: 7d }
+      scheduled: { calendar: hourly, keepWithin: 7d }
     applications: [mind-api]
     verify:
       read: weekly
@@ -70,7 +70,7 @@ sources:
     export: { batchSize: 1000 }
     repository: hot
     schedules:
-      scheduled: { calendar: daily, retention: 7d }
+      scheduled: { calendar: daily, keepWithin: 7d }
     applications: [mind-api]
     verify:
       read: weekly
@@ -86,7 +86,7 @@ sources:
     streams: { include: ["*"] }
     repository: hot
     schedules:
-      scheduled: { calendar: hourly, retention: 3d }
+      scheduled: { calendar: hourly, keepWithin: 3d }
     applications: [mind-api]
     verify:
       read: weekly
@@ -101,7 +101,7 @@ sources:
     namespace: mind
     repository: hot
     schedules:
-      scheduled: { calendar: daily, retention: 30d }
+      scheduled: { calendar: daily, keepWithin: 30d }
     verify: { read: weekly, restore: monthly }
     freshness: 25h
 
@@ -119,7 +119,7 @@ sources:
       tls: { caFile: /etc/holdfast/vault-ca.pem }
     repository: hot
     schedules:
-      scheduled: { calendar: daily, retention: 90d }
+      scheduled: { calendar: daily, keepWithin: 90d }
     verify: { read: weekly, restore: monthly }
     freshness: 25h
 

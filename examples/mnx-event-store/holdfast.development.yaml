@@ -18,7 +18,7 @@ sources:
     repository: local
     schemas: [event_core]
     schedules:
-      logical: { calendar: "daily 02:00", retention: 7d }
+      logical: { calendar: "daily 02:00", keepWithin: 7d }
     freshness: 25h
 
   nexus: # everything
@@ -27,5 +27,5 @@ sources:
     repository: local
     events: {} # an event store with the default table names; to restore single lenses, copy them from holdfast.yaml
     schedules:
-      logical: { calendar: "Sun 02:30", retention: 7d }
+      logical: { calendar: "Sun 02:30", keepWithin: 7d }
     freshness: 8d

@@ -40,7 +40,7 @@ sources:
       # A restore warns about all further tables. List those that are not derived from events: otherTables: [event_core.dead_letter_queue]
       baseline: { run: [make, baseline], cwd: /srv/mnx }
     schedules:
-      logical: { calendar: "daily 02:00", retention: 30d, weekly: 52 }
+      logical: { calendar: "daily 02:00", keepWithin: 30d, weekly: 52 }
     windows: { open: ["daily 02:00-05:00"] } # the maintenance window
     applications: [services]
     verify:
@@ -59,7 +59,7 @@ sources:
     replicas: [{ to: far, pgbackrestConfig: /etc/pgbackrest/far.conf }] # a backup of its own in the other region
     repository: near
     schedules:
-      full: { calendar: "daily 01:00", retention: 30d, weekly: 52 }
+      full: { calendar: "daily 01:00", keepWithin: 30d, weekly: 52 }
     windows: { open: ["daily 01:00-05:00"] }
     pitrWindow: 30d
     verify: { restore: weekly }

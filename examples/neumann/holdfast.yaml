@@ -17,7 +17,7 @@ signing:
   publicKeys: { neumann-1: thePublicKeyThatHoldfastInitPrints }
 
 archives:
-  neumann-1: { repository: near, keep: 30d } # a restored cluster needs a new archive: neumann-2, with this one in wal.previousArchives
+  neumann-1: { repository: near, keepWithin: 30d } # a restored cluster needs a new archive: neumann-2, with this one in wal.previousArchives
 
 sources:
   neumann:
@@ -48,7 +48,7 @@ sources:
     every: { entries: 10000 }
     keepSnapshots: 7d
     schedules:
-      full: { calendar: "daily 02:00", retention: 30d }
+      full: { calendar: "daily 02:00", keepWithin: 30d }
       retention: { calendar: "daily 03:00" }
     replicas:
       - { to: offsite, kinds: [full], newest: 1, wal: false, schedule: { calendar: "Sun 04:00" } } # without the WAL, which would be kept for a year, too

@@ -57,8 +57,8 @@ sources:
     repository: primary
     replicas: [{ to: dr, pgbackrestConfig: /etc/pgbackrest/us-west-2.conf }]
     schedules:
-      full: { calendar: "Sun 02:00", retention: 90d }
-      incremental: { calendar: "Mon-Sat 02:00", retention: 30d }
+      full: { calendar: "Sun 02:00", keepWithin: 90d }
+      incremental: { calendar: "Mon-Sat 02:00", keepWithin: 30d }
       walSwitch: { calendar: hourly }
     pitrWindow: 7d
     barrier: true # so that a verification compares every row
@@ -77,7 +77,7 @@ sources:
     repository: primary
     replicas: [dr]
     schedules:
-      logical: { calendar: "Sun 02:00", retention: 90d }
+      logical: { calendar: "Sun 02:00", keepWithin: 90d }
     applications: [resonant-api]
     verify:
       restore: monthly
@@ -93,7 +93,7 @@ sources:
     repository: primary
     replicas: [dr]
     schedules:
-      incremental: { calendar: "daily 03:00", retention: 30d } # the first one is complete
+      incremental: { calendar: "daily 03:00", keepWithin: 30d } # the first one is complete
     verify: { restore: monthly }
     freshness: 25h
 
@@ -107,7 +107,7 @@ sources:
     repository: primary
     replicas: [dr]
     schedules:
-      scheduled: { calendar: "daily 04:00", retention: 90d }
+      scheduled: { calendar: "daily 04:00", keepWithin: 90d }
     verify: { restore: monthly }
     freshness: 25h
 
@@ -119,7 +119,7 @@ sources:
     repository: primary
     replicas: [dr]
     schedules:
-      scheduled: { calendar: "daily 04:00", retention: 90d }
+      scheduled: { calendar: "daily 04:00", keepWithin: 90d }
     freshness: 25h
 
   configuration-secrets: # the secrets of that repository, which must not be pushed
@@ -132,7 +132,7 @@ sources:
     repository: primary
     replicas: [dr]
     schedules:
-      scheduled: { calendar: "daily 04:00", retention: 90d }
+      scheduled: { calendar: "daily 04:00", keepWithin: 90d }
     freshness: 25h
 
   secrets: # Vault; choose how often
@@ -148,7 +148,7 @@ sources:
     repository: primary
     replicas: [dr]
     schedules:
-      scheduled: { calendar: "daily 04:00", retention: 90d }
+      scheduled: { calendar: "daily 04:00", keepWithin: 90d }
     verify: { restore: monthly }
     freshness: 25h
 
@@ -167,7 +167,7 @@ sources:
     repository: primary
     replicas: [dr]
     schedules:
-      scheduled: { calendar: "daily 01:00", retention: 30d } # choose when
+      scheduled: { calendar: "daily 01:00", keepWithin: 30d } # choose when
     freshness: 25h
 
 sets:

@@ -121,7 +121,7 @@ export function getSegmentNamePattern(config: Pick<Config, 'sources'>, archive: 
 /** Returns the archives of the source that have a retention period (`keep`). */
 export function listArchiveRetention({ archives }: Pick<Config, 'archives'>, source: SourceConfig): { archive: string; keep: string }[] {
   return listSourceArchives(source).flatMap((archive) => {
-    const keep = archives[archive]?.keep
+    const keep = archives[archive]?.keepWithin
     return keep === undefined ? [] : [{ archive, keep }]
   })
 }

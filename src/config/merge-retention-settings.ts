@@ -72,7 +72,7 @@ function markDriverDefaults(
  */
 function collectScheduleRules(schedules: RetentionSettings['schedules']): RetentionRules['kinds'] {
   const entries = Object.entries(schedules).flatMap(
-    ([name, { retention: keepWithin, keepLast, hourly, daily, weekly, monthly, yearly }]) => {
+    ([name, { keepWithin, keepLast, hourly, daily, weekly, monthly, yearly }]) => {
       const kind = kindOfSchedule(name)
       const rules = { keepWithin, keepLast, hourly, daily, weekly, monthly, yearly }
       return kind && Object.values(rules).some((rule) => rule !== undefined) ? [[kind, rules]] : []

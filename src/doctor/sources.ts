@@ -67,11 +67,11 @@ export async function checkSources(config: Config, recorder: DoctorRecorder, ser
 }
 
 /**
- * Reports WAL archives that have a retention period (`keep`) but belong to no source, and are therefore never pruned. Configuration
+ * Reports WAL archives that have a retention period (`keepWithin`) but belong to no source, and are therefore never pruned. Configuration
  * validation allows such archives, because a host that only archives WAL needs no sources.
  */
 function checkArchiveOwners(config: Config, recorder: DoctorRecorder): void {
-  for (const [name, { keep }] of Object.entries(config.archives)) {
+  for (const [name, { keepWithin: keep }] of Object.entries(config.archives)) {
     if (keep === undefined) continue
     const owners = listArchiveOwners(config, name)
     const object = `archives.${name}`

@@ -30,7 +30,7 @@ export const retrievalSchema = z
 /** An entry of `archives`: storage for the WAL segments that a database uploads with `holdfast wal push`. */
 export const archiveSchema = z.strictObject({
   repository: name.describe('repository that stores the WAL segments'),
-  keep: duration
+  keepWithin: duration
     .optional()
     .describe('how long to keep WAL segments; by default forever. Segments that a recovery point needs are kept longer'),
   compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),

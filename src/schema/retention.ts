@@ -63,7 +63,7 @@ const optionalPeriodCount = (period: string) =>
  * source's general retention rules no longer apply to that kind.
  */
 export const scheduleRules = {
-  retention: duration
+  keepWithin: duration
     .optional()
     .describe('how long to keep the backups of this schedule. This key and the next six replace the general rules for them'),
   keepLast: z.number().int().positive().optional().describe('number of newest recovery points to keep'),

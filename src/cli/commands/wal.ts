@@ -116,7 +116,7 @@ function requireNoOwner(config: Config, archive: string): void {
   if (owner === undefined) return
   throw errors.pointProtected(`Cannot prune ${archive} manually: it is the WAL archive of ${owner}, whose recovery points may need it`, {
     object: archive,
-    next: `set archives.${archive}.keep; preview the result: holdfast prune ${owner} --dry-run`,
+    next: `set archives.${archive}.keepWithin; preview the result: holdfast prune ${owner} --dry-run`,
   })
 }
 

@@ -279,8 +279,8 @@ ${values.sources}
 #    pgbackrestConfig: /etc/pgbackrest.conf
 #    repository: hot
 #    schedules:
-#      full:        { calendar: "Sun 02:00", retention: 90d, yearly: 7 }
-#      incremental: { calendar: "Mon-Sat 02:00", retention: 30d }
+#      full:        { calendar: "Sun 02:00", keepWithin: 90d, yearly: 7 }
+#      incremental: { calendar: "Mon-Sat 02:00", keepWithin: 30d }
 #      walSwitch:   { calendar: "hourly" }
 #    pitrWindow: 7d              # how far back point-in-time recovery reaches: docs/retention.md
 

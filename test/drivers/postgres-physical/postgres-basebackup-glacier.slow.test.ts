@@ -29,7 +29,7 @@ sources:
     connection: host=db1 dbname=orders
     repository: cold
     wal: { archive: wal }
-    schedules: { full: { calendar: daily 02:00, retention: 30d, yearly: 7 } }
+    schedules: { full: { calendar: daily 02:00, keepWithin: 30d, yearly: 7 } }
     verify: { checks: [{ name: orders of that year, sql: "select count(*) = 1000 from orders" }] }
 `
 

@@ -311,7 +311,7 @@ describe('the README of qdrant', () => {
     expect(sourceSchema.parse(sources['vectors'])).toMatchObject({
       driver: 'qdrant',
       export: { enabled: true, batchSize: 1000 },
-      schedules: { scheduled: { retention: '7d' } },
+      schedules: { scheduled: { keepWithin: '7d' } },
     })
   })
 

@@ -26,8 +26,8 @@ const config = configSchema.parse({
   encryption: { recipients: ['age1x'], check: false },
   signing: { keyId: 'k', publicKeys: { k: 'x' } },
   archives: {
-    'pages-1': { repository: 'logs', keep: '30d' },
-    'pages-2': { repository: 'logs', keep: '30d' },
+    'pages-1': { repository: 'logs', keepWithin: '30d' },
+    'pages-2': { repository: 'logs', keepWithin: '30d' },
     forever: { repository: 'logs' },
   },
   sources: {

@@ -61,7 +61,7 @@ it('deletes nothing if the oldest segment to keep is invalid or not in the archi
 it('refuses an archive that a source uses', async () => {
   const nodes = { one: { url: 'http://127.0.0.1:1', dataDir: '/pages' } }
   await configure({ sources: { book: { driver: 'raft-cluster', repository: 'near', nodes, wal: { archive: 'pages' } } } })
-  expect(await prune(at(3))).toMatchObject({ code: 4, stderr: expect.stringContaining('archives.pages.keep') })
+  expect(await prune(at(3))).toMatchObject({ code: 4, stderr: expect.stringContaining('archives.pages.keepWithin') })
   await configure()
   expect(await names()).toHaveLength(5)
 })

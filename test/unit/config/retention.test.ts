@@ -49,7 +49,7 @@ describe('retention rules', () => {
   })
 
   it('for a kind can be set under retention or on its schedule', () => {
-    const schedules = 'schedules: { full: { calendar: "Sun 02:00", retention: 90d, yearly: 7 }, incremental: { calendar: hourly } }'
+    const schedules = 'schedules: { full: { calendar: "Sun 02:00", keepWithin: 90d, yearly: 7 }, incremental: { calendar: hourly } }'
     const rules = rulesOf('hot', schedules, 'retention: { keepLast: 3, kinds: { incremental: { keepLast: 10 } } }')
     expect(rules).toMatchObject({ keepLast: 3, kinds: { full: { keepWithin: '90d', yearly: 7 }, incremental: { keepLast: 10 } } })
   })
@@ -75,7 +75,7 @@ describe('retention rules', () => {
 
   it('for a repository replace all other rules there', () => {
     const lines = [
-      'schedules: { full: { calendar: "Sun 02:00", retention: 90d } }',
+      'schedules: { full: { calendar: "Sun 02:00", keepWithin: 90d } }',
       'retention: { keepWithin: 30d, repositories: { dr: { keepLast: 1, weekly: 52, kinds: { manual: { keepLast: 2 } } } } }',
     ]
     expect(rulesOf('hot', ...lines)).toMatchObject({ keepLast: 7, keepWithin: '30d', kinds: { full: { keepWithin: '90d' } } })
@@ -97,16 +97,16 @@ describe('retention rules', () => {
   })
 
   it.each([
-    ['schedules: { verify: { calendar: weekly, retention: 7d } }', 'schedules.verify.retention', /^this schedule does not create backups$/],
+    ['schedules: { verify: { calendar: weekly, keepWithin: 7d } }', 'schedules.verify.keepWithin', /^this schedule does not create backups$/],
     [
-      'schedules: { walSwitch: { calendar: hourly, retention: 7d } }',
-      'schedules.walSwitch.retention',
+      'schedules: { walSwitch: { calendar: hourly, keepWithin: 7d } }',
+      'schedules.walSwitch.keepWithin',
       /how long WAL is kept, set pitrWindow/,
     ],
     ['retention: { kinds: { full: {} } }', 'retention.kinds.full', /keeps no recovery point: set at least one of keepLast/],
     ['retention: { kinds: { pre_restore: { keepLast: 1 } } }', 'retention.kinds.pre_restore', /unknown key; .*manual/],
     ['retention: { repositories: { dt: { keepLast: 1 } } }', 'retention.repositories.dt', /no repository "dt"; choose from hot, dr/],
-    ['schedules: { full: { calendar: weekly, retention: { yearly: 7 } } }', 'schedules.full.retention', /must be a string|duration/],
+    ['schedules: { full: { calendar: weekly, retention: { yearly: 7 } } }', 'schedules.full.keepWithin', /must be a string|duration/],
   ])('%s is refused', (line, path, message) => {
     expect(problemsOf(line)).toEqual([{ line: 14, path: `sources.orders.${path}`, message: expect.stringMatching(message) }])
   })
