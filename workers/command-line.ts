@@ -27,8 +27,7 @@ async function loadProgram(command: string | undefined): Promise<Program> {
   if (command === 'pgbackrest')
     return buildProgram({ 'Backup:': [(await import('../src/cli/commands/pgbackrest.ts')).addPgbackrestCommands] }, wiring)
   if (command !== 'backup') return (await import('../src/cli/program.ts')).createProgram(wiring)
-  const [{ buildTemporalTypesLazily }, { z }] = await Promise.all([import('../src/temporal/lazy-protobuf.ts'), import('zod')])
-  buildTemporalTypesLazily()
+  const { z } = await import('zod')
   // The command uses most schemas once, so compiling them costs more than it saves.
   z.config({ jitless: true })
   return buildProgram({ 'Backup:': [(await import('../src/cli/commands/backup-verify-migrate.ts')).addBackupCommands] }, wiring)

@@ -1,8 +1,7 @@
 /**
  * Builds `dist`, the compiled code of the npm package. `npm pack` runs this script. A clone does not use `dist`.
  *
- * All code is bundled, except for the packages in `dependencies`. Temporal's JavaScript is bundled too, which shortens the start of every
- * command and leaves out its workflow bundler. CONTRIBUTING.md has the rules that code must follow to work in the package.
+ * All code is bundled, except for the packages in `dependencies`. CONTRIBUTING.md has the rules that code must follow to work in the package.
  */
 import { hash } from 'node:crypto'
 import { globSync, readFileSync } from 'node:fs'
@@ -16,12 +15,8 @@ const ROOT = join(import.meta.dirname, '..', '..')
 const DIST = join(ROOT, 'dist')
 const DEPENDENCIES = Object.keys(JSON.parse(readFileSync(join(ROOT, 'package.json'), 'utf8')).dependencies)
 
-/** Compiles a user's workflows, so it needs the installed Temporal SDK with webpack. */
-const REPLAY_PROGRAM = 'src/drivers/temporal/replay-program.ts'
 /** Not part of the package, which has prebuilt workflow bundles. */
 const BUNDLE_PROGRAM = 'workers/bundle-program.ts'
-/** The SDK starts this thread with `require.resolve('./workflow-worker-thread')`, which finds it in `dist`. */
-const WORKFLOW_THREAD = 'node_modules/@temporalio/worker/lib/workflow/workflow-worker-thread.js'
 
 const COMMON_OPTIONS = {
   absWorkingDir: ROOT,
@@ -31,7 +26,7 @@ const COMMON_OPTIONS = {
   bundle: true,
   platform: 'node',
   target: 'node24',
-  external: DEPENDENCIES.filter((name) => !/^(@temporalio\/|protobufjs$)/.test(name)),
+  external: DEPENDENCIES,
   // Names are not minified, so that stack traces stay readable.
   minifyWhitespace: true,
   lineLimit: 200,
@@ -69,31 +64,6 @@ const sourceLocations: Plugin = {
   },
 }
 
-/** Adapts three files of the Temporal SDK. */
-const temporalSdk: Plugin = {
-  name: 'temporal-sdk',
-  setup({ onLoad }) {
-    // The workflow bundler would load webpack.
-    onLoad({ filter: /@temporalio\/worker\/lib\/workflow\/bundler\.js$/ }, () => ({
-      contents: 'exports.defaultWorkflowInterceptorModules = []',
-    }))
-    // The native library stays in the installed package.
-    onLoad({ filter: /@temporalio\/core-bridge\/common\.js$/ }, async ({ path }) => {
-      const folder = "path.dirname(require.resolve('@temporalio/core-bridge/package.json'))"
-      return { contents: (await readFile(path, 'utf8')).replaceAll('__dirname', folder) }
-    })
-    // Every command builds all message types at its start. A quarter of them belong to the management API of Temporal Cloud.
-    onLoad({ filter: /@temporalio\/proto\/protos\/json-module\.js$/ }, async ({ path }) => {
-      const contents = (await readFile(path, 'utf8')).replace(/(?<=\.addJSON\()\{.*\}(?=\);)/s, (json) => {
-        const types = JSON.parse(json)
-        delete types.temporal.nested.api.nested.cloud
-        return `JSON.parse(${JSON.stringify(JSON.stringify(types))})`
-      })
-      return { contents }
-    })
-  },
-}
-
 const bundleLoader: Plugin = {
   name: 'bundle-loader',
   setup({ onResolve }) {
@@ -125,7 +95,7 @@ async function bundle(options: BuildOptions): Promise<void> {
 }
 
 await rm(DIST, { recursive: true, force: true })
-const plugins = [sourceLocations, temporalSdk]
+const plugins = [sourceLocations]
 // In CommonJS, a module that is loaded with `import()` and its dependencies are still loaded only when they are needed.
 const commandLine = {
   ...COMMON_OPTIONS,
@@ -140,9 +110,8 @@ await bundle({ ...commandLine, plugins })
 await bundle({ ...commandLine, entryNames: 'backup', plugins: [backupOnly, ...plugins] })
 const define = { BUNDLE_HASH: JSON.stringify(hash('sha256', await readFile(join(DIST, 'command-line.cjs'))).slice(0, 16)) }
 await bundle({ ...ESM_OPTIONS, entryPoints: ['workers/holdfast.ts'], define, plugins: [bundleLoader] })
-const programs = globSync('{src,workers}/**/*-program.ts', { cwd: ROOT }).filter((file) => ![REPLAY_PROGRAM, BUNDLE_PROGRAM].includes(file))
-await bundle({ ...ESM_OPTIONS, entryPoints: [...programs, WORKFLOW_THREAD], plugins })
-await bundle({ ...ESM_OPTIONS, entryPoints: [REPLAY_PROGRAM], external: DEPENDENCIES, plugins })
+const programs = globSync('{src,workers}/**/*-program.ts', { cwd: ROOT }).filter((file) => file !== BUNDLE_PROGRAM)
+await bundle({ ...ESM_OPTIONS, entryPoints: programs, plugins })
 for (const traced of [false, true]) {
   const code = await bundleWorkflows(undefined, undefined, traced)
   await writeFile(prebuiltBundlePath(traced), code)
