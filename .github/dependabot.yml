@@ -2,7 +2,7 @@ version: 2
 updates:
   # If CI rejects the new lock file, run node scripts/complete-lock.ts on the branch.
   - package-ecosystem: npm
-    directory: /
+    directories: [/, /docs]
     schedule: { interval: weekly }
     # A malicious release is usually withdrawn within days. Security updates do not wait.
     cooldown: { default-days: 7 }

@@ -12,7 +12,7 @@ const ROOT = join(import.meta.dirname, '..', '..')
 export const TARBALL_DIR_VARIABLE = 'HOLDFAST_TARBALL_DIR'
 
 /** Runs `npm pack` unless `dir` has a tarball, and returns the path of the tarball. */
-async function packHoldfast(dir: string, signal?: AbortSignal): Promise<string> {
+export async function packHoldfast(dir: string, signal?: AbortSignal): Promise<string> {
   const tarball = join(dir, `holdfast-${VERSION}.tgz`)
   // Every build writes to the same directory of the checkout.
   await withLock(`pack ${ROOT}`, async () => {

@@ -1,6 +1,8 @@
-/** Creates the CycloneDX software bill of materials (SBOM) of the npm package. */
+/** Creates and validates the CycloneDX software bill of materials (SBOM) of the npm package. */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import type { Version } from '@cyclonedx/cyclonedx-library/Spec'
+import { JsonStrictValidator } from '@cyclonedx/cyclonedx-library/Validation'
 import { run } from '../../src/process/run.ts'
 
 interface Component {
@@ -50,6 +52,16 @@ export async function createSbom(root: string, bundledFolders: readonly string[]
     })),
   }
   return `${JSON.stringify(sbom, null, 2)}\n`
+}
+
+/** Throws if `json` does not match the CycloneDX schema of the version that it declares. */
+export async function validateSbom(json: string): Promise<void> {
+  const { specVersion }: { specVersion: Version } = JSON.parse(json)
+  const violations = await new JsonStrictValidator(specVersion).validate(json)
+  if (violations)
+    throw new Error(
+      `The SBOM does not match the schema of CycloneDX ${specVersion}: ${JSON.stringify(violations)}\nUpdate npm, or correct scripts/package/sbom.ts.`,
+    )
 }
 
 /** Removes npm's mark of a development package, because scanners skip such packages by default. */
