@@ -111,7 +111,9 @@ async function canRestoreInTransaction(job: Job, stagedPath: string): Promise<bo
 }
 
 async function replaceFile(job: Job, stagedPath: string, path: string, keptDir: string): Promise<void> {
-  const file = await statDatabase(path)
+  const found = await statDatabase(path)
+  // Root's sqlite3 creates an empty file when it opens a lost database.
+  const file = found?.size === 0 && found.uid === 0 ? undefined : found
   const recorded = job.manifest.inventory?.['file'] ?? {}
   const { uid, gid } = file ?? { uid: Number(recorded['uid']), gid: Number(recorded['gid']) }
   const temporaryPath = join(workDir(path), 'restored')

@@ -191,6 +191,7 @@ describe.each(['wal', 'delete'])('in journal mode %s', (journalMode) => {
   it.each<[string, (path: string) => Promise<unknown>]>([
     ['intact', async () => {}],
     ['missing', (path) => rm(path)],
+    ['created again, empty', (path) => rm(path).then(() => writeFile(path, '', { mode: 0o640 }))],
     ['overwritten', (path) => writeFile(path, 'not a database\n'.repeat(100))],
     ['corrupt after its first page', async (path) => writeFile(path, (await readFile(path)).fill(0xff, 4096))],
     ['truncated', (path) => truncate(path, 8192)],
