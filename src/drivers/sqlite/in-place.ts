@@ -123,7 +123,7 @@ async function replaceFile(job: Job, stagedPath: string, path: string, keptDir: 
   await chmod(temporaryPath, file?.mode ?? String(recorded['mode']))
   await syncFileSystem(keptDir)
   // A process may have opened the file during the copy.
-  await requireNotOpen(path, file)
+  await requireNotOpen(path, found)
   // SQLite would apply a stale WAL or journal to the restored file.
   for (const auxiliaryPath of [`${path}-wal`, `${path}-shm`, `${path}-journal`]) {
     if (await pathExists(auxiliaryPath)) await renameDurably(auxiliaryPath, join(keptDir, basename(auxiliaryPath)))
