@@ -242,11 +242,11 @@ function createGeneration(services: WiredServices, disks: ReadonlyMap<string, Sc
     disks,
     /** The caller must close the services that it gets for `asOf`. */
     select(outage: SiteOutage | undefined, asOf?: string) {
-      // The view is not compared with the records that Temporal expects, which are those of the present.
+      // The view is not compared with the records that Temporal expects, which describe the present.
       if (asOf) return createActivities({ ...openServices(viewConfigAsOf(services.config, asOf)), client: services.client }, audit)
       if (!outage) return usual
       const key = JSON.stringify(outage)
-      // The audit record is no part of the recovery, and belongs in every repository.
+      // The audit record is not part of the recovery, and belongs in every repository.
       const simulation = simulations.get(key) ?? createActivities(createOutageServices(services, outage), audit)
       simulations.set(key, simulation)
       return simulation

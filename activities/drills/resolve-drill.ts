@@ -29,7 +29,7 @@ export interface ResolvedDrill extends ScenarioCoverage {
   /** The channels for its notice and questions. */
   channels: string[]
   pageUrl?: string
-  /** The questions of a tabletop exercise, each with the channels of the people who are asked. */
+  /** The questions of a tabletop exercise, each with the channels of its recipients. */
   questions: { ask: string; to: string[]; channels: string[] }[]
 }
 

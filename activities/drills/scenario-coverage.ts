@@ -13,7 +13,7 @@ import { listSetMembers } from '../backup/sets.ts'
 export interface ScenarioCoverage {
   /** The site that the drill may not use. */
   outage?: SiteOutage
-  /** The untested parts, in addition to those that the scope reports. */
+  /** The untested parts, in addition to the parts that the scope reports. */
   untested?: string[]
 }
 

@@ -1,5 +1,5 @@
 /**
- * Runs activities on the scratch group of a rehearsal: those of the real failover, and those that crash, load and inspect the group.
+ * Runs activities on the scratch group of a rehearsal: the real failover's activities, and others that crash, load and inspect the group.
  *
  * Each activity gets services that know only the scratch group and a folder next to it. Production sites, records and repositories are
  * therefore out of its reach. The definition is read from the instance's record on every call, so a worker keeps no state.

@@ -126,7 +126,7 @@ async function expireInstance(services: Services, record: InstanceRecord | undef
   const isDue = now >= Date.parse(record.expiresAt)
   // PostgreSQL is checked before it is due too, because the files of a stopped server are compared with the time of the last check.
   if (!isDue && !postgres) return
-  // Nobody can have used an unfinished instance.
+  // An unfinished instance cannot have been used.
   if (!unfinishedRunId && (await keepIfChanged(record))) return
   if (!isDue || (await hasOpenRun(services, record))) return
   const driver = await services.repositoryDriver(source, host)

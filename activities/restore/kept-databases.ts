@@ -50,7 +50,7 @@ export function createKeptDatabaseActivities(services: Services) {
       }
     }),
 
-    /** Drops the database with this fingerprint. Ends no sessions, because somebody may be copying data from it. */
+    /** Drops the database with this fingerprint. Ends no sessions, because a user may be copying data from it. */
     dropKeptDatabase: withContext(async (request: DropRequest & { fingerprint: string }, { signal }): Promise<void> => {
       const { database: object, fingerprint } = request
       await withClient(await connect(request), { signal }, async (client) => {

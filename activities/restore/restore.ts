@@ -126,7 +126,7 @@ export function createRestoreActivities(services: Services) {
 /** Creates the activities that compare a recovery point with the live data. They change no live data. */
 function createPreviewActivities(services: Services) {
   return {
-    /** Validates a restore in place, and describes what it would replace. */
+    /** Validates a restore in place, and describes the data that it would replace. */
     previewRestore: withContext(
       async (input: RestorePointRef & { safetyBackup: boolean; isRefresh: boolean }, context): Promise<Preview> => {
         const { source, safetyBackup, isRefresh, options = {} } = input

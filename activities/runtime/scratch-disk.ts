@@ -1,5 +1,5 @@
 /**
- * Gives a data worker one name for each of its scratch directories. The name is stored in the directory, so it survives a restart, and
+ * Assigns a data worker one name for each of its scratch directories. The name is stored in the directory, so it survives a restart, and
  * workers have the same name exactly if they share the directory.
  */
 import { randomBytes } from 'node:crypto'

@@ -14,7 +14,7 @@ export async function listProcessTree(root: number): Promise<{ pid: number; name
   return tree
 }
 
-/** Returns the CPU seconds of a process, and those of its exited children. Both are 0 if the process has exited. */
+/** Returns the CPU seconds of a process and of its exited children. Both are 0 if the process has exited. */
 export function readCpuSeconds(pid: number | string): { own: number; children: number } {
   const fields = readProcessFile(pid, 'stat')
     .replace(/^.*\) /s, '')

@@ -89,7 +89,7 @@ async function benchBackup(bench: Bench, { driver, store, recipient, shell }: Ro
   return manifest as Manifest
 }
 
-/** Builds a row for a goal of the Meridian plan, which gives its times in seconds per GB. */
+/** Builds a row for a goal of the Meridian plan, which states its times in seconds per GB. */
 function buildSecondsRow({ size }: Bench, { name, limit }: { name: string; limit: string }, seconds: number[], goal: number): BenchRow {
   return {
     name: `seconds per GB for the ${name} of a RocksDB store of ${formatMegabytes(size)}`,

@@ -149,7 +149,7 @@ async function enableArchiving(cluster: Cluster, s3: S3Server, dir: string): Pro
 let backupCount = 0
 const INDEX_SECRET = randomBytes(32)
 
-/** Lists the objects that a backup has stored, without those of its base. */
+/** Lists the objects that a backup has stored, without its base's objects. */
 function listOwnObjects({ id, artifacts, chunkIndex }: Pick<Manifest, 'id' | 'artifacts' | 'chunkIndex'>): Artifact[] {
   return [...artifacts, ...(chunkIndex ? [chunkIndex] : [])].filter(({ key }) => parsePointKey(key)?.id === id)
 }

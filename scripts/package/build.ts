@@ -34,7 +34,7 @@ const COMMON_OPTIONS = {
   logLevel: 'error',
 } satisfies BuildOptions
 
-/** Gives an ES module the `require` that bundled CommonJS code needs. */
+/** Defines, in an ES module, the `require` that bundled CommonJS code needs. */
 const ESM_OPTIONS = {
   ...COMMON_OPTIONS,
   format: 'esm',

@@ -4,7 +4,7 @@ import { median } from '../bench/rows.ts'
 import type { ClientOutage } from './measure-switch.ts'
 import type { RoundReport } from './round.ts'
 
-/** The highest acceptable ratio between the outage of Holdfast's planned switch and that of the script. */
+/** The highest acceptable ratio between the outages of Holdfast's planned switch and of the script. */
 const GOAL = 2.5
 
 /** Median outages of the planned switches, in seconds, and their ratio. */

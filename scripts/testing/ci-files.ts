@@ -70,5 +70,5 @@ export const CI_FILES = [...DATA_LOSS_GUARDS, ...RESTORES_IN_PLACE, ...FAILOVER,
   (name) => `test/${name}.slow.test.ts`,
 )
 
-/** The toolbox programs that these files need in addition to those of the fast suite and Patroni. */
+/** The toolbox programs that these files need in addition to Patroni and the fast suite's programs. */
 export const CI_PROGRAMS = ['gpg', 'gpgconf', 'gpg-agent', 'postgres-17', 'postgres-18', 'versitygw']

@@ -17,7 +17,7 @@ import { resolveSecret } from '../schema/secrets.ts'
 export interface RestoreAccess {
   /** A reference like `${file:orders}`, from the input of the run. */
   credentials?: string
-  /** The name of an entry of `servers`, whose connection replaces that of the source. */
+  /** The name of an entry of `servers`, whose connection replaces the source's connection. */
   server?: string
 }
 

@@ -36,7 +36,7 @@ export interface SiteProbe extends PromotionRecords {
   isRetrying?: true
 }
 
-/** A violation of the rule that a group has exactly one primary. The fields are those of a health reason. */
+/** A violation of the rule that a group has exactly one primary. It has the same fields as a health reason. */
 export interface GroupAlarm {
   code: 'twoPrimaries' | 'noPrimary' | 'primaryUnreachable' | 'fenceUnverified'
   text: string

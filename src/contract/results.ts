@@ -33,7 +33,7 @@ export interface BackupResult {
   verification?: { ok: boolean; depth: string }
   /** The replica repository that has the recovery point `id`, if the source's own repository did not receive the backup. */
   repository?: string
-  /** Every repository that has the backup, starting with that of `id`. Each pgBackRest repository has a recovery point of its own. */
+  /** Every repository that has the backup, starting with the repository of `id`. Each pgBackRest repository has a recovery point of its own. */
   storedIn: { repository: string; id: string }[]
   /** The repositories that now have a replica of the recovery point. */
   replicas?: string[]

@@ -3,7 +3,7 @@ import { quoteShellArg } from '../core/shell.ts'
 import type { RunView } from './updates-and-signals.ts'
 
 /**
- * Lists the commands that end the present wait of a failover, failback or rebuild, the most likely first. Empty if it waits for nobody.
+ * Lists the commands that end the present wait of a failover, failback or rebuild, the most likely first. Empty if it needs no operator.
  * The operator replaces the placeholders `<text>` and `<name>`.
  */
 export function listRunCommands(workflowId: string, view: RunView): string[] {

@@ -2,7 +2,7 @@
 import type { FailoverPlan } from './failover.ts'
 import type { RunView, StepView } from './updates-and-signals.ts'
 
-/** The workflows that have a report. Their audit records have a trace, and are indexed because they are rare among those of backups. */
+/** The workflows that have a report. Their audit records have a trace, and are indexed because they are much rarer than the records of backups. */
 export const REPORTED_WORKFLOWS: readonly string[] = ['drill', 'failover', 'failback', 'restore', 'pointInTimeRecovery', 'recoverSite']
 
 /** One execution of a step. `seconds` is absent if it was still running when the run ended, or if its start was not recorded. */

@@ -37,7 +37,7 @@ export interface HealthCheckResult {
 }
 
 /**
- * What the backups of a driver are: a PostgreSQL `dump`, a whole PostgreSQL `cluster`, a `tree` of files, the `output` of a command, or an
+ * The contents of a driver's backups: a PostgreSQL `dump`, a whole PostgreSQL `cluster`, a `tree` of files, the `output` of a command, or an
  * engine's `native` files.
  */
 export type BackupFormat = 'dump' | 'cluster' | 'tree' | 'output' | 'native'

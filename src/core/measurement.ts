@@ -56,7 +56,7 @@ export function selectWorstLoss<T extends ObjectiveResult>(losses: readonly T[])
 /**
  * Formats a measurement as two lines: the recovery time and the data loss, each with its objective.
  *
- * @param isCopy - True if the live data was left alone. Nothing was lost then, so the second line gives the age of the restored data.
+ * @param isCopy - True if the live data was left alone. Nothing was lost then, so the second line shows the age of the restored data.
  */
 export function formatMeasurement({ scenario, rto, rpo }: RecoveryMeasurement, isCopy = false): [string, string] {
   const format = (result: ObjectiveResult, detail: string) => {

@@ -5,7 +5,7 @@
  * parentheses, so the two are never mistaken for each other.
  */
 
-/** How the server identified a person. `declared` means that nobody checked the name, as on the command line. */
+/** How the server identified a person. `declared` means that the name was not authenticated, as on the command line. */
 export const AUTHENTICATIONS = ['token', 'link', 'oidc', 'proxy', 'declared'] as const
 export type Authentication = (typeof AUTHENTICATIONS)[number]
 

@@ -47,7 +47,7 @@ export async function restoreFiles(manifest: Manifest, source: ArtifactSource, {
   return { files, next: listManualSteps(manifest, into, script) }
 }
 
-/** A downloaded file, and the artifacts whose contents it consists of. `key` is that of the first artifact. */
+/** A downloaded file, and the artifacts whose contents it consists of. `key` is the first artifact's key. */
 type PlainFile = Pick<Artifact, 'part' | 'key'> & { segments: [Artifact, ...Artifact[]] }
 
 /** Lists the files to download. The segments of a folder's tar archive become one file. */

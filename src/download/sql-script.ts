@@ -50,7 +50,7 @@ export async function prepareSqlScript(manifest: Manifest, format: SqlFormat): P
 
   const program = await realpath(join(await findBinDir({ version: versions['pg_dump'], newer: true }), 'pg_restore'))
   const restore = await sandboxedReader({ program, args: [...ARGS_BY_FORMAT[format], '--file=-'] }, program)
-  // pg_restore exits once it has what it needs. The rest must be read too, because the digest is checked at the end.
+  // pg_restore exits once it has read the entries that it needs. The rest must be read too, because the digest is checked at the end.
   const command = { ...restore, program: 'sh', args: ['-c', '"$@" && cat >/dev/null', 'sh', restore.program, ...restore.args] }
   async function* read(source: ArtifactSource): AsyncGenerator<Buffer> {
     // All definitions are in the table of contents.

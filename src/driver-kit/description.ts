@@ -1,4 +1,4 @@
-/** What a driver says about itself and its sources. Code outside the drivers reads this, and never the settings of a particular driver. */
+/** The static description of a driver and its sources. Code outside the drivers reads this, and never the settings of a particular driver. */
 import type { z } from 'zod'
 import type { BackupFormat } from '../core/driver-results.ts'
 
@@ -18,7 +18,7 @@ export interface SourceTraits {
   isTemporalDatabase?: boolean
   /** The pgBackRest stanza, which other sources may share. */
   stanza?: string
-  /** The archives of `holdfast wal push`: the current one first, then those that the source used earlier. */
+  /** The archives of `holdfast wal push`: the current one first, then the source's earlier archives. */
   archives?: string[]
   /** How far back point-in-time recovery must reach, such as `7d`. */
   pitrWindow?: string

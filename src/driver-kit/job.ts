@@ -118,7 +118,7 @@ export interface BackupRequest {
   base?: Manifest
   /** Reads the artifacts of the base recovery point. Fails with KEY_MISSING on a worker that has no age identity to decrypt them. */
   baseSource?: ArtifactSource
-  /** Reads the manifest of the source's newest recovery point, to find what has disappeared since. */
+  /** Reads the manifest of the source's newest recovery point, to find items that have disappeared since. */
   readPrevious?(): Promise<Manifest | undefined>
   /** The snapshot to upload, as returned by `Snapshots.create`. Absent if the driver takes no snapshots. */
   snapshot?: SnapshotHandle

@@ -90,7 +90,7 @@ export async function copyLink(target: string, path: string, { uid, gid }: Stats
   await lchown(path, uid, gid).catch(ignoreErrno('EPERM'))
 }
 
-/** Gives the directory `dir` the mode and times in `stats`, and also the owner if the worker may set it. */
+/** Sets the mode and times of the directory `dir` from `stats`, and also the owner if the worker may set it. */
 export async function copyAttributes(stats: Stats, dir: string): Promise<void> {
   const handle = await open(dir, constants.O_DIRECTORY | constants.O_NOFOLLOW)
   await setAttributes(handle, stats).finally(() => handle.close())

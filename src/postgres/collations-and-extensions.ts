@@ -43,7 +43,7 @@ export async function listCollationWarnings(client: Client): Promise<string[]> {
   return ok ? [] : [`${detail}. To fix this, ${next}`]
 }
 
-/** Returns those of `extensions` that the installation in `binDir` lacks, or undefined if its extensions cannot be listed. */
+/** Returns the entries of `extensions` that the installation in `binDir` lacks, or undefined if its extensions cannot be listed. */
 export async function listMissingExtensions(binDir: string, extensions: readonly string[], signal: AbortSignal) {
   const shared = await readProgramProperty(join(binDir, 'pg_config'), '--sharedir', signal).catch(() => undefined)
   const files = shared && (await readdir(join(shared.trim(), 'extension')).catch(() => undefined))

@@ -188,7 +188,7 @@ interface SequenceDefinition {
   increment: string
 }
 
-/** Lists the sequences. Those of extensions are listed only for a logical backup, and only if the extension registers them for dumps. */
+/** Lists the sequences. An extension's sequences are listed only for a logical backup, and only if the extension registers them for dumps. */
 function listSequences(client: Client, backupKind = 'physical'): Promise<SequenceDefinition[]> {
   return queryRows(
     client,

@@ -7,7 +7,7 @@
 import type { Manifest } from '../core/records.ts'
 import { type Client, queryRows } from './client.ts'
 
-/** What a restore and a verification must do for one extension. */
+/** The steps that a restore and a verification need for one extension. */
 export interface ExtensionSupport {
   /** The library that must be in `shared_preload_libraries` before the extension can be created. */
   preload?: string

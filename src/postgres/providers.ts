@@ -9,7 +9,7 @@ import { type Client, queryColumn } from './client.ts'
 export interface Provider {
   /** The name for messages. */
   name: string
-  /** The role that gives the customer's administrator its rights, in place of the superuser attribute. */
+  /** The role that has the rights of the customer's administrator, in place of the superuser attribute. */
   adminRole: string
   /** The provider's own superuser, which customers cannot use. */
   superuser: string

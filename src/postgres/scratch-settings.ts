@@ -228,7 +228,7 @@ export async function checkServerSettings(client: Client, binDir: string | undef
   return [
     // The backup records this gap and its restores report it, so it is not repeated in the result of every backup.
     ...(unreadable.length > 0 ? [{ ...advice, report: 'byBackup' as const }] : []),
-    // A provider preloads its own libraries. The check of the extensions covers those that the database needs.
+    // A provider preloads its own libraries. The check of the extensions covers the libraries that the database needs.
     ...(missing.length > 0 && !provider ? [noteCheck('preloaded libraries', false, absent, 'install these libraries on the worker')] : []),
   ]
 }

@@ -54,7 +54,7 @@ export async function readOwner(pid: number): Promise<{ uid: number; gid: number
 
 /** The files that a process can change through a shared memory mapping. */
 export interface MappedFiles {
-  /** Without device numbers, which differ from those of `stat` on overlayfs and Btrfs. */
+  /** Without device numbers, which do not match the results of `stat` on overlayfs and Btrfs. */
   inodes: ReadonlySet<bigint>
   /** The start of the scan, in milliseconds since the Unix epoch. */
   listedAt: number

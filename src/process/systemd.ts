@@ -8,7 +8,7 @@ import { run } from './run.ts'
  * Returns a function that reports readiness, or undefined if this process is not a systemd service of `Type=notify`.
  *
  * Call it before any program is started. It removes NOTIFY_SOCKET from the environment, because a restored PostgreSQL instance would
- * otherwise report its own shutdown as that of the service.
+ * otherwise report its own shutdown as the service's shutdown.
  *
  * @see https://www.freedesktop.org/software/systemd/man/latest/sd_notify.html
  */

@@ -105,10 +105,10 @@ export function summarizeVerificationHosts(runs: readonly PeriodRun[]) {
     })
 }
 
-/** Lists the drills, restores, failovers, copy-backs and downloads, without those that another listed run started. */
+/** Lists the drills, restores, failovers, copy-backs and downloads, unless another listed run started them. */
 export function listRecoveries(runs: readonly PeriodRun[]) {
   const listed = runs.filter(({ workflow }) => [...REPORTED_WORKFLOWS, 'copyBack', 'download'].includes(workflow))
-  // A download has a record of its start, which is listed only if that of its end is missing.
+  // A download has a record of its start, which is listed only if the record of its end is missing.
   const ended = new Set(listed.filter(({ verdict }) => verdict !== NO_END).map(({ runId }) => runId))
   const recoveries = listed.filter(({ verdict, runId }) => verdict !== NO_END || !ended.has(runId))
   const ids = new Set(recoveries.map(({ workflowId }) => workflowId))

@@ -122,7 +122,7 @@ export function renderUnit(service: ServiceDefinition): string {
   return `${lines.join('\n')}\n`
 }
 
-/** Quotes a word for a unit file, whose escapes include those of JSON. `%` would start a specifier. */
+/** Quotes a word for a unit file, whose escapes include JSON's escapes. `%` would start a specifier. */
 const quote = (word: string): string => (/^[\w/.,:=-]+$/.test(word) ? word : JSON.stringify(word).replaceAll('%', '%%'))
 
 /** Returns the protected directories that contain the service's own files, a repository or the data of a source. */

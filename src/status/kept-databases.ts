@@ -27,7 +27,7 @@ const TIMEOUT_MS = 30_000
 
 /**
  * Lists the kept databases of a source, newest first. A database counts only if the signed audit record of a restore of this source names
- * it. The name alone is no evidence: anybody can choose it, and the long names of two sources are truncated to the same prefix.
+ * it. The name alone is not sufficient: anybody can choose it, and the long names of two sources are truncated to the same prefix.
  *
  * @param connect - Returns the connection string of the source.
  * @throws INPUT_INVALID if the source's driver keeps no databases.

@@ -52,7 +52,7 @@ export interface MoveSteps {
   /** Closes the old store for writes, and resolves when all writers know of that. */
   closeSource(): Promise<void>
   reopenSource(): Promise<void>
-  /** Gives the new store the repository ID. */
+  /** Writes the repository ID to the new store. */
   openDestination(): Promise<void>
 }
 
@@ -73,7 +73,7 @@ export async function moveRepository(from: Store, to: Store, id: string, steps: 
   await requireReadable(from)
   await claimDestination(to, id)
   const mirror = await createMirror(from, tolerateDeniedCleanup(to), options)
-  // The second round copies what was written during the first, which shortens the time without writes.
+  // The second round copies the objects that were written during the first, which shortens the time without writes.
   for (let round = 0; round < 2; round++) {
     await mirror.update({ isFinal: false })
     await steps.awaitIdle()

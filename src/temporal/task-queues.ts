@@ -47,7 +47,7 @@ export function listRequiredQueues({ sources, failoverGroups }: Config): Require
   ]
 }
 
-/** Returns the required task queues and that of `pruneHost`, which `holdfast up` does not serve and no recovery needs. */
+/** Returns the required task queues and the queue of `pruneHost`, which `holdfast up` does not serve and no recovery needs. */
 export function listWorkerQueues(config: Config): RequiredQueue[] {
   const [required, host] = [listRequiredQueues(config), config.pruneHost]
   return !host || required.some(({ queue }) => queue === hostQueue(host))
@@ -65,7 +65,7 @@ async function listWorkers({ workflowService }: Client, namespace: string, queue
   }))
 }
 
-/** Returns the names of the data workers, including those that stopped in the last five minutes. */
+/** Returns the names of the data workers, including workers that stopped in the last five minutes. */
 export async function listDataWorkers(client: Client): Promise<string[]> {
   return [...new Set((await listWorkers(client, client.options.namespace, DATA_QUEUE)).flatMap(({ names }) => names))].sort()
 }

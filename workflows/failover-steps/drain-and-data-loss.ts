@@ -54,7 +54,7 @@ export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<Dra
     : undefined
   const mustPass = fence.clean ? fence.lsn : pushed?.lastRecord
   const loss = 'the last writes of the old primary are missing on the new primary'
-  // If the last WAL was not archived, the standby can only replay what it has.
+  // If the last WAL was not archived, the standby can only replay the WAL that it has received.
   const timeoutMs = !pushed && fence.clean ? STREAMED_REPLAY_TIMEOUT_MS.unplanned : undefined
   const replay = await steps.skippable(
     'awaitReplay',

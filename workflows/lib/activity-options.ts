@@ -144,7 +144,7 @@ function createProxy<A>(options: ActivityOptions, scratchGroup?: ScratchGroupRef
         return proxyActivities({ ...options, taskQueue: selectQueue(name, options), cancellationType, summary })[name]?.(
           ...toArguments(input),
         )
-      // The timeout gives the worker time to restart.
+      // The timeout allows for a restart of the worker.
       const routing = { taskQueue: hostQueue(scratch.host), scheduleToStartTimeout: '90s', summary: name } as const
       return proxyActivities({ ...options, ...routing, cancellationType })['runOnScratchGroup']?.({ scratch, name, input })
     },

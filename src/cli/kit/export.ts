@@ -72,7 +72,7 @@ async function requireMatchingKeys({ encryption, signing }: Config): Promise<voi
   await openSigner(signing)
 }
 
-/** Collects the keys, the repositories' secrets, and the files that the configuration names in its own folder or in that of the identity. */
+/** Collects the keys, the repositories' secrets, and the files that the configuration names in its own folder or in the identity's folder. */
 async function collectKit(config: Config, configFile: string): Promise<{ kit: RecoveryKit; warnings: string[] }> {
   const folder = dirname(configFile)
   const ownFolders = [folder, dirname(config.encryption.identityFile ?? configFile)]

@@ -41,7 +41,7 @@ interface SourceRecovery extends DriverContext {
   recovered: RecoveredConfig
 }
 
-/** What `recover` did with one source. `unpacked` means that the data is in a folder, and the user must load it. */
+/** The outcome of `recover` for one source. `unpacked` means that the data is in a folder, and the user must load it. */
 export interface SourceOutcome {
   source: string
   state: 'restored' | 'unpacked' | 'kept' | 'skipped' | 'failed'

@@ -15,7 +15,7 @@ export async function listMounts(root: string): Promise<BytePath[]> {
   return [...mounts].map((mount) => fromText(relative(resolved, mount) || '.'))
 }
 
-/** Returns the mount points that a backup read, or with `missingMounts` those that it expected and did not find. */
+/** Returns the mount points that a backup read, or with `missingMounts` the mount points that it expected and did not find. */
 export const getRecordedMounts = ({ consistency }: Manifest, field: 'mounts' | 'missingMounts' = 'mounts'): BytePath[] =>
   ((consistency[field] ?? []) as string[]).map(fromText)
 

@@ -110,7 +110,7 @@ export async function commitStagedTree(
   return finish(journal.keptDir)
 }
 
-/** Compares the live tree with the recovery point after the swap, and describes the mounts that differ from those of the backup. */
+/** Compares the live tree with the recovery point after the swap, and describes the mounts that have changed since the backup. */
 async function checkResult({ signal }: SwapJob, comparison: TreeComparison): Promise<Pick<InPlaceCommitResult, 'notes' | 'warnings'>> {
   const { root, newMounts, missingMounts } = comparison
   const paths: BytePath[] = []

@@ -1,7 +1,7 @@
 /**
  * Extends a snapshot with newer messages, until it has every subject that existed both before and after it.
  *
- * Since NATS 2.15, a snapshot skips messages that are removed while it runs, and excludes those that are published meanwhile. A key that is
+ * Since NATS 2.15, a snapshot skips messages that are removed while it runs, and excludes messages that are published meanwhile. A key that is
  * overwritten can therefore lose both its revisions.
  */
 import { Readable } from 'node:stream'

@@ -16,7 +16,7 @@ const FRAME_BYTES = 64 * 1024
 /**
  * Yields a snapshot with `messages` inserted before its end marker. Without messages, the bytes are unchanged.
  *
- * @param messages - Read after the snapshot has ended. Their sequence numbers must ascend, and exceed those of the snapshot.
+ * @param messages - Read after the snapshot has ended. Their sequence numbers must ascend, and exceed the snapshot's last sequence number.
  * @throws VERSION_UNFIT if the snapshot has an unknown format.
  */
 export async function* appendMessages(snapshot: AsyncIterable<Buffer>, messages: AsyncIterable<StoredMessage>): AsyncGenerator<Buffer> {

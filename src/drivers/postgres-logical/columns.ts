@@ -33,7 +33,7 @@ const COLUMNS_SQL = `select c.oid::regclass::text as table, quote_ident(attname)
     and not exists (select from pg_depend where (classid, objid, deptype) = (c.tableoid, c.oid, 'e'))
   order by 1, attname`
 
-/** Reads the columns of the tables with these OIDs, or of all tables, except for those of extensions. Needs a transaction. */
+/** Reads the columns of the tables with these OIDs, or of all tables, except for extension tables. Needs a transaction. */
 export async function readColumns(client: Client, tables?: readonly number[], lockWaitMs = 60_000): Promise<Column[]> {
   await client.query(`savepoint columns; ${digestSettingsSql()}; ${CATALOG_SETTINGS}; set local lock_timeout = ${lockWaitMs}`)
   const columns = await queryRows<Column>(client, COLUMNS_SQL, tables)

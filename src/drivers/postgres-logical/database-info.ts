@@ -71,7 +71,7 @@ export interface RecordedSource {
   database: RecordedDatabase
   /** The names that were passed to pg_dump. */
   selection: DumpSelection
-  /** The entries that a restore skips, because they depend on an object outside the selection. `describeEntry` gives their names. */
+  /** The entries that a restore skips, because they depend on an object outside the selection. `describeEntry` returns their names. */
   unrestorable?: string[] | undefined
   /**
    * The entries that need an extension which only the source's provider can install, named like `unrestorable`. A restore on the worker

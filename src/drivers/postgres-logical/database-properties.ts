@@ -1,5 +1,5 @@
 /**
- * Records the owner, privileges and settings of a database, and gives them to another database. The statements are built from quoted
+ * Records the owner, privileges and settings of a database, and applies them to another database. The statements are built from quoted
  * values, so the superuser runs no text of a dump.
  */
 import pg from 'pg'
@@ -46,7 +46,7 @@ export function mapDatabaseRoles(properties: DatabaseProperties, roles: RoleMap,
 /** Matches the list settings, whose elements are stored with quotes. */
 const LIST_SETTING = /^(?:search_path|temp_tablespaces|\w+_preload_libraries)$/
 
-/** Gives the settings to the database of `target`. Returns a warning for each setting that the server rejects, without its value. */
+/** Applies the settings to the database of `target`. Returns a warning for each setting that the server rejects, without its value. */
 export function applyDatabaseSettings(target: LoadTarget, settings: DatabaseProperties['settings']): Promise<string[]> {
   const database = `database ${quoteIdentifier(target.database)}`
   return withLoadSession({ ...target, login: undefined }, async (client) => {
@@ -65,7 +65,7 @@ export function applyDatabaseSettings(target: LoadTarget, settings: DatabaseProp
   })
 }
 
-/** Gives all properties to a database that PUBLIC cannot connect to yet. Returns the warnings about its settings. */
+/** Applies all properties to a database that PUBLIC cannot connect to yet. Returns the warnings about its settings. */
 export async function applyDatabaseProperties(target: LoadJob, properties: DatabaseProperties): Promise<string[]> {
   const { connectionLimit, isTemplate, comment, grants } = properties
   const [database, owner] = [`database ${quoteIdentifier(target.database)}`, quoteIdentifier(properties.owner)]

@@ -1,4 +1,4 @@
-/** Runs measure-program.ts on pg_dump's output, and converts the statistics of dumps to those of a manifest. */
+/** Runs measure-program.ts on pg_dump's output, and converts the statistics of dumps to the manifest's format. */
 import { json } from 'node:stream/consumers'
 import { fileURLToPath } from 'node:url'
 import type { DatabaseContent } from '../../core/records.ts'
@@ -32,7 +32,7 @@ async function runForJson<T>(programs: Command[], signal: AbortSignal): Promise<
 const unquoteName = (qualified: string): string => qualified.replace(/"(?:[^"]|"")*"/g, unquoteIdentifier)
 
 /**
- * Converts the statistics of a dump to those of a manifest.
+ * Converts the statistics of a dump to the manifest's format.
  *
  * @param unrestorable - The entries to leave out of the statistics, as `describeEntry` names them.
  */

@@ -1,4 +1,4 @@
-/** Compares a live server with the source of a recovery point, and gives the sessions of a restore in place the source's settings. */
+/** Compares a live server with the source of a recovery point, and applies the source's settings to the sessions of a restore in place. */
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/client.ts'

@@ -144,7 +144,7 @@ export async function checkDefinitions(check: ContentCheck): Promise<Verificatio
   return equalCheck('definitions', manifest.content.schema, schema)
 }
 
-/** Returns the name and version of the server or of pg_dump, if its major version is not that of the backup. */
+/** Returns the name and version of the server or of pg_dump, if its major version differs from the backup's. */
 async function findOtherVersion({ manifest, binDir, signal }: ContentCheck, postgresql: string) {
   const printed = { postgresql, pg_dump: await readProgramVersion(join(binDir, 'pg_dump'), signal) }
   return Object.entries(printed).find(([name, version]) => !isSameMajorVersion(manifest.versions[name], version))

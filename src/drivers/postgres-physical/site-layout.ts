@@ -1,5 +1,5 @@
 /**
- * Gives a staged cluster the layout of the live data directory: the site's own files, and its links to other disks.
+ * Copies the layout of the live data directory to a staged cluster: the site's own files, and its links to other disks.
  *
  * Only PostgreSQL's data comes from the backup. Every other entry of the data directory belongs to the site.
  */
@@ -41,14 +41,14 @@ const listOwnFiles = (dir: string) => listSiteFiles(dir, (name) => CLUSTER_ENTRI
 /** Returns true if the live data directory still holds a cluster. */
 export const hasCluster = (dataDir: string): Promise<boolean> => pathExists(join(dataDir, 'global'))
 
-/** Replaces the site's files in a staged cluster with those of the live data directory. Idempotent. See `copySiteFiles` for `options`. */
+/** Replaces the site's files in a staged cluster with copies from the live data directory. Idempotent. See `copySiteFiles` for `options`. */
 export async function keepSiteFiles(dataDir: string, staged: string, osUser: string | undefined, options?: { skipLarge: boolean }) {
   const obsolete = (await listOwnFiles(staged)).filter((name) => !REQUIRED_FILES.includes(name))
   await copySiteFiles(dataDir, staged, [...new Set([...obsolete, ...(await listOwnFiles(dataDir))])], options)
   await refreshAutoConf(dataDir, staged, osUser)
 }
 
-/** Returns notes on the site's files that stay, and on their differences from the backup. Call it before `keepSiteFiles`. */
+/** Returns notes on the site's preserved files, and on their differences from the backup. Call it before `keepSiteFiles`. */
 export async function describeSiteFiles(dataDir: string, staged: string): Promise<string[]> {
   const backedUp = await listOwnFiles(staged)
   if (!(await hasCluster(dataDir)))

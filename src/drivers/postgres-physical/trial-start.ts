@@ -33,7 +33,7 @@ export interface StartFailure {
 }
 
 /**
- * Tries the staged cluster in `<stagingDir>/data` while the live server may be running. It gets a private socket and little memory.
+ * Test-starts the staged cluster in `<stagingDir>/data` while the live server may be running. It gets a private socket and little memory.
  *
  * @param options.restoreCommand - Returns the `restore_command` for a server in the given directory.
  * @param options.isSiteVisible - False if the live server runs in another container, whose files and libraries the worker may lack.
@@ -118,7 +118,7 @@ async function runServer(
     data_directory: dir,
     hot_standby: 'off',
     recovery_target_action: 'shutdown',
-    // Without a target, the server would promote itself at the end of the archive. With one that it never reaches, it exits.
+    // Without a target, the server would promote itself at the end of the archive. With an unreachable target, it exits.
     ...(target.liveRecovery && { recovery_target_name: `holdfast ${crypto.randomUUID()}` }),
     archive_command: '',
     ...(version >= 15 && { archive_library: '' }),

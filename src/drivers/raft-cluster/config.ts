@@ -39,7 +39,7 @@ const query = z.strictObject({
   equals: z.string().describe('expected output'),
 })
 
-/** Schema of a source with `driver: raft-cluster`. The default metric and program names are those of the Neumann database. */
+/** Schema of a source with `driver: raft-cluster`. The default metric and program names come from the Neumann database. */
 export const raftClusterSource = z.strictObject({
   driver: z.literal('raft-cluster'),
   ...commonSourceFields,

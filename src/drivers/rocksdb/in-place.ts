@@ -147,7 +147,7 @@ async function requireVerified(job: InPlaceJob, folder: string): Promise<void> {
 }
 
 /**
- * Returns the owner and mode of the live store, or those of the backup if the store is lost. An empty directory counts only if it was
+ * Returns the owner and mode of the live store, or the recorded values if the store is lost. An empty directory counts only if it was
  * prepared for a user: `mkdir` and container runtimes create it as root's.
  */
 async function chooseOwnership({ config: { path }, manifest }: InPlaceJob) {

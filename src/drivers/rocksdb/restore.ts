@@ -71,7 +71,7 @@ async function restoreInto(job: RestoreJob<RocksdbSourceConfig>, into: string): 
   await mkdir(dirname(into), { recursive: true })
   await removeStagingDir(job)
   await downloadStore(job, stagingDir)
-  // The copy stays private, because its parent directory may be less protected than that of the store.
+  // The copy stays private, because its parent directory may be less protected than the store's parent.
   const recorded = getRecordedOwnership(job.manifest)
   await applyOwnership(stagingDir, recorded && { ...recorded, mode: 0o700 })
   await syncFileSystem(stagingDir)

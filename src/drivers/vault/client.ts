@@ -107,7 +107,7 @@ function responseError(url: string, path: string, status: number, text: string):
   const reason = (messages ?? [text]).join('; ').replace(/\s+/g, ' ').trim().slice(0, 500) || `status ${status}`
   const options = { object: url, details: { status } }
   const message = `${url}: ${path}: ${reason}`
-  // The server gives the same answer for an invalid token as for a missing permission.
+  // The server returns the same error for an invalid token as for a missing permission.
   const tokenAdvice = 'check that the token is valid, belongs to the root namespace, and has the policy from docs/drivers/vault.md'
   if (status === 403) return errors.sourceUnfit(message, { ...options, next: tokenAdvice })
   if (status === 503 && /sealed/i.test(reason)) return errors.sourceUnfit(message, { ...options, next: 'unseal the server' })

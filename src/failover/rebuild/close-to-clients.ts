@@ -20,7 +20,7 @@ const END = '# end of the lines by Holdfast'
 export const REMOVE_RULES_SCRIPT = `/^${BEGIN}$/,/^${END}$/d`
 const removeRules = (text: string) => text.replace(new RegExp(`^${BEGIN}\n[^]*?^${END}\n`, 'gm'), '')
 
-/** Omits names that pg_hba.conf cannot express: those with a line break, and those that it would read as a regular expression. */
+/** Omits names that pg_hba.conf cannot express: names with a line break, and names that it would read as a regular expression. */
 const CLIENT_ROLES_SQL = `select rolname from pg_roles where rolcanlogin and rolname <> session_user and rolname !~ '^/|[\\n\\r]' order by 1`
 
 /** The record of a closed site. It is written before pg_hba.conf changes, and removed last. */

@@ -102,7 +102,7 @@ export async function startScratchPair({ primary, standby, restored, settings }:
   await awaitStreaming(primary, standby, { timeoutMs: 120_000, epoch: FIRST_EPOCH })
 }
 
-/** Gives the group's own roles the generated password, so that the rehearsal also tests their privileges. */
+/** Sets the generated password for the group's own roles, so that the rehearsal also tests their privileges. */
 async function prepareDatabase({ database, signal }: Site, connection: string): Promise<void> {
   await withClient(await toSuperuserConnection(connection), { database: database.dbname, signal }, async (client) => {
     await client.query("set default_transaction_read_only = off; set password_encryption = 'scram-sha-256'")

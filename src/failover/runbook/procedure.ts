@@ -204,7 +204,7 @@ function admitClients(context: SwitchContext): RunbookStep {
     `hba=$(${query(context, to, 'show hba_file')})`,
     `{ sed ${script} "$hba" | cmp -s - "$hba" || sed -i --follow-symlinks ${script} "$hba"; }`,
   ]
-  // The same lines as those of `addLiftLines`, so that Holdfast restores the setting.
+  // The same lines that `addLiftLines` writes, so that Holdfast restores the setting.
   const liftLines = `select format(E'%s = %L\\n%s = %s', name, '', '${LIFTED_SETTING}', ltrim(quote_literal(setting), 'E')) from pg_settings where name = 'synchronous_standby_names' and setting <> ''`
   const lift = `${query(context, to, liftLines)} >>${quoteShellArg(join(site.dataDir, 'postgresql.auto.conf'))}`
   const isPlanned = mode === 'planned'

@@ -1,4 +1,4 @@
-/** The step that points a further DNS record, such as that of an API, to the new site. */
+/** The step that points a further DNS record, such as an API's host name, to the new site. */
 import type { DnsStepConfig, Rfc2136Config, Route53Config, TrafficConfig } from '../../config/schema.ts'
 import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'

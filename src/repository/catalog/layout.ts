@@ -74,7 +74,7 @@ const auditFolder = (writer: string, number: number): string =>
 
 export const auditRecordKey = (writer: string, number: number): string => numberedKey(auditFolder(writer, number), number)
 
-/** Returns the position of an audit record, or undefined if the key is not that of a record. */
+/** Returns the position of an audit record, or undefined if the key does not name a record. */
 export function parseAuditKey(key: string): { writer: string; number: number } | undefined {
   const [, writer = '', digits] = /^([^/]+)\/\d+\/(\d+)\.json$/.exec(key.slice(AUDIT_ROOT.length)) ?? []
   const number = Number(digits)

@@ -46,7 +46,7 @@ export interface S3Options {
   idleMs?: number
   /** Part size for the server-side copy that changes the storage class of a large object; 512 MiB by default. */
   copyPartBytes?: number
-  /** Page size of a listing of versions; by default that of the server. */
+  /** Page size of a listing of versions; by default the server chooses it. */
   versionsPerPage?: number
   /** If set, the store is a read-only view of the bucket at this time (ISO 8601). */
   asOf?: string

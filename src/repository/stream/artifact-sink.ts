@@ -39,7 +39,7 @@ export interface ArtifactSink {
   /** Identifies the full backup if this backup is a delta. A retry may keep artifacts of an earlier attempt only if it has the same value. */
   readonly baseKey?: string
   /**
-   * Data that a driver keeps in the chunk index. `read` returns that of the newest full backup. Only a full backup has `write`. Absent if the
+   * Data that a driver keeps in the chunk index. `read` returns the data of the newest full backup. Only a full backup has `write`. Absent if the
    * backup neither builds nor uses an index.
    */
   readonly attachment?: { read(): Promise<Buffer | undefined>; write?(bytes: Buffer): void }

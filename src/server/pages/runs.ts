@@ -114,7 +114,7 @@ export function latestRunsPanel({ runs, at }: Overview, name: string): string {
 type RunGroup = RunListing & { children: RunListing[] }
 
 /**
- * Moves each run under its outermost ancestor in the list. The ID of a child starts with that of its parent. The times tell runs with the
+ * Moves each run under its outermost ancestor in the list. The ID of a child starts with its parent's ID. The times tell runs with the
  * same ID apart, such as the failovers of a group. A frequent check does not hide the backup that it starts.
  */
 export function groupRuns(runs: readonly RunListing[]): RunGroup[] {
@@ -130,7 +130,7 @@ export function groupRuns(runs: readonly RunListing[]): RunGroup[] {
   return groups.filter((run) => !children.has(run))
 }
 
-/** Renders the children of a run as links. If there are many, those that succeeded are collapsed. */
+/** Renders the children of a run as links. If there are many, the successful runs are collapsed. */
 function renderChildren({ subject, children }: RunGroup): string {
   const toLink = ({ workflowId, outcome, ...run }: RunListing) =>
     html`<span><a href="${runPagePath(workflowId)}">${runName({ ...run, subject: run.subject === subject ? undefined : run.subject })}</a> !${outcome === 'success' ? '' : badge(...OUTCOME_BADGES[outcome])}</span>`

@@ -1,4 +1,4 @@
-/** Computes the content statistics of a restored database in the same way as the backup computed those of the source. */
+/** Computes the content statistics of a restored database with the method that the backup used for the source. */
 import { Readable } from 'node:stream'
 import type { DatabaseContent } from '../../../core/records.ts'
 import { queryColumn } from '../../../postgres/client.ts'

@@ -126,7 +126,7 @@ export function storeGlobals(job: DumpJob): Promise<Artifact> {
   return job.sink.store({ part: 'globals', role: 'globals', required: true, stages, onStderr: (stderr) => reportWarnings(job, stderr) })
 }
 
-/** Builds the pg_dump command for the definitions and rows of a selection, by default that of `options`. */
+/** Builds the pg_dump command for the definitions and rows of a selection, by default the selection in `options`. */
 export const archiveCommand = (options: PgDumpOptions, selection = options.selection ?? {}): Command =>
   pgDumpCommand(options, [], selection)
 

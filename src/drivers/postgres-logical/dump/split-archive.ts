@@ -104,7 +104,7 @@ async function planArchive({ contents, blocks }: SplitArchive, source: ArtifactS
   return { head, offsets }
 }
 
-/** pg_dump gives each row a length prefix, but pg_restore accepts pieces of any size. */
+/** pg_dump prefixes each row with its length, but pg_restore accepts pieces of any size. */
 const PIECE_BYTES = 1024 ** 2
 
 /**

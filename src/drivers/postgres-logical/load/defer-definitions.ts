@@ -1,5 +1,5 @@
 /**
- * Restores the definitions of an archive, including those that the server rejects until certain rows exist. For example, a column of the
+ * Restores the definitions of an archive, even if the server rejects them until certain rows exist. For example, a column of the
  * type `geography(point, 990001)` needs its row in `spatial_ref_sys`, but pg_dump puts all definitions before all rows.
  */
 import { hasInserts, isLoadedDirectly, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'

@@ -127,7 +127,7 @@ export async function restoreContents(load: LoadJob, archive: LocalArchive): Pro
 const ADD_NOT_NULL = /^ALTER TABLE (?:ONLY )?(.+)\n +ADD CONSTRAINT (?:"(?:[^"]|"")+"|\S+) NOT NULL /
 
 /**
- * Moves the not-null constraints to the front, with those of child tables before those of their parents. pg_dump sorts them by name, but a
+ * Moves the not-null constraints to the front, ordered from child tables to their parents. pg_dump sorts them by name, but a
  * table that has inherited such a constraint refuses its own.
  */
 async function sortNotNullConstraints(load: LoadJob, entries: readonly TocEntry[]): Promise<readonly TocEntry[]> {
@@ -295,7 +295,7 @@ export function listExtensionData(entries: readonly TocEntry[]): TocEntry[] {
   return entries.filter((entry) => entry.kind === 'TABLE DATA' && !created.has(qualifiedEntryName(entry)))
 }
 
-/** Returns the ids of the data entries that a restore of the named tables loads: their own, and those of the extensions. */
+/** Returns the ids of the data entries that a restore of the named tables loads: their own, and the extensions' entries. */
 function findDataEntryIds(entries: readonly TocEntry[], names: readonly string[], manifest: Manifest): Set<number> {
   const tables = resolveTableNames(entries, names, manifest)
   return new Set([...entries.filter((entry) => isDataOfTables(tables, entry)), ...listExtensionData(entries)].map(({ id }) => id))

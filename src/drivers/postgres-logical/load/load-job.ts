@@ -24,7 +24,7 @@ export interface LoadLogin extends TemporaryLogin, AdminStatements {
   /** True if Holdfast did not write the dump, so that its text cannot be trusted. */
   isImported: boolean
   roles: RoleMap
-  /** The REFRESH statements of an archive, or those of a script that failed. */
+  /** The REFRESH statements of an archive, or the failed REFRESH statements of a script. */
   views: string[]
 }
 
@@ -139,7 +139,7 @@ export function withLoadSession<T>({ connection, login, database, signal }: Load
 const PSQL_ERROR = /^psql:<stdin>:(\d+): [^:\n]+: +(?!42710: role |0[01](?!00[67]))\w{5}: (.*)$/gm
 
 /**
- * Runs the statements as the administrator, in one psql session on `connection`, and returns those that the server rejected, with their errors.
+ * Runs the statements as the administrator, in one psql session on `connection`, and returns the rejected statements, with their errors.
  *
  * @param encode - Converts a statement to psql's input.
  */

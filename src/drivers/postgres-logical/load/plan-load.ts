@@ -207,7 +207,7 @@ async function planRoles(request: PlanRequest, plan: LoadPlan): Promise<Obstacle
       `these roles are created with their attributes${rights.isSuperuser ? '' : `, and granted to ${rights.user}`}: ${plan.newRoles.join(', ')}`,
     )
 
-  // At a provider, `postgres` is an ordinary role. Its functions must not become those of a superuser with the same name.
+  // At a provider, `postgres` is an ordinary role. Its functions must not pass to a superuser with the same name.
   const isPromoted = (role: string) => target.isCopy && rights.superusers.includes(role) && role !== database.bootstrapRole
   const canKeep = (role: string) => (owners.has(role) ? rights.assignable.includes(role) && !isPromoted(role) : rights.roles.includes(role))
   const unmatched = [...used].filter((role) => !roles.has(role) && !plan.newRoles.includes(role) && !canKeep(role))

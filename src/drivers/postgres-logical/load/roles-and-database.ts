@@ -138,7 +138,7 @@ async function applyCorrections(load: LoadJob, part: string, report = formatMiss
 const SIZE_POLL_MS = 3_000
 
 /**
- * Runs `body`, and reports the size of the new database against that of the original. pg_restore reports no progress, and the size also
+ * Runs `body`, and reports the size of the new database relative to the original. pg_restore reports no progress, and the size also
  * covers the index builds.
  */
 async function withLoadProgress<T>(load: LoadJob, body: () => Promise<T>): Promise<T> {
@@ -222,7 +222,7 @@ const LOCATION = /^(CREATE TABLESPACE .* LOCATION) .*;$/
  * Runs the script that creates the roles and tablespaces of a recovery point. Returns a warning for each failed statement, except for roles
  * that already exist.
  *
- * @param chosen - On a live server, the roles to create and those that exist.
+ * @param chosen - On a live server, the roles to create and the existing roles.
  */
 async function restoreGlobals(load: LoadJob, chosen?: NewRoles & { existing: string[] }): Promise<string[]> {
   const runAll = (all: string[]) =>

@@ -117,7 +117,7 @@ async function refreshAsOwners(load: LoadJob, { views, isImported }: LoadLogin) 
   return { missing: await refreshViews(load, statements), warnings: names ? [warning] : [] }
 }
 
-/** Gives the dump's schemas to `$1`. The login never owns them, because it could then rename the schema of an extension. */
+/** Makes `$1` the owner of the dump's schemas. The login never owns them, because it could then rename the schema of an extension. */
 const SCHEMA_OWNERS_SQL = `select format('alter schema %I owner to %I', nspname, $1::text) from pg_namespace n
   where n.oid >= ${FIRST_USER_OID} and nspname !~ '^pg_' and pg_has_role(nspowner, 'usage')
     and not exists (select from pg_depend where objid = n.oid and deptype = 'e')`

@@ -79,7 +79,7 @@ const SERVER_SQL = `select row(extract(epoch from pg_postmaster_start_time()), p
   (select oid::text from pg_database where datname = current_database()) as database,
   row(version(), current_setting('lc_monetary'))::text as software`
 
-/** The settings of pg_dump's session, and those that make the planner read ranges of pages in order, with one process. */
+/** The settings of pg_dump's session, and further settings that make the planner read ranges of pages in order, with one process. */
 const SESSION_SQL = Object.entries({
   ...{ timezone: 'UTC', bytea_output: 'hex', extra_float_digits: '3', IntervalStyle: 'postgres', synchronize_seqscans: 'off' },
   ...{ enable_seqscan: 'off', enable_indexscan: 'off', enable_indexonlyscan: 'off', enable_bitmapscan: 'off', enable_tidscan: 'on' },

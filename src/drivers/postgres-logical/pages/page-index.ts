@@ -31,7 +31,7 @@ export interface PageIndex {
   /** The oldest transaction that was still running for the backup's snapshot, as an `xid8`. */
   horizon: string
   tables: IndexedTable[]
-  /** The OIDs of all tables that met the conditions, including those that could not be indexed. */
+  /** The OIDs of all tables that met the conditions, even if they could not be indexed. */
   candidates: number[]
   /** If set, the index is empty. */
   violation?: PageViolation

@@ -1,4 +1,4 @@
-/** Decides whether a backup records or skips pages, and reports what it did. */
+/** Decides whether a backup records or skips pages, and reports the outcome. */
 import { describeViolation, type PageReport } from '../../../core/page-report.ts'
 import { type Client, closeSession } from '../../../postgres/client.ts'
 import type { DumpJob } from '../dump/pg-dump.ts'

@@ -48,7 +48,7 @@ export function createPageRecorder(session: PageSession, previous: PageIndex) {
   }
 
   return {
-    /** @param mapId - Translates the dump IDs of `archive` to those of the stored archive. */
+    /** @param mapId - Translates the dump IDs of `archive` to the IDs in the stored archive. */
     forArchive({ entries, contents }: Pick<ArchiveReader, 'entries' | 'contents'>, mapId = (id: number) => id): ArchiveRecorder {
       const isIndexed = (entry: TocEntry) => entry.kind === 'TABLE DATA' && byOid.has(entry.oid) && isLoadedDirectly(entry)
       const indexed = new Map(entries.filter(isIndexed).map((entry) => [entry.id, entry]))

@@ -95,7 +95,7 @@ async function buildCommand({ config, connection, request }: BasebackupJob, base
   }
 }
 
-/** Gives a failure of pg_basebackup with a known cause its error code and advice. Other failures keep their message and are retried. */
+/** Adds an error code and advice to a failure of pg_basebackup with a known cause. Other failures keep their message and are retried. */
 function translateError(error: unknown): unknown {
   if (!hasErrorCode(error, 'PROCESS_FAILED')) return error
   const [, code, next] = ERROR_RULES.find(([pattern]) => pattern.test(error.message)) ?? []
