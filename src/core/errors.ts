@@ -238,7 +238,10 @@ export function explainFullDisk(error: unknown): unknown {
   if (error instanceof HoldfastError && error.code !== 'PROCESS_FAILED') return error
   const isFull = /no space left on device|disk quota exceeded|database or disk is full/i.test(messageOf(error))
   return isFull || hasErrnoCode(error, 'ENOSPC', 'EDQUOT')
-    ? errors.spaceShort(`A disk is full: ${messageOf(error)}`, { cause: error })
+    ? errors.spaceShort(`A disk is full: ${messageOf(error)}`, {
+        cause: error,
+        next: 'free up space; holdfast doctor --only disks shows where',
+      })
     : error
 }
 

@@ -27,6 +27,10 @@ export function findNewestPoint(points: readonly PointSummary[]): PointSummary |
   return sorted.find(({ kind }) => kind !== 'pre_restore') ?? sorted[0]
 }
 
+/** Returns the newest verified recovery point that is not a safety backup. */
+export const findNewestVerified = (points: readonly PointSummary[]): PointSummary | undefined =>
+  findNewestPoint(points.filter((point) => point.verified && point.kind !== 'pre_restore'))
+
 /** A selected recovery point. */
 export interface PointSelection {
   id: string
@@ -60,7 +64,7 @@ export function selectDefaultPoint(points: readonly PointSummary[], now = Number
 /** Returns the newest verified recovery point, if the selected recovery point `id` is newer and not verified. */
 export function findVerifiedAlternative(id: string, points: readonly PointSummary[]): PointSummary | undefined {
   const chosen = points.find((point) => point.id === id)
-  const verified = findNewestPoint(points.filter((point) => point.verified && point.kind !== 'pre_restore'))
+  const verified = findNewestVerified(points)
   return chosen && verified && !chosen.verified && newestFirst(chosen, verified) < 0 ? verified : undefined
 }
 

@@ -5,7 +5,7 @@ import type { Config } from '../config/schema.ts'
 import { getMaxBackupAge } from '../schema/source-common.ts'
 import { listGroupSources } from '../config/sites.ts'
 import { hasErrorCode, messageOf } from '../core/errors.ts'
-import { newestFirst } from '../core/select-point.ts'
+import { findNewestVerified, newestFirst } from '../core/select-point.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 import { readCertificateExpiries } from './certificates.ts'
 import { inspectDisks } from './disks.ts'
@@ -98,7 +98,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       const group = findCurrentTimeline(config, source, temporalState)
       const inspections = await inspectWal(source, { now, unusable, group, isOffline: temporalState.temporal !== undefined })
       const { wal, problem } = combineInspections(inspections)
-      const verified = points.find((point) => point.verified)
+      const verified = findNewestVerified(points)
       const cacheKey = `${verified?.id}/${verified?.verification?.at}`
       const restoreSeconds = verified && (await restores(source, cacheKey, () => readRestoreSeconds(tolerantServices, config, verified)))
       const repositories = listSourceRepositories(settings)

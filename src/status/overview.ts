@@ -2,7 +2,7 @@
 import { findVerificationInterval } from '../config/merge-retention-settings.ts'
 import type { SourceConfig } from '../config/schema.ts'
 import { parseDurationSeconds } from '../core/format.ts'
-import { isFutureDated } from '../core/select-point.ts'
+import { findNewestPoint, findNewestVerified, isFutureDated } from '../core/select-point.ts'
 import type { PointSummary } from '../core/records.ts'
 import type { RepositoryUsage } from '../core/quota.ts'
 import type { CertificateExpiry } from './certificates.ts'
@@ -142,8 +142,7 @@ function computeMaxVerifiedAge({ freshness, settings, restoreSeconds = 0 }: Sour
 
 export function buildSourceFacts(source: string, input: SourceFactsInput): SourceFacts {
   const { driver, freshness, points, runs, next, wal, now } = input
-  const [newest] = points
-  const verified = points.find(({ verified }) => verified)
+  const [newest, verified] = [findNewestPoint(points), findNewestVerified(points)]
   const sourceRuns = runs.filter(({ subject }) => subject === source)
   const lastVerification = sourceRuns.find(({ type, endedAt }) => type === 'verifyRestore' && endedAt !== undefined)
   const futureDated = points.filter((point) => isFutureDated(point, now)).map(({ id }) => id)

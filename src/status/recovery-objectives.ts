@@ -7,7 +7,7 @@ import { formatDuration, parseDurationSeconds } from '../core/format.ts'
 import { canBeBase } from '../core/delta-policy.ts'
 import type { PageViolation } from '../core/page-report.ts'
 import { getWindowEnd, type RecoveryWindows } from '../core/pitr-plan.ts'
-import { newestFirst } from '../core/select-point.ts'
+import { findNewestPoint, findNewestVerified, newestFirst } from '../core/select-point.ts'
 import { findUnclearedFailures } from '../core/verification-failures.ts'
 import { getDataTime, type PointSummary, type Shrink } from '../core/records.ts'
 import { findUnacceptedShrink } from '../core/shrink.ts'
@@ -36,7 +36,7 @@ export interface SourceStatus extends ObjectiveStatus {
 
 export function computeSourceStatus(source: string, all: readonly PointSummary[], freshness?: string, now = Date.now()): SourceStatus {
   const points = all.filter((point) => point.source === source).sort(newestFirst)
-  const newest = points[0]
+  const newest = findNewestPoint(points)
   const failed = findUnclearedFailures(points).map(({ id }) => id)
   const age = newest && (now - Date.parse(getDataTime(newest))) / 1000
   return {
@@ -44,7 +44,7 @@ export function computeSourceStatus(source: string, all: readonly PointSummary[]
     points: points.length,
     newest: newest?.id,
     ageHours: age === undefined ? undefined : age / 3600,
-    newestVerified: points.find(({ verified }) => verified)?.id,
+    newestVerified: findNewestVerified(points)?.id,
     failed: failed.length > 0 ? failed : undefined,
     shrink: findUnacceptedShrink(points),
     pageViolation: points.find(({ kind }) => canBeBase(kind))?.pages?.violation,

@@ -1,5 +1,6 @@
 import { describe, expect, it } from 'vitest'
 import { formatSourceTable, formatRecoveryWindows } from '../../../src/cli/format-status.ts'
+import { buildSourceFacts } from '../../../src/status/overview.ts'
 import { computeSourceStatus } from '../../../src/status/recovery-objectives.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 import { overviewOf, well } from '../notify/support.ts'
@@ -74,4 +75,10 @@ describe('the recoverable window', () => {
     )
     expect(formatRecoveryWindows({ source: 'orders', points: 0 })).toEqual([])
   })
+})
+
+it('does not count a safety backup as fresh or verified, because a restore would not choose it', () => {
+  const [safety, old] = [{ ...point(1, true), kind: 'pre_restore' } as const, point(30, true)]
+  const facts = buildSourceFacts('orders', { driver: 'files', freshness: '25h', points: [safety, old], runs: [], now: NOW })
+  expect(facts).toMatchObject({ points: 2, fresh: false, newest: old.id, verified: { id: old.id }, lossSeconds: 30 * 3600 })
 })
