@@ -19,19 +19,22 @@ export const SELF_CHECK_INTERVAL_MS = 10_000
 const FAILURES_UNTIL_ALARM = 3
 const FAILURES_UNTIL_RESTART = MAX_STALL_MS / SELF_CHECK_INTERVAL_MS
 
+const TEMPORAL_PROBLEM = 'Temporal runs no workflows'
+
 export interface SelfCheckOptions {
   getConfig(): Config
-  temporal: Pick<EmbeddedServer, 'restart' | 'takeFailure'>
+  temporal: Pick<EmbeddedServer, 'restart' | 'isDown' | 'takeFailure'>
   stateDir: string
   report(line: string): void
   /** Returns the current time in epoch milliseconds. */
   now?(): number
 }
 
-/** Creates the self-check. The caller runs `check` periodically. `problems` has the titles of the problems that the last check found. */
+/** Creates the self-check. The caller runs `check` periodically. `listProblems` returns the titles of the current problems. */
 export function createSelfCheck({ getConfig, temporal, stateDir, report, now = Date.now }: SelfCheckOptions) {
   const notify = createNotifier(report)
   let failures = 0
+  let problems: string[] = []
   let diskNotice: string | undefined
 
   async function checkTemporal(notice: string): Promise<Incident[]> {
@@ -41,19 +44,16 @@ export function createSelfCheck({ getConfig, temporal, stateDir, report, now = D
       if (notice !== diskNotice) await writeNotice(client, 'stateDiskLow', notice)
       diskNotice = notice
       return undefined
-    }).catch(messageOf)
+    }).catch((error: unknown) => `It does not answer (${messageOf(error)})`)
     failures = problem ? failures + 1 : 0
     if (failures > 0 && failures % FAILURES_UNTIL_RESTART === 0) temporal.restart()
     const exit = temporal.takeFailure()
-    if (problem && (exit || failures >= FAILURES_UNTIL_ALARM)) {
-      failures = Math.max(failures, FAILURES_UNTIL_ALARM)
-      return [createIncident('temporal', 'Temporal runs no workflows', exit ?? problem)]
-    }
+    if (temporal.isDown() || failures >= FAILURES_UNTIL_ALARM) return [createIncident('temporal', TEMPORAL_PROBLEM, exit ?? problem)]
     return exit ? [{ ...createIncident('temporal', 'Temporal was restarted', exit), endedAt: new Date().toISOString() }] : []
   }
 
-  const selfCheck = {
-    problems: [] as string[],
+  return {
+    listProblems: () => [...new Set([...problems, ...(temporal.isDown() ? [TEMPORAL_PROBLEM] : [])])],
     async check(): Promise<void> {
       const [state, others] = await Promise.all([inspectDisk('the state folder', stateDir), inspectDisks(getConfig())])
       const incidents = [
@@ -62,14 +62,13 @@ export function createSelfCheck({ getConfig, temporal, stateDir, report, now = D
           .map((disk) => createIncident(`disk${disk.path}`, formatDiskProblem(disk), disk.detail)),
         ...(await checkTemporal(state.state === 'ok' ? '' : `${stateDir} is running out of space`)),
       ]
-      selfCheck.problems = incidents.flatMap(({ title, endedAt }) => (endedAt ? [] : title))
+      problems = incidents.flatMap(({ title, endedAt }) => (endedAt ? [] : title))
       await notify(getConfig(), incidents)
     },
   }
-  return selfCheck
 }
 
-function createIncident(topic: string, title: string, detail: string): Incident {
+function createIncident(topic: string, title: string, detail = ''): Incident {
   const text = { summary: `${title}. ${detail}.`, impact: 'Backups and restores may fail, or not start.', commands: ['holdfast doctor'] }
   return { id: `up/${topic}`, kind: 'schedule', state: title, title, text }
 }
@@ -80,7 +79,7 @@ function createNotifier(report: SelfCheckOptions['report']) {
   return async (config: Config, incidents: Incident[]): Promise<void> => {
     const at = new Date().toISOString()
     const open = threads.filter(({ endedAt }) => !endedAt)
-    for (const { id, text } of incidents) if (!open.some((thread) => thread.id === id)) report(text.summary)
+    for (const { id, text, endedAt } of incidents) if (endedAt || !open.some((thread) => thread.id === id)) report(text.summary)
     for (const { id, title } of open) if (!incidents.some((incident) => incident.id === id)) report(`Resolved: ${title}`)
     threads = updateThreads({ since: '', threads, ended: {} }, { at, incidents, isUnknown: () => false }, config.notifications).threads
     // Nothing else reports these incidents, so they skip the delay of their severity.

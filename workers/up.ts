@@ -81,8 +81,7 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
   cleanups.push(worker.stop)
   signal.throwIfAborted()
   const getConfig = (): Config => installation.config
-  const selfCheck = createSelfCheck({ getConfig, temporal, stateDir, report })
-  const listProblems = () => selfCheck.problems
+  const { check, listProblems } = createSelfCheck({ getConfig, temporal, stateDir, report })
   const page = await startWebServer({ ...options.page, ...openPageContext(config, uiUrl), listProblems })
   cleanups.push(page.stop)
   await lock.announce(page.url)
@@ -91,7 +90,7 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
   await (rejection ? recordRejection(installation, options, rejection) : recordAppliedConfig(installation, options, text))
   await options.onReady({ config, pageUrl: page.url, stateFile, uiUrl, sandboxProblem })
 
-  const checking = Promise.all([keepLivenessProbe(config, signal), repeat('check itself', SELF_CHECK_INTERVAL_MS, signal, selfCheck.check)])
+  const checking = Promise.all([keepLivenessProbe(config, signal), repeat('check itself', SELF_CHECK_INTERVAL_MS, signal, check)])
   cleanups.push(async () => void (await checking))
   const hasRecoveryPoint = async (source: string) => (await countRecoveryPoints(getConfig(), source)) > 0
   const queueFirstBackups = createFirstBackupQueue({ client, getConfig, hasRecoveryPoint, report, signal })

@@ -367,5 +367,5 @@ export function installRuntime(): void {
     const isExpected = message.startsWith('No workflows registered')
     log[isExpected ? 'debug' : SDK_LOG_LEVELS[level]]({ ...meta }, message)
   })
-  Runtime.install({ logger: sdkLogger, shutdownSignals: [] })
+  Runtime.install({ logger: sdkLogger, shutdownSignals: [], telemetryOptions: { logging: { filter: 'WARN', forward: {} } } })
 }

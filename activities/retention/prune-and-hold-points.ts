@@ -23,7 +23,8 @@ import {
   parseShrinkThreshold,
 } from '../../src/core/shrink.ts'
 import { planTransitions } from '../../src/core/storage-classes.ts'
-import { createWalPruneActivities, getPitrWindow, readPointInventory } from './prune-wal.ts'
+import { getTraits } from '../../src/drivers/registry.ts'
+import { createWalPruneActivities, readPointInventory } from './prune-wal.ts'
 import { withProgress } from '../runtime/heartbeat-context.ts'
 import { createStorageClassActivities, getTransitions } from './move-storage-class.ts'
 import { getSourceConfig, type RepositoryDriver, requireSameRepository, resolveRepositoryName, type Services } from '../runtime/services.ts'
@@ -284,10 +285,10 @@ function toRetentionReport(
     skippedTransitions: unlessEmpty(skippedTransitions),
     walRetention: unlessEmpty(archives),
   }
-  if (isReplica) return { ...report, repository, pitrWindow: hasOriginals ? getPitrWindow(configured) : undefined }
+  if (isReplica) return { ...report, repository, pitrWindow: hasOriginals ? getTraits(configured).pitrWindow : undefined }
   // Host snapshots are pruned only together with the source's own repository.
   const keepSnapshots = 'keepSnapshots' in configured ? configured.keepSnapshots : undefined
-  return { ...report, ownRepository: repository, pitrWindow: getPitrWindow(configured), keepSnapshots }
+  return { ...report, ownRepository: repository, pitrWindow: getTraits(configured).pitrWindow, keepSnapshots }
 }
 
 const unlessEmpty = <T>(items: T[]): T[] | undefined => (items.length > 0 ? items : undefined)

@@ -10,7 +10,6 @@ import {
   listStanzaCatalogs,
 } from '../../src/config/lookup.ts'
 import { findBackupInterval } from '../../src/config/merge-retention-settings.ts'
-import type { SourceConfig } from '../../src/config/schema.ts'
 import type { ArchiveExpiry } from '../../src/contract/results.ts'
 import { describeGap, findOpenGap } from '../../src/core/backup-gap.ts'
 import { parseDurationSeconds } from '../../src/core/format.ts'
@@ -24,9 +23,6 @@ import { withProgress, getActivityHost } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, requireSameRepository, resolveRepositoryName, type Services } from '../runtime/services.ts'
 import type { WalPrunePlan, WalPruneReport } from '../../src/core/wal-retention.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
-
-/** Returns the source's point-in-time recovery window, a duration such as `7d`, if it has one. */
-export const getPitrWindow = (source: SourceConfig): string | undefined => getTraits(source).pitrWindow
 
 /** Identifies a `holdfast wal push` archive of a source. */
 interface WalArchiveLocation {
@@ -64,7 +60,7 @@ export function createWalPruneActivities(services: Services) {
         if (skipReason !== undefined) return { segments: 0, bytes: 0, skipReason, unhealthy: true }
         const isPruned = ({ manifest }: AssessedPoint) => manifest.source === source && prunedIds.includes(manifest.id)
         return driver.pointInTime.pruneWal({
-          window: longestWindow(sharing.flatMap((other) => getPitrWindow(getSourceConfig(config, other.source)) ?? [])),
+          window: longestWindow(sharing.flatMap((other) => getTraits(getSourceConfig(config, other.source)).pitrWindow ?? [])),
           points: inventory.points.filter((point) => !isPruned(point)),
           pruned: inventory.points.filter(isPruned).map(({ manifest }) => manifest),
           dryRun,

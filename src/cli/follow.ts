@@ -1,16 +1,16 @@
 /** Starts a run and shows its progress until it ends. Ctrl-C stops only the display, never the run. */
 import { setTimeout as delay } from 'node:timers/promises'
-import type { WorkflowHandle } from '@temporalio/client'
-import proto from '@temporalio/proto'
+import { ServiceError, type WorkflowHandle } from '@temporalio/client'
 import { readTemporalEndpoint } from '../config/temporal-endpoint.ts'
 import { DRILL_WAITING_PHASES } from '../contract/drills.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
 import { type RunCompletion, type RunView, type StepView, viewQuery } from '../contract/updates-and-signals.ts'
 import { listRunCommands } from '../contract/run-commands.ts'
 import type { WorkflowResult } from '../contract/results.ts'
-import { messageOf } from '../core/errors.ts'
+import { errors, messageOf } from '../core/errors.ts'
 import { isRetentionDegraded } from '../core/retention-policy.ts'
 import { startRun, validateWorkflowInput } from '../temporal/runs/control.ts'
+import { toFailure } from '../temporal/runs/convert-failure.ts'
 import { formatProgress, readActivityProgress } from '../temporal/runs/describe.ts'
 import { formatDecision } from '../temporal/runs/format-decision.ts'
 import { formatWorkflowResult, type Lines } from '../temporal/runs/format.ts'
@@ -76,7 +76,11 @@ async function withStartedRun<R>(
  * @throws EarlyExit if the run needs a confirmation and does not get it.
  */
 export async function followRun<T>(context: CommandContext, handle: WorkflowHandle): Promise<T> {
-  const result = await showProgressUntilEnd(context, handle)
+  const result = await showProgressUntilEnd(context, handle).catch((error: unknown) => {
+    const { code, message } = toFailure(error)
+    if (!(error instanceof ServiceError) || code !== 'TEMPORAL_UNREACHABLE') throw error
+    throw errors.temporalUnreachable(message, { next: `the run continues when Temporal is back: holdfast run follow ${handle.workflowId}` })
+  })
   const { recordMissing, outcome } = (result ?? {}) as Partial<RunCompletion>
   if (recordMissing !== undefined)
     context.output.note(`The run finished, but its audit record is delayed until a repository accepts it: ${recordMissing}`)
@@ -105,8 +109,6 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
   for (const signal of INTERRUPT_SIGNALS) process.on(signal, onInterrupt)
   const result = handle.client.connection.withAbortSignal(requests.signal, () => handle.result())
   result.then(onEnd, onEnd)
-  // Generates the large decoder of the result now, while this process waits anyway.
-  proto.temporal.api.history.v1.HistoryEvent.decode(new Uint8Array())
   try {
     // The first poll waits too, so that it does not compete with the start of the run.
     while (await Promise.race([delay(POLL_INTERVAL_MS, true, { signal: requests.signal }), stopped.promise])) {

@@ -71,12 +71,10 @@ function markDriverDefaults(
  * in `retention.kinds`.
  */
 function collectScheduleRules(schedules: RetentionSettings['schedules']): RetentionRules['kinds'] {
-  const entries = Object.entries(schedules).flatMap(
-    ([name, { keepWithin, keepLast, hourly, daily, weekly, monthly, yearly }]) => {
-      const kind = kindOfSchedule(name)
-      const rules = { keepWithin, keepLast, hourly, daily, weekly, monthly, yearly }
-      return kind && Object.values(rules).some((rule) => rule !== undefined) ? [[kind, rules]] : []
-    },
-  )
+  const entries = Object.entries(schedules).flatMap(([name, { keepWithin, keepLast, hourly, daily, weekly, monthly, yearly }]) => {
+    const kind = kindOfSchedule(name)
+    const rules = { keepWithin, keepLast, hourly, daily, weekly, monthly, yearly }
+    return kind && Object.values(rules).some((rule) => rule !== undefined) ? [[kind, rules]] : []
+  })
   return Object.fromEntries(entries)
 }

@@ -29,7 +29,7 @@ import { POINT_KINDS, VERIFICATION_DEPTHS } from './queues-and-roles.ts'
 import type { ServerDestination } from './instances.ts'
 
 /** The target of a point-in-time recovery. Exactly one field must be set, apart from the optional `timeline`. */
-export const pitrTarget = z
+const pitrTarget = z
   .strictObject({
     time: time.optional(),
     lsn: z

@@ -5,7 +5,7 @@ import type { Authentication } from '../core/person-names.ts'
 import { actorFields, type PendingDecision } from './decisions.ts'
 import type { RunPhase } from './search-attributes.ts'
 
-export const actionInput = z.strictObject({ ...actorFields, reason: z.string().min(1) })
+const actionInput = z.strictObject({ ...actorFields, reason: z.string().min(1) })
 const approveInput = actionInput.extend({ planHash: z.string().min(1) })
 const stepInput = actionInput.extend({ step: z.string().min(1) })
 const attestInput = actionInput.extend({ secondPerson: z.string().min(1) })

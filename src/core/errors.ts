@@ -236,13 +236,9 @@ export function ignoreErrno(...codes: string[]): (error: unknown) => undefined {
 /** Converts the error of a system call, a program or a database to SPACE_SHORT if a disk was full. Returns any other error unchanged. */
 export function explainFullDisk(error: unknown): unknown {
   if (error instanceof HoldfastError && error.code !== 'PROCESS_FAILED') return error
-  const isFull = /no space left on device|disk quota exceeded|database or disk is full/i.test(messageOf(error))
-  return isFull || hasErrnoCode(error, 'ENOSPC', 'EDQUOT')
-    ? errors.spaceShort(`A disk is full: ${messageOf(error)}`, {
-        cause: error,
-        next: 'free up space; holdfast doctor --only disks shows where',
-      })
-    : error
+  const message = messageOf(error)
+  if (!hasErrnoCode(error, 'EDQUOT') && !/no space left on device|disk quota exceeded|disk is full/i.test(message)) return error
+  return errors.spaceShort(`A disk is full: ${message}`, { cause: error, next: 'free up space; holdfast doctor --only disks shows where' })
 }
 
 /** Returns the message of an `Error`, or any other thrown value as a string. */

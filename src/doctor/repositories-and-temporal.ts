@@ -22,7 +22,7 @@ const RETRY_POLICY = { attempts: 2, firstPauseMs: 500 }
 export async function checkDisks(config: Config, recorder: DoctorRecorder, _services: unknown, stateDir?: string): Promise<void> {
   const stateDisk = stateDir ? [await inspectDisk('the state folder', stateDir)] : []
   for (const { use, state, detail } of [...stateDisk, ...(await inspectDisks(config))])
-    recorder.record(use, 'free space', { ok: state === 'ok', detail, next: 'free up space there, or move the folder to another disk' })
+    recorder.record(use, 'free space', { ok: state === 'ok', detail, next: 'check that disk and free up space, or move the folder' })
 }
 
 /** Checks that each repository is reachable, uses TLS, and provides the storage guarantees that Holdfast relies on. */

@@ -3,7 +3,7 @@ import { randomUUID } from 'node:crypto'
 import type { Writable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import type { Config } from '../config/schema.ts'
-import { amendError, errors, HoldfastError, messageOf } from '../core/errors.ts'
+import { hasErrnoCode, amendError, errors, HoldfastError, messageOf } from '../core/errors.ts'
 import type { Authentication } from '../core/person-names.ts'
 import { listStoredObjects, type Manifest, type SqlFormat, type StoredObject } from '../core/records.ts'
 import { logger } from '../observability/logger.ts'
@@ -117,7 +117,7 @@ export async function sendDownload(download: PreparedDownload, openOutput: (file
     await auditEnd('success')
     output.end()
   } catch (error) {
-    const isCancelled = signal.aborted || (error as NodeJS.ErrnoException).code === 'ERR_STREAM_PREMATURE_CLOSE'
+    const isCancelled = signal.aborted || hasErrnoCode(error, 'ERR_STREAM_PREMATURE_CLOSE')
     output.destroy()
     if (isCancelled) await auditEnd('cancelled')
     else await auditEnd('failed', { code: error instanceof HoldfastError ? error.code : 'UNEXPECTED', message: messageOf(error) })

@@ -50,7 +50,7 @@ export function createOwnKeyTest(own: OwnStorage, bucket: string): (key: string)
 }
 
 /** Returns the path of the first of Holdfast's folders that is `dir` or lies below it. Does not follow links below `dir`. */
-export async function findOwnFolder(own: OwnStorage, dir: string): Promise<string | undefined> {
+async function findOwnFolder(own: OwnStorage, dir: string): Promise<string | undefined> {
   const root = await realpath(dir).catch(() => dir)
   const configured = (await listOwnFolders(own)).find((path) => [dir, root].some((parent) => `${path}/`.startsWith(`${parent}/`)))
   if (configured !== undefined) return configured

@@ -20,7 +20,7 @@ import {
   writeFile,
 } from 'node:fs/promises'
 import { join } from 'node:path'
-import { errors, ignoreErrno, messageOf } from '../core/errors.ts'
+import { hasErrnoCode, errors, ignoreErrno, messageOf } from '../core/errors.ts'
 import { noteProgress } from '../concurrency/watchdog.ts'
 import { ifMissing } from '../filesystem/missing-files.ts'
 
@@ -43,7 +43,7 @@ export async function copySiteFiles(from: string, to: string, names: readonly st
   for (const name of names) {
     await rm(join(to, name), { recursive: true, force: true })
     await copyEntry(join(from, name), join(to, name), skipLarge).catch((cause: unknown) => {
-      if ((cause as NodeJS.ErrnoException).code !== 'EACCES') throw cause
+      if (!hasErrnoCode(cause, 'EACCES')) throw cause
       throw errors.sourceUnfit(`Cannot keep ${join(from, name)}: ${messageOf(cause)}`, {
         object: join(from, name),
         cause,

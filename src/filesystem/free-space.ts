@@ -9,10 +9,11 @@ import { ifMissing } from './missing-files.ts'
  * Returns the size of the file system at `path`, and the free space that an unprivileged user can use, in bytes. Without a free inode, no
  * space is free. If the path is missing, uses its nearest existing ancestor.
  */
-export async function readDiskSpace(path: string): Promise<{ free: number; total: number }> {
+export async function readDiskSpace(path: string): Promise<{ free: number; total: number; lacksInodes: boolean }> {
   const stats = await statfs(path).catch(ifMissing(undefined))
   if (!stats) return readDiskSpace(dirname(path))
-  return { free: stats.files > 0 && stats.ffree === 0 ? 0 : stats.bavail * stats.bsize, total: stats.blocks * stats.bsize }
+  const lacksInodes = stats.files > 0 && stats.ffree === 0
+  return { free: lacksInodes ? 0 : stats.bavail * stats.bsize, total: stats.blocks * stats.bsize, lacksInodes }
 }
 
 /** Returns the free space at `path` in bytes. See {@link readDiskSpace}. */

@@ -3,7 +3,7 @@ import { type ChildProcess, execFileSync, spawn, type StdioOptions } from 'node:
 import { existsSync, readdirSync, readFileSync } from 'node:fs'
 import { basename } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { errors, type HoldfastError } from '../core/errors.ts'
+import { hasErrnoCode, errors, type HoldfastError } from '../core/errors.ts'
 import { type Command, describeCommand, findProgram, requireProgram } from './command.ts'
 import { createUsageProbe, sendSignal } from './procfs.ts'
 import { until } from '../concurrency/wait.ts'
@@ -124,7 +124,7 @@ function groupExists(group: number): boolean {
   try {
     return process.kill(-group, 0)
   } catch (error) {
-    return (error as NodeJS.ErrnoException).code !== 'ESRCH'
+    return !hasErrnoCode(error, 'ESRCH')
   }
 }
 

@@ -17,7 +17,6 @@ export const scenarioSchema = z.strictObject({
     .default([])
     .describe('questions of a tabletop exercise, in order'),
 })
-export type ScenarioConfig = z.infer<typeof scenarioSchema>
 
 const group = name.describe('name of the failover group')
 const common = {

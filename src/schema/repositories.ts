@@ -6,7 +6,7 @@ import { STORAGE_CLASSES } from '../core/storage-classes.ts'
 import { bandwidthSchema, concurrentBackups } from './windows-and-bandwidth.ts'
 import { awsKey, duration, name, secret, size } from './values.ts'
 
-export const transitionsSchema = z
+const transitionsSchema = z
   .array(
     z.strictObject({
       after: duration.describe('minimum age of the backups to move, like 30d'),

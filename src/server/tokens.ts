@@ -2,7 +2,7 @@
 import { readFile } from 'node:fs/promises'
 import { z } from 'zod'
 import { ROLES } from '../contract/queues-and-roles.ts'
-import { errors } from '../core/errors.ts'
+import { hasErrnoCode, errors } from '../core/errors.ts'
 import { isSamePerson } from '../core/person-names.ts'
 import { generateCredential, hashCredential, writeCredentialFile } from './credentials.ts'
 import type { Principal } from './roles.ts'
@@ -30,7 +30,7 @@ export async function readTokens(file: string): Promise<TokenRecord[]> {
   try {
     return fileSchema.parse(JSON.parse(await readFile(file, 'utf8'))).tokens
   } catch (error) {
-    if ((error as NodeJS.ErrnoException).code === 'ENOENT') return []
+    if (hasErrnoCode(error, 'ENOENT')) return []
     throw errors.configInvalid(`Cannot read the tokens in ${file}`, {
       object: file,
       next: `make ${file} readable, or delete it and create the tokens again: holdfast token create --name <name> --role <role>`,

@@ -27,9 +27,14 @@ const LIMITS = [
 export async function inspectDisk(use: string, path: string): Promise<DiskStatus> {
   try {
     await requireResponsive(path, 'STORE_UNREACHABLE')
-    const { free, total } = await readDiskSpace(path)
+    const { free, total, lacksInodes } = await readDiskSpace(path)
     const state = LIMITS.find(({ share, bytes }) => free < Math.min(bytes, share * total))?.state ?? 'ok'
-    return { use, path, state, detail: `${path} has ${formatBytes(free)} free of ${formatBytes(total)}` }
+    return {
+      use,
+      path,
+      state,
+      detail: `${path} has ${lacksInodes ? 'no free inodes' : `${formatBytes(free)} free of ${formatBytes(total)}`}`,
+    }
   } catch (error) {
     return { use, path, state: hasErrnoCode(error, 'EACCES') ? 'ok' : 'unusable', detail: messageOf(error) }
   }

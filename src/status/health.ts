@@ -374,7 +374,7 @@ function* temporalReasons(observed: Observations, all: readonly string[]): Gener
     yield { code: 'temporalNotChecked', text: `Only the repositories were read, ${unknown}`, command: 'holdfast status', affects: all }
   if (detail !== undefined) {
     const text = `Temporal cannot be reached, ${unknown}`
-    yield { code: 'temporalUnreachable', text, detail, command: 'holdfast doctor --only temporal', affects: all }
+    yield { code: 'temporalUnreachable', text, detail, command: 'holdfast doctor --only temporal --only disks', affects: all }
   }
   if (stalledSince && queues.some(({ queue, workers }) => queue === CONTROL_QUEUE && workers > 0)) {
     const text = 'Temporal answers, but runs no workflows'

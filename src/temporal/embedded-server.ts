@@ -56,6 +56,8 @@ export interface EmbeddedServer {
   sandboxProblem?: SandboxProblem
   /** Resolves once the server was stopped. Rejects with BUSY if another program took the port while the server was down. */
   ended: Promise<void>
+  /** Returns true from the exit of the server until it is ready again. */
+  isDown(): boolean
   /** Returns why the server is down, or why it was restarted since the last call. */
   takeFailure(): string | undefined
   /** Stops a server that hangs, so that it is started again. */
@@ -107,6 +109,7 @@ export async function startEmbeddedServer(options: EmbeddedServerOptions): Promi
   ended.catch(() => {})
   return {
     ...{ client, stateFile, uiUrl, sandboxProblem, ended },
+    isDown: () => isDown,
     takeFailure() {
       const last = failure
       if (!isDown) failure = undefined
@@ -114,7 +117,8 @@ export async function startEmbeddedServer(options: EmbeddedServerOptions): Promi
     },
     restart() {
       if (isDown) return
-      failure ??= 'The Temporal server made no progress'
+      isDown = true
+      failure = 'Holdfast stopped the server, because it made no progress'
       restarting = server.stop().catch(() => {})
     },
     async stop() {
@@ -146,7 +150,10 @@ async function startServer(options: EmbeddedServerOptions) {
   const [stateFile, logFile] = [join(dir, 'temporal.db'), getLogFile(options)]
   // The server of a killed `holdfast up` may still be shutting down.
   await stopMarked(stateFile)
-  await requireFreePort(port, 'if it is a Temporal server, use holdfast worker; otherwise change temporal.address in holdfast.yaml')
+  await requireFreePort(
+    port,
+    "if it is this installation's Temporal server, use holdfast worker; otherwise change temporal.address in holdfast.yaml",
+  )
   if (uiPort) await requireFreePort(uiPort, 'choose another port with --ui-port')
   await mkdir(dir, { recursive: true, mode: 0o700 })
   await prepareStateFile(stateFile)

@@ -188,7 +188,7 @@ export async function reconcileSchedules(
   for (const id of [...new Set([...desired.keys(), ...listed.keys()])].sort()) {
     const found = id.startsWith(SCHEDULE_PREFIX) && !replaced.includes(id) && (await describeSchedule(client, id))
     if (!found || (!desired.has(id) && found.action.taskQueue !== CONTROL_QUEUE)) continue
-    if (!takeOver && getOwner(found).length > 0 && !getOwner(found).some((value) => owner.includes(value))) throw foreignScheduleError(id)
+    if (!takeOver) refuseForeignSchedule(found, config)
     existing.set(id, found)
   }
   const remove = (id: string) => client.schedule.getHandle(id).delete().catch(ignoreMissingSchedule)
@@ -206,11 +206,25 @@ export async function reconcileSchedules(
   return changes
 }
 
-const foreignScheduleError = (id: string) =>
-  errors.configInvalid(`The schedule ${id} belongs to another installation, whose workers would also take the tasks of this one`, {
-    object: 'temporal.namespace',
-    next: 'give each installation its own temporal.namespace. If the other one is gone: holdfast apply --take-over',
-  })
+function refuseForeignSchedule(schedule: ScheduleDescription, config: Config): void {
+  const [owner, own] = [getOwner(schedule), identifyInstallation(config)]
+  if (owner.length === 0 || owner.some((value) => own.includes(value))) return
+  throw errors.configInvalid(
+    `The schedule ${schedule.scheduleId} belongs to another installation. Their workers would take each other's tasks`,
+    {
+      object: 'temporal.namespace',
+      next: 'give each installation its own temporal.namespace. If the other one is gone: holdfast apply --take-over',
+    },
+  )
+}
+
+/** Throws CONFIG_INVALID if the schedules of the namespace belong to another installation. Reads only the first of them. */
+export async function requireOwnNamespace(client: Client, config: Config): Promise<void> {
+  for await (const { scheduleId } of client.schedule.list()) {
+    const found = scheduleId.startsWith(SCHEDULE_PREFIX) && (await describeSchedule(client, scheduleId))
+    if (found) return refuseForeignSchedule(found, config)
+  }
+}
 
 /** A week of runs, for a schedule that runs every minute. */
 const MAX_MISSED_RUNS = 10_000

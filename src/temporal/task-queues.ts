@@ -48,7 +48,7 @@ export function listRequiredQueues({ sources, failoverGroups }: Config): Require
 }
 
 /** Returns the required task queues and the queue of `pruneHost`, which `holdfast up` does not serve and no recovery needs. */
-export function listWorkerQueues(config: Config): RequiredQueue[] {
+function listWorkerQueues(config: Config): RequiredQueue[] {
   const [required, host] = [listRequiredQueues(config), config.pruneHost]
   return !host || required.some(({ queue }) => queue === hostQueue(host))
     ? required

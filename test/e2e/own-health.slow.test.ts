@@ -2,7 +2,7 @@
 import { mkdir, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { randomBytes } from 'node:crypto'
 import { tmpdir } from 'node:os'
-import { join } from 'node:path'
+import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { parse, stringify } from 'yaml'
 import { freePort } from '../../scripts/toolbox/ports.ts'
@@ -68,6 +68,15 @@ describe.runIf(process.getuid?.() === 0)("Holdfast's own health", { timeout: 400
     await expect.poll(readMessages, WAIT).toMatch(/The Temporal server was killed\./)
     await expect.poll(readHealth, WAIT).toBe(200)
     await answer(cli('backup', 'site'))
+    expect(up.output()).not.toContain('temporalio_')
+  })
+
+  it('refuses the worker of another installation', async () => {
+    const other = join(dir, 'second/holdfast.yaml')
+    await mkdir(dirname(other))
+    await answer(['init', '--no-connection', '--config', other])
+    await writeFile(other, stringify({ ...parse(await readFile(other, 'utf8')), temporal: (await loadConfig(file)).temporal }))
+    expect(await refusal(['worker', '--config', other])).toMatchObject({ message: expect.stringContaining('another installation') })
   })
 
   it('reports a Temporal that hangs, and its recovery', async () => {
@@ -88,11 +97,11 @@ describe.runIf(process.getuid?.() === 0)("Holdfast's own health", { timeout: 400
     const findAt = (offsetMs: number) => withNewClient(config, (client) => findStall(client, Date.now() + offsetMs))
     expect(await Promise.all([0, 600_000, -600_000].map(findAt))).toEqual([undefined, expect.any(String), expect.any(String)])
 
-    const temporal = { restart: vi.fn(), takeFailure: () => undefined }
+    const temporal = { restart: vi.fn(), isDown: () => false, takeFailure: () => undefined }
     const now = () => Date.now() + 600_000
     const selfCheck = createSelfCheck({ getConfig: () => config, temporal, stateDir: dir, report() {}, now })
     for (let check = 0; check < 18; check++) await selfCheck.check()
-    expect(selfCheck.problems).toEqual(['Temporal runs no workflows'])
+    expect(selfCheck.listProblems()).toEqual(['Temporal runs no workflows'])
     expect(receiver.received.map(({ body }) => JSON.stringify(body))).toEqual([expect.stringContaining('has run nothing since')])
     expect(temporal.restart).toHaveBeenCalledOnce()
   })

@@ -14,7 +14,7 @@ export const REPOSITORIES = ['hot', 'logs', 'dr', 'far'] as const
 
 /** As in holdfast.yaml. */
 export interface PagesLog {
-  archives: Record<string, { repository: (typeof REPOSITORIES)[number]; keep?: string }>
+  archives: Record<string, { repository: (typeof REPOSITORIES)[number]; keepWithin?: string }>
   wal: { archive: string; previousArchives?: string[] }
 }
 

@@ -21,6 +21,7 @@ const activities = (live: object | undefined = { fingerprint: async () => 'it' }
     config: {
       sources: {
         orders: {
+          driver: 'postgres-logical',
           migrations: {
             good: { run: sh('echo "to $1" | tee "$0/ran"'), check: sh('test "$1" = 3') },
             bad: { run: sh('echo no such column >&2; exit 4') },
@@ -43,7 +44,7 @@ describe('a migration', () => {
 
   it('is rejected if the source does not support restore in place, which rollback needs', async () => {
     const none = createMigrateActivities({
-      config: { sources: { orders: { migrations: { good: { run: ['true'] } } } } },
+      config: { sources: { orders: { driver: 'command', migrations: { good: { run: ['true'] } } } } },
       driver: async () => ({ kind: 'demo' }),
     } as unknown as Services)
     await expect(none.planMigration(migration('good'))).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'orders' })
@@ -51,7 +52,7 @@ describe('a migration', () => {
 
   it('is rejected for the persistence database of the Temporal server that runs it', async () => {
     const own = createMigrateActivities({
-      config: { sources: { orders: { temporalPersistence: true, migrations: { good: { run: ['true'] } } } } },
+      config: { sources: { orders: { driver: 'postgres-logical', temporalPersistence: true, migrations: { good: { run: ['true'] } } } } },
       driver: async () => ({ kind: 'demo', inPlace: { fingerprint: async () => 'it' } }),
     } as unknown as Services)
     await expect(own.planMigration(migration('good'))).rejects.toMatchObject({

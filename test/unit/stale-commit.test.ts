@@ -13,7 +13,7 @@ const live = {
   },
 }
 const services = {
-  config: { sources: { orders: {} }, encryption: {} },
+  config: { sources: { orders: { driver: 'command' } }, encryption: {} },
   scratchRoot: () => '/scratch',
   driver: async () => ({ inPlace: live }),
   store: async () => ({}),

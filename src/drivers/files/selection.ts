@@ -3,7 +3,7 @@ import { type BigIntStats, constants, type Dirent, lstatSync } from 'node:fs'
 import { lstat, opendir, readlink } from 'node:fs/promises'
 import { setImmediate } from 'node:timers/promises'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
+import { hasErrnoCode, errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { createOmissions, excludedBy, type OmissionCollector, type OmissionReason, VANISHED } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
 import { noteProgress } from '../../concurrency/watchdog.ts'
@@ -243,7 +243,7 @@ async function openFolder(root: string, path: BytePath, isIncluded: boolean): Pr
 }
 
 /** True if the error means that the path is missing, or that an ancestor is no longer a directory. */
-const isMissingPathError = (error: unknown): boolean => ['ENOENT', 'ENOTDIR'].includes((error as NodeJS.ErrnoException).code ?? '')
+const isMissingPathError = (error: unknown): boolean => hasErrnoCode(error, 'ENOENT', 'ENOTDIR')
 
 const missingRootError = (root: string): HoldfastError =>
   errors.sourceUnreachable(`Cannot back up ${root}: there is no such folder`, {

@@ -121,7 +121,7 @@ export async function probeStore(store: Store): Promise<HealthCheckResult[]> {
     const next = isFileSystem && advice.startsWith('use a store') ? 'move the repository to a local file system with hard links' : advice
     const outcome = await run(store, `${folder}/${number}`).catch((error: unknown) => ({
       ...fail(messageOf(error)),
-      next: hasErrorCode(error, 'STORE_UNSUPPORTED') ? error.next : undefined,
+      next: hasErrorCode(error, 'STORE_UNSUPPORTED', 'SPACE_SHORT') ? error.next : undefined,
     }))
     checks.push({ name: `store: ${name}`, ...outcome, next: outcome.ok ? undefined : (outcome.next ?? next) })
   }

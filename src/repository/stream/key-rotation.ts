@@ -44,7 +44,7 @@ export function findHeaderLength(bytes: Buffer): number | undefined {
  * Reads the age header from the start of a stream. `rest` holds the bytes that were read beyond the header. `header` is undefined if the
  * stream is not an age file.
  */
-export async function takeHeader(chunks: AsyncIterator<Buffer>): Promise<{ header: Buffer | undefined; rest: Buffer }> {
+async function takeHeader(chunks: AsyncIterator<Buffer>): Promise<{ header: Buffer | undefined; rest: Buffer }> {
   let taken = Buffer.alloc(0)
   while (taken.length < MAX_HEADER_BYTES) {
     const { value, done } = await chunks.next()

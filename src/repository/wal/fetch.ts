@@ -3,7 +3,7 @@ import { randomBytes } from 'node:crypto'
 import { open, readdir, rename, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import { hasErrnoCode, errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { processExists } from '../../process/procfs.ts'
 import { createArtifactSource } from '../stream/artifact-source.ts'
 import { archivePrefix, findWalRecord, parseWalName, type ReadableWalArchive, type WalRecord, type FetchableWalArchive } from './layout.ts'
@@ -85,6 +85,6 @@ async function removeStaleTempFiles(destination: string): Promise<void> {
 
 function toWriteError(destination: string, error: unknown, signal: AbortSignal | undefined): HoldfastError {
   if (signal?.aborted) return errors.cancelled(`${destination} was not written, because the command was stopped`, { cause: error })
-  const code = (error as NodeJS.ErrnoException).code === 'ENOSPC' ? 'SPACE_SHORT' : 'INPUT_INVALID'
+  const code = hasErrnoCode(error, 'ENOSPC') ? 'SPACE_SHORT' : 'INPUT_INVALID'
   return new HoldfastError(code, `Cannot write ${destination}: ${messageOf(error)}`, { object: destination, cause: error })
 }

@@ -25,7 +25,11 @@ let dir: string
 let services: Services
 const store = (repository: string): Promise<Store> => createFolderStore(join(dir, repository))
 const LOG: PagesLog = {
-  archives: { 'pages-1': { repository: 'logs' }, 'pages-2': { repository: 'logs', keepWithin: '30d' }, here: { repository: 'dr', keepWithin: '0s' } },
+  archives: {
+    'pages-1': { repository: 'logs' },
+    'pages-2': { repository: 'logs', keepWithin: '30d' },
+    here: { repository: 'dr', keepWithin: '0s' },
+  },
   wal: { archive: 'pages-2', previousArchives: ['pages-1', 'here'] },
 }
 beforeEach(async () => {

@@ -122,7 +122,11 @@ describe('doctor configuration checks', () => {
 describe('doctor WAL archive checks', () => {
   it('detect a keep setting on an archive that no source uses', async () => {
     const pages = { driver: 'raft-cluster', repository: 'hot', nodes: { a: { url: 'http://a:1', dataDir: '/pages' } } }
-    const archives = { old: { repository: 'hot', keepWithin: '30d' }, now: { repository: 'hot', keepWithin: '30d' }, forever: { repository: 'hot' } }
+    const archives = {
+      old: { repository: 'hot', keepWithin: '30d' },
+      now: { repository: 'hot', keepWithin: '30d' },
+      forever: { repository: 'hot' },
+    }
     const services = { driver: async () => Promise.reject(new Error('not asked here')) } as never
     const of = (wal: object) => parseConfig(JSON.stringify({ ...config, archives, sources: { pages: { ...pages, wal } } }), 'x')
     const about = async (wal: object) =>

@@ -97,7 +97,11 @@ describe('retention rules', () => {
   })
 
   it.each([
-    ['schedules: { verify: { calendar: weekly, keepWithin: 7d } }', 'schedules.verify.keepWithin', /^this schedule does not create backups$/],
+    [
+      'schedules: { verify: { calendar: weekly, keepWithin: 7d } }',
+      'schedules.verify.keepWithin',
+      /^this schedule does not create backups$/,
+    ],
     [
       'schedules: { walSwitch: { calendar: hourly, keepWithin: 7d } }',
       'schedules.walSwitch.keepWithin',
@@ -106,7 +110,7 @@ describe('retention rules', () => {
     ['retention: { kinds: { full: {} } }', 'retention.kinds.full', /keeps no recovery point: set at least one of keepLast/],
     ['retention: { kinds: { pre_restore: { keepLast: 1 } } }', 'retention.kinds.pre_restore', /unknown key; .*manual/],
     ['retention: { repositories: { dt: { keepLast: 1 } } }', 'retention.repositories.dt', /no repository "dt"; choose from hot, dr/],
-    ['schedules: { full: { calendar: weekly, retention: { yearly: 7 } } }', 'schedules.full.keepWithin', /must be a string|duration/],
+    ['schedules: { full: { calendar: weekly, keepWithin: { yearly: 7 } } }', 'schedules.full.keepWithin', /must be a string|duration/],
   ])('%s is refused', (line, path, message) => {
     expect(problemsOf(line)).toEqual([{ line: 14, path: `sources.orders.${path}`, message: expect.stringMatching(message) }])
   })

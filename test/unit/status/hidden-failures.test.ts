@@ -33,7 +33,7 @@ async function reasonsOf(kind: PointKind, minutes: number, runs: RunListing[], m
 
 it.each([
   ['incremental', ['backupFailed']],
-  ['pre_restore', ['backupFailed']],
+  ['pre_restore', ['backupFailed', 'neverVerified']],
   ['manual', []],
 ] as const)('after a failed scheduled full backup, a later %s backup leaves the reasons %j', async (kind, reasons) => {
   expect(await reasonsOf(kind, -10, [scheduled(kind, -9, 'success'), scheduled('full', -60, 'failed')])).toEqual(reasons)

@@ -247,7 +247,7 @@ const checkMapping = (roles: RoleMap, owners: ReadonlySet<string>, { user, roles
   })
 
 /** This built-in role has no privileges of its own, and the owner of the current database is its only member. */
-export const DATABASE_OWNER = 'pg_database_owner'
+const DATABASE_OWNER = 'pg_database_owner'
 
 /** Selects the role for the objects of a copy whose own role is unavailable. It avoids roles that would give their code more rights. */
 async function selectFallbackOwner({ target, rights }: PlanRequest, databaseOwner: string | undefined): Promise<string> {

@@ -286,7 +286,7 @@ const VERIFY_PROBLEM = /status: (error|invalid)|(missing|checksum invalid|size i
  * Extracts the problems from the output of `pgbackrest verify`, which exits with 0 even after finding damage. If `labels` is given, ignores
  * the problems of other backups, and reports each listed backup that is not confirmed as valid.
  */
-export function parseVerify(stdout: string, stderr: string, labels?: readonly string[]): { ok: boolean; problems: string[] } {
+function parseVerify(stdout: string, stderr: string, labels?: readonly string[]): { ok: boolean; problems: string[] } {
   const lines = tagLinesByBackup(stdout)
   const bad = lines.filter(({ text }) => VERIFY_PROBLEM.test(text))
   const unrelated = bad.filter(({ backup }) => labels && backup !== undefined && !labels.includes(backup))
