@@ -110,12 +110,10 @@ export const listArchiveOwners = ({ sources }: Pick<Config, 'sources'>, archive:
 
 /**
  * Returns the regular expression for the WAL file names of a Raft cluster's archive. A name such as `101-200.wal` contains the numbers of
- * the first and last log entry in the file. Returns undefined if the archive belongs to another type of source.
+ * the first and last log entry in the file. Returns undefined if no source uses the archive.
  */
 export function getSegmentNamePattern(config: Pick<Config, 'sources'>, archive: string): string | undefined {
-  const [owner] = listArchiveOwners(config, archive).map((name) => config.sources[name])
-  const wal = owner && 'wal' in owner ? owner.wal : undefined
-  return wal && 'previousArchives' in wal ? ENTRY_RANGE_PATTERN : undefined
+  return listArchiveOwners(config, archive).length > 0 ? ENTRY_RANGE_PATTERN : undefined
 }
 
 /** Returns the archives of the source that have a retention period (`keep`). */

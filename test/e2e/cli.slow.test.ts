@@ -60,6 +60,7 @@ describe('doctor and apply', { timeout: 300_000 }, () => {
       'config',
       'secrets',
       'tools',
+      'disks',
       'repositories',
       'temporal',
       'sources',

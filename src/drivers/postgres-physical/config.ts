@@ -53,7 +53,9 @@ export const basebackupSource = z.strictObject({
       previousArchives: z.array(name).default([]).describe('archives from before an upgrade of PostgreSQL'),
     })
     .describe('the WAL archive'),
-  pitrWindow: duration.default('7d').describe('point-in-time recovery window, like 7d. Older WAL is deleted if the archive sets keepWithin'),
+  pitrWindow: duration
+    .default('7d')
+    .describe('point-in-time recovery window, like 7d. Older WAL is deleted if the archive sets keepWithin'),
   startFast: z
     .boolean()
     .default(false)

@@ -43,7 +43,7 @@ async function openHarness(nodes: number): Promise<DriverHarness> {
     driver: qdrantDriver(qdrantConfig(urls, scratchRoot, { ...wanted, apiKey: key }), `${PREFIX}vectors`),
     scratchRoot,
     state: () => contentsOf(client, [NAMES.rich, NAMES.plain], PREFIX),
-    leftovers: async () => (await Promise.all(clients.map((node) => leftOn(node, PREFIX)))).flat(),
+    leftovers: async () => (await Promise.all(clients.map((node) => leftOn(node, PREFIX, client)))).flat(),
     alive: async (dir) => (await made()).length > 0 || (await readdir(dir).catch(() => [])).length > 0,
     checks: {
       holds: {
