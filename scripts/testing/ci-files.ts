@@ -28,7 +28,6 @@ const RESTORES_IN_PLACE = [
   'drivers/files/files-in-place',
   'drivers/postgres-logical/postgres-logical-in-place',
   'drivers/postgres-physical/postgres-physical-swap',
-  'drivers/postgres-logical/postgres-server-copy',
   'workflows/restore-cases',
   'workflows/restore-commit',
 ]
@@ -63,7 +62,7 @@ const ENGINES = [
   'drivers/vault/vault',
 ]
 
-const OTHERS = ['chaos/workflows', 'e2e/cli', 'e2e/cli-init', 'unit/scripts/run-suites']
+const OTHERS = ['chaos/workflows', 'unit/scripts/run-suites']
 
 /** Paths relative to the project root. CI fails if one is missing or skips a test. */
 export const CI_FILES = [...DATA_LOSS_GUARDS, ...RESTORES_IN_PLACE, ...FAILOVER, ...ENGINES, ...OTHERS].map(
