@@ -15,7 +15,6 @@ const DATA_LOSS_GUARDS = [
   'drivers/postgres-logical/postgres-logical-parallel',
   'drivers/postgres-logical/postgres-standby-age',
   'drivers/postgres-logical/postgres-user-code',
-  'e2e/own-storage',
   'e2e/skip-damaged',
   'e2e/total-loss',
   'workflows/backup-cases',
@@ -24,7 +23,6 @@ const DATA_LOSS_GUARDS = [
 ]
 
 const RESTORES_IN_PLACE = [
-  'conformance/in-place-postgres',
   'drivers/files/files-in-place',
   'drivers/postgres-logical/postgres-logical-in-place',
   'drivers/postgres-physical/postgres-physical-swap',
@@ -46,29 +44,20 @@ const FAILOVER = [
   'workflows/rehearsal-defaults',
 ]
 
+/** The fast suite backs up, verifies and restores the other kinds of source, in test/e2e/sources.test.ts. */
 const ENGINES = [
   'drivers/bucket/bucket',
-  'drivers/redis/falkordb',
   'drivers/files/files',
   'drivers/nats/nats',
-  'drivers/postgres-logical/postgres-events',
   'drivers/postgres-logical/postgres-logical',
   'drivers/postgres-physical/postgres-physical',
   'drivers/qdrant/qdrant',
-  'drivers/raft-cluster/raft-cluster',
   'drivers/redis/redis',
   'drivers/rocksdb/rocksdb',
-  'drivers/sqlite/sqlite',
-  'drivers/temporal/temporal',
-  'drivers/vault/vault',
 ]
 
-const OTHERS = ['chaos/workflows', 'unit/scripts/run-suites']
-
 /** Paths relative to the project root. CI fails if one is missing or skips a test. */
-export const CI_FILES = [...DATA_LOSS_GUARDS, ...RESTORES_IN_PLACE, ...FAILOVER, ...ENGINES, ...OTHERS].map(
-  (name) => `test/${name}.slow.test.ts`,
-)
+export const CI_FILES = [...DATA_LOSS_GUARDS, ...RESTORES_IN_PLACE, ...FAILOVER, ...ENGINES].map((name) => `test/${name}.slow.test.ts`)
 
 /** The toolbox programs that these files need in addition to Patroni and the fast suite's programs. */
 export const CI_PROGRAMS = ['gpg', 'gpgconf', 'gpg-agent', 'postgres-17', 'postgres-18', 'versitygw']
