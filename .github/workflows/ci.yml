@@ -26,7 +26,7 @@ jobs:
     steps:
       # Ubuntu restricts the user namespaces that the sandbox needs. The privileged container changes the setting of the runner.
       - run: echo 0 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
-      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
+      - uses: actions/checkout@v7.0.1
         with: { persist-credentials: false }
       - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3
         with: { init-shell: none }
@@ -52,7 +52,7 @@ jobs:
       QDRANT_URL: http://qdrant:6333
       QDRANT_API_KEY: only-for-tests
     steps:
-      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
+      - uses: actions/checkout@v7.0.1
         with: { persist-credentials: false }
       - run: curl --fail --silent --retry 30 --retry-delay 1 --retry-all-errors "$QDRANT_URL/readyz"
       - run: npm run test:slow -- qdrant
@@ -62,7 +62,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
+      - uses: actions/checkout@v7.0.1
         with: { persist-credentials: false }
       # Ubuntu restricts the user namespaces that the sandbox needs.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
@@ -78,8 +78,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
+      - uses: actions/checkout@v7.0.1
         with: { persist-credentials: false }
       - run: npm run prepack
       - uses: google/osv-scanner-action/osv-scanner-action@9a498708959aeaef5ef730655706c5a1df1edbc2 # v2.3.8
-        with: { scan-args: --lockfile=dist/sbom.cdx.json }
+        with: { scan-args: --lockfile=dist/sbom.cdx.json --config=.github/osv-scanner.toml }

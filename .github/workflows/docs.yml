@@ -21,7 +21,7 @@ jobs:
       contents: read
       pages: read
     steps:
-      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
+      - uses: actions/checkout@v7.0.1
         with: { persist-credentials: false }
       - uses: actions/setup-node@v5
         with: { node-version: 24 }

@@ -31,11 +31,13 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
+      - uses: actions/checkout@v7.0.1
+        with: { persist-credentials: false, sparse-checkout: .github }
       - uses: actions/download-artifact@v8.0.1
         with: { name: release }
       - run: mv holdfast-*.cdx.json sbom.cdx.json
       - uses: google/osv-scanner-action/osv-scanner-action@v2.3.8
-        with: { scan-args: --lockfile=sbom.cdx.json }
+        with: { scan-args: --lockfile=sbom.cdx.json --config=.github/osv-scanner.toml }
 
   image:
     runs-on: ubuntu-24.04
