@@ -51,7 +51,20 @@ export async function createSbom(root: string, bundledFolders: readonly string[]
       dependsOn: selectShipped(dependsOn, String),
     })),
   }
+  await addSwaggerUi(sbom, root)
   return `${JSON.stringify(sbom, null, 2)}\n`
+}
+
+/** Adds Swagger UI. The Fastify plugin contains a copy of it, so the lock file does not list it. */
+async function addSwaggerUi(sbom: Sbom, root: string): Promise<void> {
+  const name = 'swagger-ui-dist'
+  const plugin = JSON.parse(await readFile(join(root, 'node_modules/@fastify/swagger-ui/package.json'), 'utf8'))
+  const version: string = plugin.devDependencies[name]
+  const ref = `${name}@${version}`
+  const details = { type: 'library', name, version, purl: `pkg:npm/${ref}`, licenses: [{ license: { id: 'Apache-2.0' } }] }
+  sbom.components.push({ 'bom-ref': ref, scope: 'required', ...details })
+  sbom.dependencies.find((node) => node.ref === `${plugin.name}@${plugin.version}`)?.dependsOn.push(ref)
+  sbom.dependencies.push({ ref, dependsOn: [] })
 }
 
 /** Throws if `json` does not match the CycloneDX schema of the version that it declares. */

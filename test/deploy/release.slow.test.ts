@@ -45,6 +45,13 @@ it('lists every package in the node_modules of the tarball with its version', as
   expect(packages.map(({ name, version }) => `${name}@${version}`).filter((id) => !listed.includes(id))).toEqual([])
 })
 
+it('lists the version of Swagger UI that the tarball serves', async () => {
+  const script = 'package/node_modules/@fastify/swagger-ui/static/swagger-ui-bundle.js'
+  await run({ program: 'tar', args: ['-xzf', TARBALL, script], cwd: dir })
+  const version = /PACKAGE_VERSION:"([^"]+)"/.exec(await readFile(join(dir, script), 'utf8'))?.[1]
+  expect(listed).toContain(`swagger-ui-dist@${version}`)
+})
+
 it('rejects an SBOM that does not match the CycloneDX schema', async () => {
   const invalid = { ...sbom, components: [{ type: 'library', version: '1.0.0' }] }
   await expect(validateSbom(JSON.stringify(invalid))).rejects.toThrow("must have required property 'name'")
