@@ -27,7 +27,7 @@ export const LAYERS = [
 ].map((name) => `src/${name}`)
 
 /** The folders that may use Temporal's SDK. All others can be used and tested without it. */
-const TEMPORAL_FOLDERS = ['network', 'temporal', 'download', 'status', 'reports', 'doctor', 'server', 'cli'].map((name) => `src/${name}`)
+const TEMPORAL_FOLDERS = ['network', 'temporal', 'status', 'doctor', 'server', 'cli'].map((name) => `src/${name}`)
 
 const listLayersUpTo = (folder: string): string[] => LAYERS.slice(0, LAYERS.indexOf(folder) + 1)
 
