@@ -199,6 +199,15 @@ describe("an engine's own incremental backup stores everything again", () => {
     expect(await backUp('incremental')).toMatchObject({ parents: [next.id], warnings: [] })
   })
 
+  it('if its base was encrypted for other recipients', async () => {
+    const { backUp, config } = open({ flags })
+    await backUp('incremental')
+    config.encryption.recipients = [(await makeIdentity(dir, 'replacement')).recipient]
+    const next = await backUp('incremental')
+    expect(next).toMatchObject({ parents: [], warnings: [], note: expect.stringContaining('other recipients') })
+    expect((await backUp('incremental')).parents).toEqual([next.id])
+  })
+
   it.each([0, 1, 2])('if recovery point %i of three that share objects failed verification', async (index) => {
     const { backUp, failVerification } = open({ flags })
     const chain = [await backUp('incremental'), await backUp('incremental'), await backUp('incremental')]

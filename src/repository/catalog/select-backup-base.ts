@@ -84,7 +84,7 @@ async function openBase(catalog: Catalog, store: Store, backup: NewBackup, id: s
   const base = await catalog.findManifest(source, id)
   if (!base) return { warning: `${id} was deleted` }
   // A removed key could still read the shared data, and a new key could not.
-  if (usesDeltas(driver.increments) && base.encryption.recipients.toSorted().join() !== recipients.toSorted().join())
+  if (base.encryption.recipients.toSorted().join() !== recipients.toSorted().join())
     return { note: `${id} was encrypted for other recipients` }
   const keys = listStoredObjects(base).map(({ key }) => key)
   const found = new Map(await mapConcurrently(keys, async (key) => [key, await store.head(key)] as const))
