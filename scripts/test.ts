@@ -5,7 +5,7 @@
  * | --- | --- |
  * | none | the static checks and the fast suite |
  * | `--slow` | the `*.slow.test.ts` files |
- * | `--all` | everything |
+ * | `--all` | everything, or with `--shard N/M` the Nth of M parts |
  * | `--ci` | the static checks, the fast suite and a fixed list of slow files; then reruns the files that failed |
  *
  * Without `--all` and `--ci`, other arguments go to vitest: `npm run test:slow -- redis`. The last line is `N passed, N failed`. The exit
@@ -54,9 +54,12 @@ say(signal.aborted ? 'interrupted: all started processes were stopped' : lines.j
 process.exitCode = signal.aborted ? 130 : exitCode
 
 function selectSuites(): TestSuite[] {
-  if (vitestArgs.length > 0 && (mode === 'all' || mode === 'ci'))
-    throw new Error(`--${mode} takes no arguments. To select files, run npm test -- NAME or npm run test:slow -- NAME`)
-  if (mode === 'all') return [FAST, SLOW]
+  const isShard = mode === 'all' && /^--shard[ =]\d+\/\d+$/.test(vitestArgs.join(' '))
+  if (vitestArgs.length > 0 && !isShard && (mode === 'all' || mode === 'ci')) {
+    const allowed = mode === 'all' ? 'only a shard, such as --shard 1/3' : 'no arguments'
+    throw new Error(`--${mode} takes ${allowed}. To select files, run npm test -- NAME or npm run test:slow -- NAME`)
+  }
+  if (mode === 'all') return [FAST, SLOW].map((suite) => ({ ...suite, options: [...suite.options, ...vitestArgs] }))
   if (mode === 'ci') return [FAST, { ...SLOW, name: 'slow files of CI', files: CI_FILES, allowsSkips: false }]
   const suite = mode === 'slow' ? SLOW : FAST
   // A filter such as -t skips tests on purpose.

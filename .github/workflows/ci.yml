@@ -18,7 +18,12 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ github.event_name == 'schedule' && 120 || 45 }}
+    timeout-minutes: 60
+    # The nightly run has one job for each third of the suite.
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: ${{ fromJSON(github.event_name == 'schedule' && '[1, 2, 3]' || '[1]') }}
     # The tests install Debian packages and start containers of their own, which need a /tmp that is not an overlay.
     container:
       image: node:20-bookworm
@@ -34,7 +39,7 @@ jobs:
       - if: github.event_name != 'schedule'
         run: .ci/run
       - if: github.event_name == 'schedule'
-        run: npm run test:all
+        run: npm run test:all -- --shard ${{ matrix.shard }}/3
 
   # The other suites test the Qdrant driver against a stand-in.
   qdrant:

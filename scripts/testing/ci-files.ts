@@ -1,6 +1,7 @@
-/** The slow test files that `.ci/run` runs after the fast suite. Together they must take no more than about eight minutes on two cores. */
+/** The slow test files that `.ci/run` runs after the fast suite. Together they must take no more than about twelve minutes on two cores. */
 
 const DATA_LOSS_GUARDS = [
+  'chaos/workflows',
   'conformance/deltas',
   'drivers/postgres-physical/archive-expiry',
   'table-restore/copy-back',
@@ -13,6 +14,8 @@ const DATA_LOSS_GUARDS = [
   'drivers/postgres-logical/postgres-logical-cases',
   'drivers/postgres-logical/postgres-logical-migrations',
   'drivers/postgres-logical/postgres-logical-parallel',
+  'drivers/postgres-logical/postgres-server-copy',
+  'drivers/postgres-logical/postgres-skip-pages',
   'drivers/postgres-logical/postgres-standby-age',
   'drivers/postgres-logical/postgres-user-code',
   'e2e/skip-damaged',

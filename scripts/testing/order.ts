@@ -18,6 +18,12 @@ export const FOLDERS = [
 ]
 
 export class LongestFirst extends BaseSequencer {
+  /** Deals the files out in the order of their paths. Neighbouring files take similar times, so the shards do too. */
+  override async shard(files: TestSpecification[]): Promise<TestSpecification[]> {
+    const { index, count } = this.ctx.config.shard ?? { index: 1, count: 1 }
+    return files.toSorted((a, b) => (a.moduleId < b.moduleId ? -1 : 1)).filter((_, at) => at % count === index - 1)
+  }
+
   override async sort(files: TestSpecification[]): Promise<TestSpecification[]> {
     const root = `${this.ctx.config.root}${sep}test`
     const rank = ({ moduleId }: TestSpecification) => FOLDERS.indexOf(relative(root, moduleId).split(sep)[0] ?? '')
