@@ -55,6 +55,9 @@ const ENGINES_DEBIAN = {
   git: ['git'],
   'openssh-client': ['ssh', 'ssh-keygen'],
   'openssh-server': ['sshd'],
+  // An SSH account can have a shell that quotes differently.
+  tcsh: ['tcsh'],
+  fish: ['fish'],
   // The page is tested in a real browser.
   chromium: ['chromium'],
   // Installed as a system package, because Alertmanager loads a template from the package's fixed path.
@@ -172,6 +175,8 @@ export const ENGINES: readonly ToolboxProgram[] = [
 const SLOW_SUITE_PACKAGES = [
   `${POSTGRES_PACKAGE}-cron`,
   'gnupg',
+  'tcsh',
+  'fish',
   'prometheus',
   'prometheus-alertmanager',
   'systemd-container',

@@ -48,7 +48,7 @@ export function createSshConnection(config: SshRepositoryConfig, name: string) {
   const command = async (script: string, args: readonly string[], stdin?: Buffer): Promise<Command> => {
     master ??= connect()
     const { socket } = await master
-    const remoteCommand = ['sh', '-c', script, 'holdfast', config.path, ...args].map(quoteShellArg).join(' ')
+    const remoteCommand = buildRemoteCommand(script, [config.path, ...args])
     return { program: 'ssh', args: [...buildSshArgs(config), '-S', socket, '--', config.host, remoteCommand], stdin }
   }
 
@@ -106,6 +106,16 @@ export function createSshConnection(config: SshRepositoryConfig, name: string) {
   }
 }
 
+/**
+ * Returns a command that runs `script` in sh, whatever the account's shell is. That shell parses the command first, and shells treat four
+ * characters differently inside single quotes: csh the newline and `!`, fish the backslash and the quote. These become octal escapes.
+ */
+function buildRemoteCommand(script: string, args: readonly string[]): string {
+  const program = `set -- ${args.map(quoteShellArg).join(' ')}\n${script}`
+  const escaped = program.replace(/[\n!\\']/g, (character) => `\\0${character.charCodeAt(0).toString(8).padStart(3, '0')}`)
+  return `sh -c 'eval "$(printf %b "$1")"' holdfast '${escaped}'`
+}
+
 /** Yields the bytes that follow the marker. */
 async function* skipGreeting(output: AsyncIterable<Buffer>, name: string): AsyncGenerator<Buffer> {
   let greeting: Buffer | undefined = Buffer.alloc(0)
@@ -125,7 +135,7 @@ async function* skipGreeting(output: AsyncIterable<Buffer>, name: string): Async
 const noShellError = (name: string) =>
   errors.storeUnsupported(`Cannot use ${name}: the account did not run the command`, {
     object: name,
-    next: 'give the account a POSIX shell, and remove its forced command',
+    next: 'give the account a shell, and remove its forced command',
   })
 
 function buildSshArgs({ port, user, identityFile, knownHostsFile }: SshRepositoryConfig): string[] {

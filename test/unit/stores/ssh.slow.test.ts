@@ -94,6 +94,20 @@ it("ignores a greeting of the account's shell", async () => {
   }, access)
 })
 
+it.each(['tcsh -f', 'fish --no-config', 'bash', 'dash'])('works if the shell of the account is %s', async (shell) => {
+  const keys = ["it's/a!b", 'two  spaces/$HOME %s', 'x/{a,b}']
+  path = join(root, "it's \\\\ größer!now")
+  await mkdir(path)
+  await withStore(
+    async (store) => {
+      for (const key of keys) expect([await put(store, key), String(await readObject(store, key))]).toEqual(['created', 'body'])
+      expect(await keysIn(store)).toEqual(keys.toSorted())
+      expect((await probeStore(store)).filter(({ ok }) => !ok)).toEqual([])
+    },
+    await startWithForcedCommand(`exec ${shell} -c "$SSH_ORIGINAL_COMMAND"`),
+  )
+})
+
 it('reports no success if the account exits without running the command', async () => {
   await withStore(
     async (store) => {
