@@ -64,7 +64,15 @@ export async function verifyCopy(job: CopyJob, path: string, depth: string): Pro
 
 /** Lists the indexes whose entries may be computed. Versions of SQLite differ in some results, such as the text of a REAL. */
 const COMPUTED_INDEXES_SQL = `SELECT name FROM sqlite_schema s WHERE type = 'index' AND
-  (EXISTS (SELECT 1 FROM pragma_index_xinfo(s.name) WHERE cid = -2) OR EXISTS (SELECT 1 FROM pragma_table_xinfo(s.tbl_name) WHERE hidden = 2))`
+  (EXISTS (SELECT 1 FROM pragma_index_xinfo(s.name) WHERE cid = -2) OR EXISTS (SELECT 1 FROM pragma_table_xinfo(s.tbl_name) WHERE hidden = 2)
+    OR EXISTS (SELECT 1 FROM pragma_index_list(s.tbl_name) l WHERE l.name = s.name AND l.partial))`
+
+/** Lists the virtual columns, as `table.column`. */
+const VIRTUAL_COLUMNS_SQL = `SELECT s.name || '.' || c.name FROM sqlite_schema s, pragma_table_xinfo(s.name) c
+  WHERE s.type = 'table' AND s.rootpage > 0 AND c.hidden = 2`
+
+/** Matches an error that an expression has raised. sqlite3 appends the result code to every other error of a running statement. */
+const EXPRESSION_ERROR = /(?:Error: stepping,|Runtime error[^:\n]*:) (?!.*\(\d+\)$)/m
 
 /** Returns the reason if the worker's SQLite can explain the `problems` that integrity_check reported. Returns undefined for damage. */
 async function findLimitation(job: CopyJob, path: string, problems: string): Promise<string | undefined> {
@@ -76,12 +84,19 @@ async function findLimitation(job: CopyJob, path: string, problems: string): Pro
   if (MISSING_FEATURE.test(problems)) return `the worker's SQLite ${version} lacks a feature that the database uses: ${reason}`
   if (SCHEMA_ERROR.test(problems) && !/invalid rootpage/.test(problems))
     return `the worker's SQLite ${version} cannot parse the schema, which needs a newer version or is damaged: ${reason}`
+  // The version that wrote the rows has evaluated the same expressions without an error, for example on values in the format JSONB.
+  if (EXPRESSION_ERROR.test(problems))
+    return `the worker's SQLite ${version} cannot evaluate an expression of the schema, which needs a newer version or has a damaged value: ${reason}`
+
+  // Another version may also get other results.
   const own = version.split('.').reduce((number, part) => number * 1000 + Number(part), 0)
   const writer = Number(job.manifest.inventory?.['file']?.['writerVersion'] ?? own)
   const computed = (await query(COMPUTED_INDEXES_SQL)).split('\n')
+  const virtualColumns = (await query(VIRTUAL_COLUMNS_SQL)).split('\n')
   const isComputed = (line: string) =>
-    computed.some((name) => line.endsWith(`from index ${name}`) || line.startsWith(`index ${name} stores`))
+    computed.some((name) => line.endsWith(` index ${name}`) || line.startsWith(`index ${name} stores`)) ||
+    virtualColumns.some((name) => line.endsWith(` value in ${name}`))
   if (writer === own || !problems.split('\n').every(isComputed)) return undefined
   const writerVersion = [writer / 1e6, writer / 1e3, writer].map((part) => Math.floor(part) % 1000).join('.')
-  return `SQLite ${writerVersion} wrote the database, and the worker's SQLite ${version} may compute other index entries: ${reason}`
+  return `SQLite ${writerVersion} wrote the database, and the worker's SQLite ${version} may get other results for the schema's expressions: ${reason}`
 }

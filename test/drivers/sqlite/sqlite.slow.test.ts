@@ -4,6 +4,7 @@ import { once } from 'node:events'
 import { existsSync } from 'node:fs'
 import { chmod, chown, copyFile, link, mkdir, mkdtemp, readdir, readFile, rm, stat, symlink, truncate, writeFile } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
+import { DatabaseSync } from 'node:sqlite'
 import { Readable } from 'node:stream'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { querySqlite } from '../../../scripts/sources/sqlite.ts'
@@ -317,6 +318,9 @@ describe('a database that the worker cannot check', () => {
   const VIEW = `CREATE VIEW v AS SELECT 1; ${redefine('v', 'CREATE VIEW v AS SELECT future syntax of sqlite')}`
   const TABLE = `CREATE TABLE t (a); ${redefine('t', 'CREATE TABLE t (a) FUTURE OPTION')}`
   const COMPUTED = `CREATE INDEX i ON accounts (id + 1); ${redefine('i', 'CREATE INDEX i ON accounts (id + 2)')}`
+  const PARTIAL = `CREATE INDEX i ON accounts (id) WHERE id > 5; ${redefine('i', 'CREATE INDEX i ON accounts (id) WHERE id > 6')}`
+  const withJsonb = (columns: string, more = '') =>
+    `CREATE TABLE docs (doc ${columns}); INSERT INTO docs (doc) VALUES (jsonb('{"k": 1}')); ${more}`
   const PLAIN = `CREATE INDEX i ON accounts (padding); ${redefine('i', 'CREATE INDEX i ON accounts (balance)')}`
   const FUNCTION = `CREATE INDEX i ON accounts (abs(id)); ${redefine('i', 'CREATE INDEX i ON accounts (own(id))')}`
   const COLLATION = `CREATE TABLE t (a PRIMARY KEY) WITHOUT ROWID; ${redefine('t', 'CREATE TABLE t (a COLLATE own PRIMARY KEY) WITHOUT ROWID')}`
@@ -324,7 +328,11 @@ describe('a database that the worker cannot check', () => {
   /** Imitates a file of another version of SQLite, whose number is at offset 96 of the header. */
   async function prepare(sql: string, writerVersion?: number) {
     const database = await createDatabase()
-    await querySqlite(database.path, sql)
+    // Node's SQLite has JSONB, which Debian 12's sqlite3 lacks.
+    if (sql.includes('jsonb')) {
+      using newer = new DatabaseSync(database.path)
+      newer.exec(sql)
+    } else await querySqlite(database.path, sql)
     const bytes = await readFile(database.path)
     if (writerVersion) bytes.writeUInt32BE(writerVersion, 96)
     await writeFile(database.path, bytes)
@@ -342,6 +350,10 @@ describe('a database that the worker cannot check', () => {
     ['a view with newer syntax', VIEW, undefined, /cannot parse the schema.*syntax error/],
     ['a table with newer syntax', TABLE, undefined, /cannot parse the schema/],
     ['an index that another version computes differently', COMPUTED, 3_020_000, /SQLite 3\.20\.0 wrote.*from index i/],
+    ['an index on JSONB', withJsonb('', `CREATE INDEX i ON docs (doc->>'k')`), undefined, /cannot evaluate.*malformed JSON/],
+    ['a virtual column on JSONB', withJsonb(`, k AS (doc->>'k') NOT NULL`), undefined, /cannot evaluate.*malformed JSON/],
+    ['a partial index on JSONB', withJsonb('', `CREATE INDEX i ON docs (doc) WHERE doc->>'k' = 1`), undefined, /cannot evaluate/],
+    ['a partial index that another version computes differently', PARTIAL, 3_020_000, /SQLite 3\.20\.0 wrote.* index i/],
     ["the application's own function", FUNCTION, undefined, /lacks a feature.*own/],
     ["the application's own collation", COLLATION, undefined, /lacks a feature/],
   ])('is stored, not verified, and restored in place with a warning if it has %s', async (_, sql, writerVersion, reason) => {
