@@ -253,7 +253,7 @@ async function runWithoutSearchPath(client: Client, sql: string, { name, owner }
  * regain the session's privileges. The transaction is never committed.
  */
 async function runAsRole(role: string, client: Client, sql: string): Promise<unknown[][]> {
-  const body = `select pg_catalog.row_to_json(answer) from (${sql.replace(/;\s*$/, '')}\n) answer`
+  const body = `select pg_catalog.row_to_json(answer.*) from (${sql.replace(/;\s*$/, '')}\n) answer`
   await client.query(`begin; set local check_function_bodies = off;
     create function pg_temp.holdfast_question() returns setof json language sql security definer as ${client.escapeLiteral(body)};
     alter function pg_temp.holdfast_question() owner to ${client.escapeIdentifier(role)};

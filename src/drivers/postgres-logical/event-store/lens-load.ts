@@ -264,7 +264,8 @@ function upsertHooks({ tables }: SelectedLens): CopyHooks {
         .filter((column) => !key?.columns.includes(column))
         .map((column) => `${column} = excluded.${column}`)
       const action = set.length > 0 ? `update set ${set.join(', ')}` : 'nothing'
-      return `insert into ${name} ${columns} overriding system value select ${list} from pg_temp.${tempTable(name)} on conflict on constraint ${key?.constraint} do ${action};
+      // Without the alias, a table named `excluded` would be ambiguous.
+      return `insert into ${name} as t ${columns} overriding system value select ${list} from pg_temp.${tempTable(name)} on conflict on constraint ${key?.constraint} do ${action};
 drop table pg_temp.${tempTable(name)};`
     },
     // Never lower a sequence, because live rows may already use higher values. The first call fails unless the name is a sequence's.
@@ -298,12 +299,12 @@ function watermarkHooks(load: LensLoad): CopyHooks {
   const { rewound = [], replaced = [] } = Object.groupBy(selected, (projector) => (mayOnlyRewind(load, projector) ? 'rewound' : 'replaced'))
   const isIn = (projectors: string[]) =>
     `${columnAsText(config.events.watermarks.projector)} = any(array[${projectors.map(quoteLiteral).join(', ')}]::text[])`
-  const least = `(select min(p.${mark}) from pg_temp.holdfast_watermarks p where p.${name} = ${into}.${name})`
+  const least = `(select min(p.${mark}) from pg_temp.holdfast_watermarks p where p.${name} = t.${name})`
   return {
     into: () => 'pg_temp.holdfast_watermarks',
     before: () => `create temporary table holdfast_watermarks (like ${into}) on commit drop;`,
     after: (_, columns) => `update pg_temp.holdfast_watermarks set ${mark} = ${settled} where ${mark} > ${settled};
-update ${into} set ${mark} = least(${mark}, coalesce(${least}, 0)) where ${isIn(rewound)};
+update ${into} t set ${mark} = least(${mark}, coalesce(${least}, 0)) where ${isIn(rewound)};
 delete from ${into} where ${isIn(replaced)};
 insert into ${into} ${columns} overriding system value select ${columns.slice(1, -1)} from pg_temp.holdfast_watermarks where ${isIn(replaced)};`,
     sequence: () => '',
