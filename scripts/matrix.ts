@@ -28,6 +28,7 @@ const STEPS = {
   failover: 'failover',
   failback: 'failback',
   restore: 'restore in place',
+  pages: 'skips unchanged pages',
 }
 const HEAD = `| PostgreSQL | pgBackRest | ${Object.values(STEPS).join(' | ')} |\n|${' --- |'.repeat(2 + Object.keys(STEPS).length)}\n`
 
@@ -61,7 +62,7 @@ async function testVersion(major: string): Promise<{ ok: boolean; row: string }>
     const binDir = major === systemMajor ? POSTGRES_BIN : await prepareBinDir(major, folder)
     const env = { PATH: [folder, binDir, process.env['PATH']].join(delimiter) }
     const file = join(folder, 'report.json')
-    const args = ['--in-place', '--scale', '5', '--json', file, ...(major === systemMajor ? [] : ['--postgres', major])]
+    const args = ['--in-place', '--pages', '--scale', '5', '--json', file, ...(major === systemMajor ? [] : ['--postgres', major])]
     const quickstart = launch({ program: process.execPath, args: [QUICKSTART, ...args], env }, ['ignore', 'inherit', 'inherit'])
     const end = () => void terminate(quickstart, { graceMs: 60_000 })
     stop.signal.addEventListener('abort', end, { once: true })

@@ -282,8 +282,8 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
     const recordedLabels = await listLabels(services, { source, repository })
     const artifacts = createArtifactSource({ store, identityFile: encryption.identityFile, findHeaders: catalog.headers(), signal })
     const previousCheckpoint = checkpoint && { checkpoint, source: artifacts }
-    const readPrevious = async () => {
-      const [previous] = (await catalog.listEarlierPoints(source, id)).toSorted(newestFirst)
+    const readPrevious = async (filter = (_: PointSummary) => true) => {
+      const [previous] = (await catalog.listEarlierPoints(source, id)).filter(filter).toSorted(newestFirst)
       return previous && catalog.findManifest(source, previous.id)
     }
     const output = await driver.backup(

@@ -16,10 +16,11 @@ import { applySchedules, backupSources, loadData, recoverFromMistake, verifyBack
 import { failBack } from './steps-failback.ts'
 import { crashAndFailOver } from './steps-failover.ts'
 import { finishRehearsal, startRehearsal } from './steps-rehearsal.ts'
-import { exerciseSampleSources, restoreInPlace } from './steps-sources.ts'
+import { exerciseSampleSources, restoreInPlace, skipPages } from './steps-sources.ts'
 import { SAMPLES } from '../sources/samples.ts'
 
-const USAGE = 'npm run quickstart [-- --all] [--[no-]keep] [--until N] [--scale N] [--json FILE] [--postgres VERSION] [--in-place]'
+const USAGE =
+  'npm run quickstart [-- --all] [--[no-]keep] [--until N] [--scale N] [--json FILE] [--postgres VERSION] [--in-place] [--pages]'
 const started = Date.now()
 const say = (line: string) => void process.stdout.write(`${((Date.now() - started) / 1000).toFixed(0).padStart(4)} s  ${line}\n`)
 
@@ -50,6 +51,7 @@ async function main(): Promise<number> {
       // A PostgreSQL version other than the system's. The toolbox must have installed it already.
       postgres: { type: 'string' },
       'in-place': { type: 'boolean', default: false },
+      pages: { type: 'boolean', default: false },
       help: { type: 'boolean', default: false },
     },
   })
@@ -83,6 +85,7 @@ async function main(): Promise<number> {
     scale,
     all: values.all,
     inPlace: values['in-place'],
+    pages: values.pages,
     version: values.postgres === undefined ? undefined : (Number(values.postgres) as PostgresVersion),
     onStart: (start) => {
       starting = start
@@ -144,6 +147,7 @@ interface QuickstartRun {
   all: boolean
   /** If true, adds a final step that restores the database in place. */
   inPlace: boolean
+  pages: boolean
   version: PostgresVersion | undefined
   onStart(start: Promise<unknown>): void
   onPage(stack: Stack, url: string): void
@@ -158,6 +162,7 @@ async function runSteps({
   scale,
   all,
   inPlace,
+  pages,
   version,
   onStart,
   onPage,
@@ -207,6 +212,7 @@ async function runSteps({
   const steps = [
     ...STEPS,
     ...(all ? [{ name: 'sources', act: exerciseSampleSources }] : []),
+    ...(pages ? [{ name: 'pages', act: skipPages }] : []),
     ...(inPlace ? [{ name: 'restore', act: restoreInPlace }] : []),
   ]
   for (const [index, step] of steps.entries()) {

@@ -1,9 +1,12 @@
 /**
  * Optional quickstart steps that back up a source, verify the backup, destroy the data and restore it in place. `--all` does this for the
- * sample sources, and `--in-place` for the PostgreSQL database.
+ * sample sources, and `--in-place` for the PostgreSQL database. `--pages` takes a delta that skips pages.
  */
+import type { PointSummary } from '../../src/core/records.ts'
+import { run } from '../../src/process/run.ts'
 import { type RestoreScenarioResult, runRestoreScenario } from '../sources/restore-scenario.ts'
 import { runWorkflow, type QuickstartSession } from './session.ts'
+import { holdfastCommand } from './stack.ts'
 
 let runs = 0
 
@@ -36,4 +39,17 @@ export async function restoreInPlace(session: QuickstartSession): Promise<string
   const row = await runRestoreScenario((type, input) => runWorkflow(session, type, input), 'shop-logical', prices)
   session.report.sources = [...(session.report.sources ?? []), row]
   return `shop-logical ${row.restoredEqual ? 'equal' : 'DIFFERS'} in ${row.seconds.toFixed(0)} s`
+}
+
+/** Takes a full dump and a delta while the application writes. Throws unless the delta skips pages and passes a full verification. */
+export async function skipPages(session: QuickstartSession): Promise<string> {
+  const source = 'shop-logical'
+  await runWorkflow(session, 'backup', { source, kind: 'full' })
+  await session.primary.query('update pgbench_accounts set abalance = abalance + 1 where aid % 10000 = 0')
+  const { id, verification } = await runWorkflow(session, 'backup', { source, verify: 'full' })
+  const { stdout } = await run(holdfastCommand(['point', 'list', source, '--json', '--config', session.stack.configFile]))
+  const { points }: { points: PointSummary[] } = JSON.parse(stdout)
+  const skipped = points.find((point) => point.id === id)?.pages?.skippedPages
+  if (!skipped || !verification?.ok) throw new Error(`the delta ${id} has skipped no page, or was not verified`)
+  return `the delta ${id} skipped ${skipped} pages, and was verified`
 }

@@ -66,3 +66,16 @@ export async function isPortOpen(host: string, port: number, ifSilent = false): 
     socket.destroy()
   }
 }
+
+/**
+ * Awaits `work`, and meanwhile calls `check` after every `intervalMs`. No check is still running when this function returns or throws.
+ *
+ * @throws The error of `work`, or of `check`. In the latter case `work` goes on, and the caller must stop it.
+ */
+export async function watchWhile<T>(work: Promise<T>, intervalMs: number, check: () => Promise<void>): Promise<T> {
+  const ended = new AbortController()
+  const end = () => ended.abort()
+  work.then(end, end)
+  while (await delay(intervalMs, true, { signal: ended.signal }).catch(() => false)) await check()
+  return work
+}

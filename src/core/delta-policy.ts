@@ -70,6 +70,8 @@ export function planDelta(all: readonly PointSummary[], settings: DeltaSettings,
   const base = fulls.find((full) => (full.indexKeyId ?? keyId) === keyId && !isExpired(full)) ?? fulls[0]
   if (!base?.indexKeyId) return {}
   const deltas = points.filter(({ parents }) => parents.includes(base.id))
+  const finder = deltas.find(({ id, pages }) => pages?.violation?.foundBy === id)
+  if (finder) return { note: `${finder.id} found that the page index of ${base.id} is wrong` }
   const failed = [base, ...deltas].find(({ verification }) => verification?.ok === false)
   if (failed) return { warning: `the verification of ${failed.id} failed, so the data of ${base.id} may be damaged` }
   if (isExpired(base)) return { note: `${base.id} has reached the age of ${settings.fullEvery} (deltas.fullEvery)` }

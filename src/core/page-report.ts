@@ -2,7 +2,7 @@
 import { z } from 'zod'
 import { formatBytes, formatShortList } from './format.ts'
 
-/** The full backup `foundBy` found changed rows in pages of `tables` that the deltas of `base` may have skipped. */
+/** The backup `foundBy` found changed rows in pages of `tables` that the deltas of `base` may have skipped. */
 const pageViolationSchema = z.object({ base: z.string(), foundBy: z.string(), tables: z.array(z.string()) })
 export type PageViolation = z.infer<typeof pageViolationSchema>
 
@@ -12,7 +12,12 @@ export const pageReportSchema = z.object({
   skippedPages: z.number().optional(),
   /** The COPY text that was not read, in bytes. */
   skippedBytes: z.number().optional(),
-  /** The reason why a large table was read whole, by its name. */
+  /** The skipped pages that were read nevertheless, to check them, and the size of their COPY text in bytes. */
+  sampledPages: z.number().optional(),
+  sampledBytes: z.number().optional(),
+  /** Selects the sample. Each delta has the next number, so that consecutive samples cover all pages. */
+  sampleRound: z.number().optional(),
+  /** The reason why a large table was read whole, by its name or under `ALL_TABLES`. */
   readWhole: z.record(z.string(), z.string()).optional(),
   /** True if most pages were read only because the page index is outdated, for example after a restart of the server. */
   isOutdated: z.boolean().optional(),
@@ -20,6 +25,9 @@ export const pageReportSchema = z.object({
   violation: pageViolationSchema.optional(),
 })
 export type PageReport = z.infer<typeof pageReportSchema>
+
+/** The key in `readWhole` for a reason that applies to the whole backup. */
+export const ALL_TABLES = 'all tables'
 
 /** The name of the failed check that marks a delta after a violation. No later verification clears it, because a restore cannot see it. */
 export const SKIPPED_PAGES_CHECK = 'skipped pages'
@@ -31,12 +39,14 @@ export const describeViolation = (violation: PageViolation): string =>
   `${violation.foundBy} found ${describeHiddenChanges(violation)}, so the deltas of ${violation.base} may lack them`
 
 /** Returns the lines for `point show`. `sizeBytes` is the size of the whole dump. */
-export function describePages(sizeBytes: number, { skippedPages, skippedBytes = 0, readWhole = {}, violation }: PageReport = {}): string[] {
+export function describePages(sizeBytes: number, report: PageReport = {}): string[] {
+  const { skippedPages, skippedBytes = 0, sampledPages = 0, sampledBytes = 0, readWhole = {}, violation } = report
+  const readBytes = formatBytes(sizeBytes - skippedBytes + sampledBytes)
   const byReason = Map.groupBy(Object.keys(readWhole), (table) => readWhole[table])
   return [
     ...(skippedPages === undefined
       ? []
-      : [`read ${formatBytes(sizeBytes - skippedBytes)} from the server, and skipped ${skippedPages} unchanged pages`]),
+      : [`read ${readBytes} from the server, and skipped ${skippedPages} unchanged pages, of which it checked ${sampledPages}`]),
     ...[...byReason].map(([reason, tables]) => `read whole: ${formatShortList(tables)} (${reason})`),
     ...(violation ? [`skipping pages is turned off: ${describeViolation(violation)}`] : []),
   ]

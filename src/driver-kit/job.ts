@@ -3,7 +3,7 @@ import type { ServerDestination } from '../contract/instances.ts'
 import type { HealthCheckResult } from '../core/driver-results.ts'
 import type { PointKind } from '../core/ids.ts'
 import type { DriverContext } from '../core/progress.ts'
-import type { Artifact, Manifest } from '../core/records.ts'
+import type { Artifact, Manifest, PointSummary } from '../core/records.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { FetchableWalArchive } from '../repository/wal/layout.ts'
@@ -118,8 +118,8 @@ export interface BackupRequest {
   base?: Manifest
   /** Reads the artifacts of the base recovery point. Fails with KEY_MISSING on a worker that has no age identity to decrypt them. */
   baseSource?: ArtifactSource
-  /** Reads the manifest of the source's newest recovery point, to find items that have disappeared since. */
-  readPrevious?(): Promise<Manifest | undefined>
+  /** Reads the manifest of the source's newest recovery point, of those that pass `filter` if it is given. */
+  readPrevious?(filter?: (point: PointSummary) => boolean): Promise<Manifest | undefined>
   /** The snapshot to upload, as returned by `Snapshots.create`. Absent if the driver takes no snapshots. */
   snapshot?: SnapshotHandle
   /**

@@ -20,6 +20,8 @@ export interface ContentOptions {
   tables?: (relation: Relation) => boolean
   /** The level of detail: row counts only (`counts`), or also row digests (`digests`, the default). */
   depth?: 'counts' | 'digests'
+  /** If true, no query on a table is planned. Set it on a live server, whose owners can add user-defined code to a table at any time. */
+  usesCopy?: boolean
   /** If false, sequences are skipped. */
   sequences?: boolean
   /** Options for `pg_dump --schema-only`. If omitted, the schema hash is empty. */
@@ -90,7 +92,8 @@ async function measureTables(readers: readonly Client[], relations: Relation[], 
   const read = async (client: Client): Promise<void> => {
     for (let relation = queue.shift(); relation; relation = queue.shift()) {
       options.signal?.throwIfAborted()
-      found[relation.name] = await measureTable(client, relation, options.depth, conditions?.get(relation.oid))
+      const isSafeToQuery = relation.isSafeToQuery && !options.usesCopy
+      found[relation.name] = await measureTable(client, { ...relation, isSafeToQuery }, options.depth, conditions?.get(relation.oid))
       options.onTable?.(relations.length - queue.length, relations.length)
     }
   }
@@ -113,7 +116,8 @@ const TABLE_DIGEST_SQL = `coalesce(sum(hashtextextended(textin(record_out(holdfa
 /** Reads a table with COPY, which runs no user-defined code, and returns the count and digest of its rows. */
 export async function digestWithCopy(client: Client, table: string): Promise<RowDigest> {
   const copied = new RowDigest()
-  for await (const chunk of client.query(copyTo(`copy ${table} to stdout`))) copied.updateFrom(chunk as Buffer)
+  // With this encoding, the server sends the stored bytes without converting or validating them.
+  for await (const chunk of client.query(copyTo(`copy ${table} to stdout (encoding 'SQL_ASCII')`))) copied.updateFrom(chunk as Buffer)
   return copied
 }
 

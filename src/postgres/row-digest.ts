@@ -35,9 +35,20 @@ export class RowDigest {
   /** Adds the bytes of `view` from `from` up to but excluding `to`. Chunks may split rows at any byte. */
   update(view: DataView, from: number, to: number): void {
     for (let at = from; at < to && !this.#ended; ) {
-      if (this.#filled === 0) at = this.#takeWords(view, at, to)
+      if (this.#filled === 0) at = this.#takeWords(view, at, to, false)
       if (at < to) this.#take(view.getUint8(at++))
     }
+  }
+
+  /** Like `update`, but stops at the end of a row. Returns the offset after its newline, or `to` if no row ends before that. */
+  updateRow(view: DataView, from: number, to: number): number {
+    const { rows } = this
+    let at = from
+    while (at < to && this.rows === rows && !this.#ended) {
+      if (this.#filled === 0) at = this.#takeWords(view, at, to, true)
+      if (at < to && this.rows === rows) this.#take(view.getUint8(at++))
+    }
+    return this.#ended ? to : at
   }
 
   /** Adds all bytes of a chunk of COPY text to the digest. */
@@ -61,7 +72,7 @@ export class RowDigest {
    * Hashes the input four bytes at a time. Stops at a possible COPY end-of-data marker (`\.`) or when fewer than four bytes remain, and
    * returns that offset. This loop is performance-critical, so it uses local variables that `| 0` keeps as 32-bit integers.
    */
-  #takeWords(view: DataView, from: number, to: number): number {
+  #takeWords(view: DataView, from: number, to: number, stopsAfterRow: boolean): number {
     let one = this.#one | 0
     let two = this.#two | 0
     let sumOne = this.#sumOne | 0
@@ -98,6 +109,7 @@ export class RowDigest {
       one = 1
       two = 2
       at = end + 1
+      if (stopsAfterRow) break
     }
     this.#one = one
     this.#two = two

@@ -42,11 +42,13 @@ export const listUsedSettings = (selection: DumpSelection): string[] =>
   (['schemas', 'tables', 'excludeTables', 'excludeRows'] as const).filter((setting) => selection[setting]?.length)
 
 /**
- * SQL expression for the size of a table in bytes. The size of an exclusively locked table is estimated from its statistics, because
- * `pg_table_size` would block.
+ * SQL expression for the size of a table and its TOAST table in bytes. If an exclusive lock is held or awaited, the size is estimated from
+ * the statistics, so as not to wait. `pg_table_size` would keep the table locked while it waits for the TOAST index, and so could deadlock
+ * with a migration.
  */
-const TABLE_SIZE_SQL = `case when exists (select from pg_catalog.pg_locks l where l.relation = c.oid and l.mode = 'AccessExclusiveLock' and l.granted)
-  then c.relpages::float8 * pg_catalog.current_setting('block_size')::int else pg_catalog.pg_table_size(c.oid)::float8 end`
+const TABLE_SIZE_SQL = `case when exists (select from pg_catalog.pg_locks l where l.relation = c.oid and l.mode = 'AccessExclusiveLock')
+  then c.relpages::float8 * pg_catalog.current_setting('block_size')::int
+  else (pg_catalog.pg_relation_size(c.oid) + coalesce(pg_catalog.pg_relation_size(c.reltoastrelid), 0))::float8 end`
 
 /**
  * Lists the selected tables and materialized views, largest first. Partitions are listed instead of their parents, which hold no rows.

@@ -4,6 +4,7 @@
  * For every query, the planner evaluates parts of a table's index expressions, index predicates, statistics expressions, partition key and
  * virtual columns, with the privileges of the reader. COPY of a table is not planned, so it is the safe way to read any other table.
  */
+import { type Client, queryValue } from './client.ts'
 import { FIRST_USER_OID } from './dependencies.ts'
 
 /** The kinds of node in a stored expression that only call the functions and use the types that they name. */
@@ -37,6 +38,16 @@ export const IS_SAFE_TO_QUERY_SQL = `(c.relkind in ('r', 'm', 'p') and ${isSafeE
   (select string_agg(${STATISTICS_EXPRESSIONS}, '') from pg_statistic_ext s where stxrelid = c.oid),
   (select partexprs from pg_partitioned_table where partrelid = c.oid),
   (select string_agg(adbin::text, '') from pg_attrdef join pg_attribute on (attrelid, attnum) = (adrelid, adnum) where adrelid = c.oid and attgenerated = 'v'))`)})`
+
+/**
+ * Returns true if planning a query on only the table `oid` is known to run no user-defined code now. Call it directly before each query,
+ * because a reader's lock does not keep the owner from adding an index or statistics.
+ *
+ * @param on - A connection string, or a session outside a transaction. The planner uses the current catalog, which an older snapshot does
+ *   not show.
+ */
+export const isSafeToQuery = async (on: Client | string, oid: number): Promise<boolean> =>
+  (await queryValue<boolean | undefined>(on, `select ${IS_SAFE_TO_QUERY_SQL} from pg_class c where c.oid = $1`, oid)) === true
 
 /** SQL for a superuser's transaction that hides the indexes and statistics that are not known to be safe. It must be rolled back. */
 export const HIDE_USER_CODE_SQL = `set local session_replication_role = replica;

@@ -1,4 +1,4 @@
-/** Takes deltas that skip pages with a real worker, and checks what happens when a full backup finds that they were wrong. */
+/** Takes deltas that skip pages with a real worker, and checks what happens when a later backup finds that they were wrong. */
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import type { SampleSource } from '../../scripts/sources/sample.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
@@ -19,9 +19,11 @@ beforeAll(async () => {
   cluster = await createCluster()
   await cluster.query(`create extension pg_surgery;
     create table t with (fillfactor = 50) as select n, md5(n::text) as note from generate_series(1, 150000) n`)
+  await cluster.query('create database blog template postgres')
   const config = { connection: '${env:SHOP}', autoVerify: false }
   const sample = { driver: 'postgres-logical', config, env: { SHOP: cluster.connection() }, close: async () => {} }
-  stack = await openSourceStack({ shop: async () => sample as unknown as SampleSource })
+  const blog = { ...sample, config: { ...config, connection: '${env:BLOG}' }, env: { BLOG: cluster.connection('blog') } }
+  stack = await openSourceStack({ shop: async () => sample as unknown as SampleSource, blog: async () => blog as unknown as SampleSource })
 })
 afterAll(async () => {
   await stack?.close()
@@ -49,4 +51,25 @@ it('raises a P1, marks the deltas for good and stops skipping if a page that loo
   const incident = healthIncidents(overview, await loadConfig(stack.configFile), new Map()).find(({ id }) => id === 'pages/shop')
   expect(incident && INCIDENT_KINDS[incident.kind]).toBe('P1')
   expect(incident?.text.summary).toContain(text)
+})
+
+it('has the same consequences if the sample of a delta finds the page', async () => {
+  const backUp = (more = {}) => stack.run('backup', { source: 'blog', ...more })
+  const full = await backUp()
+  // The first delta checks page 0, and the second page 1.
+  await updateInvisibly((sql) => cluster.query(sql, 'blog'), 't', `note = 'hidden'`, `ctid = '(1,1)'`)
+  const wrong = await backUp()
+  const found = await backUp({ verify: 'full' })
+  const text = `${found.id} found changes to public.t in pages that looked unchanged, so the deltas of ${full.id} may lack them`
+  expect(found).toMatchObject({ outcome: 'degraded', parents: [full.id], warnings: [text], verification: { ok: true } })
+
+  const next = await backUp()
+  const later = await backUp()
+  expect([next.parents, later.parents]).toEqual([undefined, [next.id]])
+  expect(await cli('point', 'show', 'blog', later.id)).toContain(`skipping pages is turned off: ${text}`)
+  const { points }: { points: PointSummary[] } = JSON.parse(await cli('point', 'list', 'blog', '--json'))
+  expect(points.filter(({ verification }) => verification?.ok === false)).toMatchObject([{ id: wrong.id, verified: false }])
+  const overview: Overview = JSON.parse(await cli('status', '--json'))
+  const incident = healthIncidents(overview, await loadConfig(stack.configFile), new Map()).find(({ id }) => id === 'pages/blog')
+  expect(incident && INCIDENT_KINDS[incident.kind]).toBe('P1')
 })

@@ -4,6 +4,7 @@ import { join } from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import type { Cluster } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
+import type { BackupRequest } from '../../src/driver-kit/job.ts'
 import { backUpDatabase } from '../../src/drivers/postgres-logical/backup.ts'
 import type { LogicalSourceConfig } from '../../src/drivers/postgres-logical/config.ts'
 import { driver } from '../../src/drivers/postgres-logical/driver.ts'
@@ -29,7 +30,7 @@ async function readRows(binDir: string, archive: string): Promise<Record<string,
 export async function backUpAndCompare(
   server: Pick<Cluster, 'binDir' | 'connection'>,
   database: string,
-  request: { base?: Manifest; previous?: Manifest; attempt?: number } = {},
+  request: Partial<BackupRequest> & { previous?: Manifest } = {},
   more: Partial<LogicalSourceConfig> = {},
 ) {
   const [plain, stored] = [join(root, 'plain.dump'), join(root, 'stored.dump')]

@@ -5,10 +5,12 @@
 import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { messageOf } from '../../core/errors.ts'
 import { createOmissions, excludedBy, type OmissionCollector } from '../../core/omissions.ts'
+import { ALL_TABLES, type PageReport } from '../../core/page-report.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { buildRunName, terminateNamedSessions } from '../../postgres/backup-sessions.ts'
-import { type Client, closeSession, describeConnection, withClient } from '../../postgres/client.ts'
+import { type Client, closeSession, describeConnection, queryValue, withClient } from '../../postgres/client.ts'
 import { EXTENSIONS } from '../../postgres/extensions.ts'
 import { isBehindPooler } from '../../postgres/poolers.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
@@ -27,7 +29,7 @@ import { toDatabaseContent } from './dump-stats.ts'
 import { listOmissionCandidates, recordDumpOmissions } from './dump/find-omissions.ts'
 import { type DumpJob, type DumpPart, type RunningDump, startDump, startScriptDump, storeGlobals } from './dump/pg-dump.ts'
 import { ParallelStartError, planTableGroups, startParallelDump } from './dump/parallel-dump.ts'
-import { translateDumpError } from './dump/pg-dump-errors.ts'
+import { severalServersError, translateDumpError } from './dump/pg-dump-errors.ts'
 import { planPages } from './pages/plan-pages.ts'
 import { addDescendants, isSelected, resolveSelection, type SourceRelation } from './dump/resolve-selection.ts'
 import {
@@ -37,7 +39,7 @@ import {
   requireUnchangedSchema,
   schemaChangeError,
   type SchemaSnapshot,
-  waitForTableLocks,
+  withoutLockQueue,
 } from './dump/table-locks.ts'
 
 /** Operations on the exported PostgreSQL snapshot of a running backup. The event store driver uses them to dump additional tables. */
@@ -77,11 +79,13 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
   const folder = join(root, `holdfast-dump-${job.source}-${runName}`)
   const stopKeepAlive = keepDirAlive(folder)
   try {
-    for (let snapshots = 1, { jobs, skipPages } = config; ; snapshots += 1) {
+    let { jobs } = config
+    let pagesObstacle: string | undefined
+    for (let snapshots = 1; ; snapshots += 1) {
       try {
         await rm(folder, { recursive: true, force: true })
         await mkdir(folder, { recursive: true, mode: 0o700 })
-        const backup = { ...job, config: { ...config, jobs, skipPages }, applicationName, folder }
+        const backup = { ...job, config: { ...config, jobs }, applicationName, folder, pagesObstacle }
         return await withClient(connection, { applicationName }, (monitor) => backUpSnapshot(backup, monitor, extend))
       } catch (error) {
         // A session that waits for a lock does not notice that its client has exited, so terminate it. Ignore a failure here, because the
@@ -90,7 +94,7 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
         if (error instanceof ParallelStartError) {
           // A single pg_dump needs fewer sessions and can safely wait for a lock. It repeats the error if the cause is permanent.
           // It is tried with the session for pages first, and then alone.
-          skipPages &&= jobs > 1
+          if (jobs === 1) pagesObstacle = `the dump did not start beside the session for pages: ${messageOf(error.cause).split('\n')[0]}`
           jobs = 1
           job.onProgress({ phase: 'snapshot' })
           continue
@@ -98,6 +102,8 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
         const change = job.signal.aborted ? undefined : asSchemaChange(error)
         if (!change) throw translateError(error, connection)
         if (snapshots >= MAX_SNAPSHOT_ATTEMPTS) throw schemaChangeError(change, connection)
+        // Every further session that needs locks gives a migration another chance to interrupt the start.
+        if (snapshots >= MAX_SNAPSHOT_ATTEMPTS / 2) pagesObstacle ??= 'migrations interrupted the start of the backup repeatedly'
         job.onProgress({ phase: 'snapshot' })
       }
     }
@@ -110,13 +116,13 @@ export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend
 /**
  * Exports one snapshot and runs every pg_dump of the backup on that snapshot.
  *
- * The exporting session must read only catalogs. Locking a table could deadlock: the session would queue behind a TRUNCATE, the TRUNCATE
- * would wait for pg_dump, and pg_dump stays paused until the session has finished its checks. `readLockedColumns` is the one exception.
+ * The main pg_dump takes the first lasting locks, and no other session may wait for a lock after that. Such a wait could deadlock: the
+ * session would queue behind a TRUNCATE, the TRUNCATE would wait for pg_dump, and pg_dump stays paused until the session has finished.
  *
- * @param monitor - A session outside the snapshot. It is closed once pg_dump has its locks, which frees a connection slot.
+ * @param monitor - A session outside the snapshot. It is closed as early as possible, which frees a connection slot.
  */
 async function backUpSnapshot(
-  backup: BackupJob<LogicalSourceConfig> & Pick<DumpJob, 'applicationName' | 'folder'>,
+  backup: BackupJob<LogicalSourceConfig> & Pick<DumpJob, 'applicationName' | 'folder'> & { pagesObstacle: string | undefined },
   monitor: Client,
   extend?: BackupExtension,
 ): Promise<BackupOutput> {
@@ -126,9 +132,11 @@ async function backUpSnapshot(
   const omissions = createOmissions()
   const { binDir } = await resolveDumpPrograms(config, monitor)
   const info = await readDatabaseInfo(monitor)
+  const settings = await readServerSettings(monitor, config.verify.checks, { withDatabase: true })
   const standby = info.replica ? await readStandbyDataTime(monitor, signal) : undefined
 
   return withReaders(connection, { signal, applicationName }, async ({ clients: [reader], snapshot, time, lsn }) => {
+    await requireOneServer([monitor, reader], connection)
     const warnings = new Set<string>(standby?.warnings)
     const onWarning = (warning: string) => {
       // The omissions name the skipped subscriptions.
@@ -138,7 +146,7 @@ async function backUpSnapshot(
     const selection = await resolveSelection(reader, config)
     if (config.tables?.length && selectsOnlyViews(selection.relations)) warnings.add(ONLY_VIEWS_WARNING)
     const job: DumpJob = { ...backup, signal, binDir, info, snapshot, selection: selection.dump, onWarning }
-    const { dump, pages, isParallel } = await startReading(monitor, job, selection.relations)
+    const { dump, pages, isParallel } = await startReading(monitor, job, selection.relations, backup.pagesObstacle)
     // Read while pg_dump starts, so that its locks are not delayed.
     const schema = readSchemaSnapshot(reader)
     const schemaRead = Promise.allSettled([schema])
@@ -149,12 +157,12 @@ async function backUpSnapshot(
       throw change ? schemaChangeError(change, connection) : error
     }
     const lockAndStoreExtras = async () => {
-      const settings = await readServerSettings(monitor, config.verify.checks, { withDatabase: true })
-      const tables = await waitForTableLocks(monitor, applicationName, dump)
+      const tables = await dump.locked()
+      await pages.lock?.()
       const columns = await schema.then(() => readLockedColumns(reader, tables))
       await requireUnchangedSchema(monitor, await schema, tables)
       isReleased = true
-      await Promise.all([closeSession(monitor), dump.release(true)])
+      await Promise.all([pages.lock || closeSession(monitor), dump.release(true)])
       settings.database = await readDatabaseProperties(reader)
       const stored = await storeExtraParts(job, { reader, schema: await schema, omissions, settings }, extend).catch(failAttempt)
       const scripts = { [CORRECTIONS_PART]: buildCorrections(columns), [VALIDATIONS_PART]: await buildValidations(reader) }
@@ -162,33 +170,32 @@ async function backUpSnapshot(
         if (script) stored.artifacts.push(await job.sink.storeBytes({ part, role: part, required: true, bytes: Buffer.from(script) }))
       return { ...stored, tables, columns, preloads: settings.preloads, candidates: await listOmissionCandidates(reader) }
     }
+    // The locks of the session for pages end with the dump. They must not last until the other parts are stored.
+    const finishDump = async () => ({ ...(await dump.finished), pageReport: await pages.finish() })
     // Await every task even after a failure. Otherwise its process could use the files of the next snapshot.
-    const tasks = [lockAndStoreExtras, () => dump.finished] as const
+    const tasks = [lockAndStoreExtras, finishDump] as const
     const stop = () => schemaRead.then(() => stopDump(job, failed, dump))
     const [extras, dumped] = await runAllOrStop(tasks, stop).catch(async (cause: unknown) => {
       if (isReleased || backup.signal.aborted) throw cause
-      if (isParallel || (pages.hasLocks && !asSchemaChange(cause)))
-        throw new ParallelStartError('the parallel dump did not start', { cause })
       if (translateError(cause, connection) !== cause) throw cause
+      if (isParallel || (pages.lock && !asSchemaChange(cause))) throw new ParallelStartError('the parallel dump did not start', { cause })
       // A change can also make pg_dump fail, for example because a column is missing.
       const selected = selection.relations.filter(isSelected).map(({ oid }) => oid)
       const diagnose = async () => requireUnchangedSchema(connection, await schema, selected)
       throw (await diagnose().catch(asSchemaChange)) ?? cause
     })
-    const pageReport = await pages.finish()
     await requireUnchangedSchema(connection, await schema, extras.tables, { hasDumpEnded: true }).catch(failAttempt)
 
     const artifacts = [...extras.artifacts, ...dumped.artifacts]
-    const { stats } = dumped
+    const { stats, pageReport } = dumped
     const { candidates, preloads, inventory } = extras
-    const dumpedSnapshot = { reader, config, binDir, signal, selection, candidates, archive: stats, isReplica: info.replica }
+    const dumpedSnapshot = { reader, connection, config, binDir, signal, selection, candidates, archive: stats, isReplica: info.replica }
     const { skipped, providerOnly, skippedExtensions } = await recordDumpOmissions(omissions, dumpedSnapshot)
     recordMissingParts(omissions, config, info)
-    const unrestorable = skipped.length > 0 ? skipped : undefined
     const source: RecordedSource = {
       database: toRecordedDatabase(info),
       selection: selection.dump,
-      unrestorable,
+      unrestorable: skipped.length > 0 ? skipped : undefined,
       providerOnly: providerOnly.length > 0 ? providerOnly : undefined,
       columns: digestColumns(extras.columns),
     }
@@ -197,7 +204,7 @@ async function backUpSnapshot(
       sizeBytes: stats.bytes,
       fileCount: artifacts.length,
       warnings: [...warnings],
-      note: standby && `the server is a standby, and had all writes up to ${standby.dataTime}`,
+      note: describeBackup(standby?.dataTime, pageReport),
       omissions: omissions.list(),
       content: toDatabaseContent(stats, [...skipped, ...providerOnly]),
       inventory,
@@ -216,6 +223,24 @@ async function backUpSnapshot(
   })
 }
 
+/** The monitor's checks of locks and definitions would be worthless on another server than the snapshot's. */
+async function requireOneServer(clients: readonly Client[], connection: string): Promise<void> {
+  const starts = await Promise.all(
+    clients.map((client) => queryValue(client, 'select extract(epoch from pg_postmaster_start_time())::text')),
+  )
+  if (new Set(starts).size > 1) throw severalServersError(connection)
+}
+
+/** Returns the note for the run, if any. */
+function describeBackup(standbyDataTime: string | undefined, pages: PageReport | undefined): string | undefined {
+  const obstacle = pages?.readWhole?.[ALL_TABLES]
+  const notes = [
+    standbyDataTime && `the server is a standby, and had all writes up to ${standbyDataTime}`,
+    obstacle && `unchanged pages cannot be skipped, because ${obstacle}`,
+  ]
+  return notes.filter(Boolean).join('; ') || undefined
+}
+
 const ONLY_VIEWS_WARNING = 'the setting tables selects only views, so the backup has no rows: add the tables that the views read'
 
 function selectsOnlyViews(relations: readonly SourceRelation[]): boolean {
@@ -224,17 +249,15 @@ function selectsOnlyViews(relations: readonly SourceRelation[]): boolean {
 }
 
 /** Divides the tables between the pg_dump processes and the session for pages, and starts them. */
-async function startReading(monitor: Client, job: DumpJob, relations: readonly SourceRelation[]) {
-  const pages = await planPages(monitor, job, relations).catch((cause: unknown) => {
-    throw job.signal.aborted ? cause : new ParallelStartError('the session for pages did not start', { cause })
+async function startReading(monitor: Client, job: DumpJob, relations: readonly SourceRelation[], pagesObstacle?: string) {
+  const pages = await planPages(monitor, job, relations, pagesObstacle).catch((cause: unknown) => {
+    throw job.signal.aborted || pagesObstacle ? cause : new ParallelStartError('the session for pages did not start', { cause })
   })
-  const skipped = new Set(pages.skipper?.tables.map(({ relation }) => relation))
+  const skipped = new Set(pages.skipper?.relations)
   const dumped = relations.filter((table) => !skipped.has(table))
   // The free connections of a pool are unknown.
   const groups = isBehindPooler(job.connection) ? [] : await planTableGroups(monitor, job, dumped)
-  const started = groups.length > 0 || pages.skipper ? startParallelDump(job, groups, pages) : startDump(job, pages.recorder)
-  // The session for pages has its locks already, so pg_dump must not queue behind a statement that waits for them.
-  const dump = pages.hasLocks ? { ...started, locked: () => [...started.locked(), Promise.resolve([])] } : started
+  const dump = groups.length > 0 || pages.skipper ? startParallelDump(monitor, job, groups, pages) : startDump(job, pages.recorder)
   return { dump, pages, isParallel: groups.length > 0 }
 }
 
@@ -270,21 +293,28 @@ async function storeExtraParts(
   const { connection, config, applicationName, snapshot, signal, onWarning } = job
   const tasks = [...(listParts(config).includes('globals') ? [() => storeGlobals(job)] : []), () => storeSettings(job, settings)]
   const globals = await runAllOrStop(tasks, async () => {})
-  const read: BackupSnapshot['read'] = (use) =>
-    withReaders(connection, { applicationName, lockWaitMs: config.lockWaitMs, signal, snapshot }, ({ clients: [client] }) => use(client))
-  let count = 0
-  const store = async (part: DumpPart): Promise<Artifact[]> => {
-    const failed = new AbortController()
-    // A separate session name allows terminating this dump without affecting the others.
-    const partJob = { ...job, signal: AbortSignal.any([signal, failed.signal]), applicationName: `${applicationName} ${++count}` }
-    const dump = startScriptDump(partJob, { ...part, tables: await addDescendants(reader, part.tables) })
-    const release = async () => {
-      await requireUnchangedSchema(connection, schema, await waitForTableLocks(connection, partJob.applicationName, dump))
-      await dump.release(true)
+  if (!extend) return { artifacts: globals, inventory: undefined }
+
+  // The main pg_dump has its locks already, so the sessions of the extension must not wait for any.
+  const added = await withClient(connection, { applicationName, signal }, (monitor) => {
+    const read: BackupSnapshot['read'] = (use) =>
+      withReaders(connection, { applicationName, lockWaitMs: config.lockWaitMs, signal, snapshot }, ({ clients: [client] }) =>
+        withoutLockQueue(monitor, applicationName, use(client)),
+      )
+    let count = 0
+    const store = async (part: DumpPart): Promise<Artifact[]> => {
+      const failed = new AbortController()
+      // A separate session name allows terminating this dump without affecting the others.
+      const partJob = { ...job, signal: AbortSignal.any([signal, failed.signal]), applicationName: `${applicationName} ${++count}` }
+      const dump = startScriptDump(partJob, { ...part, tables: await addDescendants(reader, part.tables) })
+      const release = async () => {
+        await requireUnchangedSchema(monitor, schema, await withoutLockQueue(monitor, applicationName, dump.locked()))
+        await dump.release(true)
+      }
+      const [{ artifacts }] = await runAllOrStop([() => dump.finished, release], () => stopDump(partJob, failed, dump))
+      return artifacts
     }
-    const [{ artifacts }] = await runAllOrStop([() => dump.finished, release], () => stopDump(partJob, failed, dump))
-    return artifacts
-  }
-  const added = await extend?.({ read, store, omissions, signal, onWarning })
-  return { artifacts: [...globals, ...(added?.artifacts ?? [])], inventory: added?.inventory }
+    return extend({ read, store, omissions, signal, onWarning })
+  })
+  return { artifacts: [...globals, ...added.artifacts], inventory: added.inventory }
 }

@@ -34,8 +34,8 @@ const COLUMNS_SQL = `select c.oid::regclass::text as table, quote_ident(attname)
   order by 1, attname`
 
 /** Reads the columns of the tables with these OIDs, or of all tables, except for extension tables. Needs a transaction. */
-export async function readColumns(client: Client, tables?: readonly number[], lockWaitMs = 60_000): Promise<Column[]> {
-  await client.query(`savepoint columns; ${digestSettingsSql()}; ${CATALOG_SETTINGS}; set local lock_timeout = ${lockWaitMs}`)
+export async function readColumns(client: Client, tables?: readonly number[]): Promise<Column[]> {
+  await client.query(`savepoint columns; ${digestSettingsSql()}; ${CATALOG_SETTINGS}`)
   const columns = await queryRows<Column>(client, COLUMNS_SQL, tables)
   await client.query('rollback to columns')
   return columns

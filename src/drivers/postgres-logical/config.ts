@@ -127,7 +127,12 @@ export const logicalSource = z
       .max(32)
       .default(2)
       .describe('number of tables to read or load at once in a dump, restore or verification'),
-    skipPages: z.boolean().default(true).describe('false: a delta reads all rows, instead of only the pages that have changed'),
+    skipPages: z
+      .boolean()
+      .optional()
+      .describe(
+        "whether a delta reads only the pages that have changed. By default it does, except in other roles' tables if the login is a superuser",
+      ),
     compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),
     events: eventsSchema
       .optional()

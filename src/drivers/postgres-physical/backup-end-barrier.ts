@@ -133,6 +133,7 @@ export async function readPhysicalContent(client: Client, source: ContentSource,
   const { connection, binDir, signal } = source
   return measureContent(client, {
     backupKind: 'physical',
+    usesCopy: true,
     sequences: false,
     schema: { connection, binDir, snapshot: await exportSnapshot(client), lockWaitMs },
     signal,

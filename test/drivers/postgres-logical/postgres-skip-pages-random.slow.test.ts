@@ -1,6 +1,6 @@
 /**
  * Compares deltas that skip pages with a plain pg_dump of the same snapshot, under random writers, long transactions, VACUUM, schema changes,
- * restarts and failovers. The backups use a role that has only `pg_read_all_data`.
+ * restarts and failovers. The backups use a role that has only `pg_read_all_data`. One table has the words of Holdfast's SQL as its columns.
  *
  * `DIFFERENTIAL_MINUTES` sets the duration per version instead of a fixed number of rounds. `DIFFERENTIAL_SEED` selects other changes.
  */
@@ -18,12 +18,14 @@ import type { Manifest } from '../../../src/core/records.ts'
 import { backUpAndCompare } from '../../support/differential-dump.ts'
 import { closeLogicalCases, cluster, openLogicalCases, restoreAndAsk } from '../../support/logical-cases.ts'
 import { type Client, closeSession, connect } from '../../support/session.ts'
+import { COLUMN_NAMES, defineColumns } from '../../support/sql-names.ts'
 
 const MINUTES = Number(process.env['DIFFERENTIAL_MINUTES'] ?? 0)
 const SEED = Number(process.env['DIFFERENTIAL_SEED'] ?? 1)
 const ROUNDS = 4
 const ROWS = 8000
-const TABLES = ['roomy', 'packed', 'parted_low', 'parted_high', 'child']
+const WIDE_ROWS = 500
+const TABLES = ['roomy', 'packed', 'parted_low', 'parted_high', 'child', 'run']
 const DB = 'random'
 
 const fill = (table: string, from = 1, to = ROWS) => `insert into ${table} (id, state, note)
@@ -31,16 +33,18 @@ const fill = (table: string, from = 1, to = ROWS) => `insert into ${table} (id, 
 const SCHEMA = `create role reader login in role pg_read_all_data; create type state as enum ('open', 'paid');
   create table roomy (id int, state state, note text, at timestamptz default now(), ratio float8 default random()) with (fillfactor = 60);
   create table packed (like roomy including defaults); create table child () inherits (packed);
+  create table run (like roomy including defaults, ${defineColumns(COLUMN_NAMES, ['id', 'state', 'note', 'at', 'ratio'])});
   create table parted (like roomy including defaults) partition by range (id);
   create table parted_low partition of parted for values from (minvalue) to (${ROWS / 2}) with (fillfactor = 80);
   create table parted_high partition of parted default;
-  ${['roomy', 'packed', 'child', 'parted'].map((table) => fill(table)).join('; ')};
+  ${['roomy', 'packed', 'child', 'parted'].map((table) => fill(table)).join('; ')}; ${fill('run', 1, WIDE_ROWS)};
   ${TABLES.map((table) => `create index ${table}_id on ${table} (id)`).join('; ')}`
 
 const pick = <T>(random: Random, items: readonly T[]): T => items[random(items.length)] as T
 
 function chooseWrite(random: Random): string {
-  const [table, id] = [pick(random, ['roomy', 'roomy', 'packed', 'parted', 'child']), 1 + random(ROWS)]
+  const table = pick(random, ['roomy', 'roomy', 'packed', 'parted', 'child', 'run'])
+  const id = 1 + random(table === 'run' ? WIDE_ROWS : ROWS)
   const update = `update ${table} set note = md5(random()::text) where id = ${id}`
   const toasted = `(select string_agg(md5(n || random()::text), e'\\n\\t\\\\') from generate_series(1, 200) n)`
   return pick(random, [
@@ -170,7 +174,7 @@ async function openSite(random: Random) {
   }
 }
 
-it.each([14, 15, 18] as const)(
+it.each([14, 15, 18, 19] as const)(
   'stores the rows of a plain pg_dump on PostgreSQL %i',
   { timeout: (MINUTES + 5) * 60_000 },
   async (version) => {

@@ -102,3 +102,18 @@ it('joins the archives of several pg_dump processes under the IDs of the first',
 it('fails if the archive ends within a table', async () => {
   await expect(storeBytes(encodeArchive([makeRows(1000)]).subarray(0, -3))).rejects.toThrow('it is truncated')
 })
+
+it.each([7, 1000, 131_072])('finds the same rows and chunks if pg_dump writes pieces of %i bytes, like version 19', async (size) => {
+  const rows = [...makeRows(700), `${'long '.repeat(9000)}\n`, '\n', ...makeRows(700, 'more')]
+  const text = rows.join('') + END
+  const pieces = Array.from({ length: Math.ceil(text.length / size) }, (_, at) => text.slice(at * size, (at + 1) * size))
+  const sink = openSink(await openDeltas(store))
+  const artifacts = await storeBytes(encodeArchive([rows]), { sink })
+  const deltas = await openDeltas(store, { artifacts, chunkIndex: await sink.storeChunkIndex(artifacts) })
+
+  const lengths: number[] = []
+  const recorder = { begin() {}, endRow: (bytes: number) => void lengths.push(bytes), async drain() {} }
+  const delta = await storeBytes(Buffer.concat([HEADER, encodeTable(1, pieces)]), { sink: openSink(deltas), recorder }, 4099)
+  expect(lengths).toEqual(rows.map(({ length }) => length))
+  expect(delta.map(({ key }) => key)).toEqual(artifacts.map(({ key }) => key))
+})

@@ -8,11 +8,11 @@
  */
 import pg from 'pg'
 import type { OmissionReason } from '../../../core/omissions.ts'
-import { type Client, queryRow, queryRows, queryValue } from '../../../postgres/client.ts'
+import { type Client, queryRows, queryValue } from '../../../postgres/client.ts'
 import { CATALOGS, FIRST_USER_OID, type ObjectKey, toObjectKey } from '../../../postgres/dependencies.ts'
 import { EXTENSIONS } from '../../../postgres/extensions.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
-import { IS_SAFE_TO_QUERY_SQL } from '../../../postgres/user-code.ts'
+import { isSafeToQuery } from '../../../postgres/user-code.ts'
 import type { SourceRelation } from './resolve-selection.ts'
 
 const IS_SAME_COMMAND = `own.deptype <> 'e' and own.xmin = d.xmin and own.cmin = d.cmin`
@@ -75,6 +75,11 @@ export interface ExtensionObject {
 /** Lists the tables of extensions, and the objects that changed after an extension's script ran. */
 export const listExtensionObjects = (reader: Client): Promise<ExtensionObject[]> => queryRows(reader, CHANGES_SQL)
 
+interface DumpedSource {
+  reader: Client
+  connection: string
+}
+
 interface DumpContents {
   relations: readonly SourceRelation[]
   /** The objects that have an entry in the dump. */
@@ -86,10 +91,10 @@ interface DumpContents {
 /**
  * Returns the omissions within the extensions that the dump contains. Leaves out the tables that `excludeTables` matches.
  *
- * @param reader - A session in a transaction on the dump's snapshot.
+ * @param source.reader - A session in a transaction on the dump's snapshot.
  */
 export async function findExtensionOmissions(
-  reader: Client,
+  source: DumpedSource,
   objects: readonly ExtensionObject[],
   { relations, dumped, rowCounts }: DumpContents,
 ) {
@@ -102,7 +107,7 @@ export async function findExtensionOmissions(
     if (!isRestored || name === null || table?.isExcluded || dumped.has(key)) continue
     if (change) omissions.push({ reason: describeChange(change, extension), name, extension })
     else if (table?.kind === 'r' && !table.isUnlogged && filter !== '' && !EXTENSIONS[extension]?.hasDisposableRows) {
-      const reason = await checkRows(reader, object, rowCounts.get(name) ?? 0)
+      const reason = await checkRows(source, object, rowCounts.get(name) ?? 0)
       if (reason) omissions.push({ reason, name, extension })
     }
   }
@@ -127,20 +132,22 @@ function describeChange(change: NonNullable<ExtensionObject['change']>, extensio
  * Returns an omission if more rows of an extension's table were written after its script than the dump has. Holds an ACCESS SHARE lock for
  * one query, and does not wait for the lock.
  */
-async function checkRows(reader: Client, table: ExtensionObject, dumpedRows: number): Promise<OmissionReason | undefined> {
+async function checkRows(
+  { reader, connection }: DumpedSource,
+  table: ExtensionObject,
+  dumpedRows: number,
+): Promise<OmissionReason | undefined> {
   const { extension, name, member, scriptAge, filter } = table
   const unchecked = (cause: string): OmissionReason => ({
     cause: 'unsupported',
     reason: `may have rows that pg_dump skips; not checked: ${cause}`,
   })
-  await reader.query('savepoint member')
+  await reader.query('savepoint member; set local lock_timeout = 1')
   try {
     await reader.query(`lock table only ${name} in access share mode nowait`)
-    const sql = `select pg_relation_size(c.oid) = 0 as "isEmpty", ${IS_SAFE_TO_QUERY_SQL} as "isSafe" from pg_class c where c.oid = $1`
-    const { isEmpty, isSafe } = await queryRow<{ isEmpty: boolean; isSafe: boolean }>(reader, sql, member)
-    if (isEmpty) return undefined
-    if (!isSafe) return unchecked('a query would run the functions of its indexes')
-    const newRows = `select from only ${name} where age(xmin) between 0 and ${scriptAge - 1} offset ${dumpedRows}`
+    if (await queryValue<boolean>(reader, 'select pg_relation_size($1::oid) = 0', member)) return undefined
+    if (!(await isSafeToQuery(connection, member))) return unchecked('a query would run the functions of its indexes')
+    const newRows = `select from only ${name} u where age(u.xmin) between 0 and ${scriptAge - 1} offset ${dumpedRows}`
     if (!(await queryValue<boolean>(reader, `select exists (${newRows})`))) return undefined
     const reason = filter === null ? 'does not mark the table for pg_dump' : 'excludes some new or changed rows of the table from dumps'
     return { cause: 'unavailable', reason: `the extension ${extension} ${reason}`, next: 'Add a physical backup' }

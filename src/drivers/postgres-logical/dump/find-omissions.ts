@@ -25,6 +25,7 @@ export async function listOmissionCandidates(reader: Client) {
 export interface DumpedSnapshot {
   /** A session that reads from the snapshot. */
   reader: Client
+  connection: string
   config: LogicalSourceConfig
   selection: ResolvedSelection
   candidates: Awaited<ReturnType<typeof listOmissionCandidates>>
@@ -76,7 +77,7 @@ export async function recordDumpOmissions(omissions: OmissionCollector, snapshot
   const providerExtensions = await findProviderExtensions(reader, { ...snapshot, tables: ownTables.map(({ oid }) => oid) })
   const { provider, names: skippedExtensions } = providerExtensions
   // A customer cannot change the provider's extensions, nor take a physical backup.
-  for (const { reason, name, extension } of await findExtensionOmissions(reader, candidates.extensionObjects, contents))
+  for (const { reason, name, extension } of await findExtensionOmissions(snapshot, candidates.extensionObjects, contents))
     add(provider?.extensions.includes(extension) ? { cause: 'unsupported', reason: reason.reason } : reason, name)
 
   const providerOnly = findProviderEntries(entries, providerExtensions)

@@ -46,12 +46,11 @@ export interface ArchiveVisitor {
    * For a table, `digest` has the rows that the visitor has received. */
   begin(kind: number, id: number, digest: RowDigest): void
   /**
-   * Receives a row of COPY text, or the part of it that is in this input chunk, from `from` up to but excluding `to`.
+   * Receives a row of COPY text, or a part of it, from `from` up to but excluding `to`. The end marker arrives as a part that never ends.
    *
-   * @param rowBytes - The length of the whole row.
-   * @param hash - The row's unsigned 32-bit hash, or -1 if the row continues in the next input chunk.
+   * @param hash - The row's unsigned 32-bit hash, or -1 if the row does not end here.
    */
-  row(chunk: Buffer, from: number, to: number, rowBytes: number, hash: number): void
+  row(chunk: Buffer, from: number, to: number, hash: number): void
   /** Receives large objects in pg_dump's encoding, with their OIDs and length prefixes. */
   objects(bytes: Buffer): void
   /** Called at the end of each input chunk, before its memory is reused. */
@@ -134,8 +133,7 @@ function createBlockParser({ tables, objects }: DataDigests, visitor?: ArchiveVi
   let state: ParserState = 'block'
   let kind = 0
   let table = new RowDigest()
-  /** The length of the current piece, and its remaining bytes. pg_dump writes each row as one piece. */
-  let pieceBytes = 0
+  /** The remaining bytes of the current piece. Up to version 18, pg_dump writes one piece per row. Later, a piece ends anywhere. */
   let remaining = 0
   /** Buffer for an integer that is split across two input chunks. */
   const number = new Uint8Array(NUMBER_BYTES)
@@ -154,10 +152,8 @@ function createBlockParser({ tables, objects }: DataDigests, visitor?: ArchiveVi
         objects.begin(value)
         state = 'content'
       }
-    } else if (value > 0) {
-      pieceBytes = value
-      remaining = value
-    } else if (state === 'content') {
+    } else if (value > 0) remaining = value
+    else if (state === 'content') {
       objects.end()
       state = 'object'
     } else state = 'block'
@@ -183,10 +179,9 @@ function createBlockParser({ tables, objects }: DataDigests, visitor?: ArchiveVi
       if (remaining > 0) {
         const to = Math.min(at + remaining, chunk.length)
         remaining -= to - at
-        if (state === 'rows') {
-          table.update(view, at, to)
-          visitor?.row(chunk, at, to, pieceBytes, remaining === 0 ? table.lastRowHash >>> 0 : -1)
-        } else objects.update(chunk.subarray(at, to))
+        if (state !== 'rows') objects.update(chunk.subarray(at, to))
+        else if (visitor) visitRows(visitor, table, chunk, view, at, to)
+        else table.update(view, at, to)
         at = to
       } else if (state === 'block') {
         kind = view.getUint8(at)
@@ -209,6 +204,16 @@ function createBlockParser({ tables, objects }: DataDigests, visitor?: ArchiveVi
     visitor?.pause()
   }
   return { push, isBetweenBlocks: () => state === 'block' }
+}
+
+/** Adds COPY text to `digest`, and passes it to the visitor row by row. */
+function visitRows(visitor: ArchiveVisitor, digest: RowDigest, chunk: Buffer, view: DataView, from: number, to: number): void {
+  for (let at = from; at < to; ) {
+    const { rows } = digest
+    const end = digest.updateRow(view, at, to)
+    visitor.row(chunk, at, end, digest.rows > rows ? digest.lastRowHash >>> 0 : -1)
+    at = end
+  }
 }
 
 /** Reads an archive integer as an unsigned 32-bit value. pg_dump stores an OID of 2^31 or more as a negative number. */

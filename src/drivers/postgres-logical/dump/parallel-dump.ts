@@ -10,14 +10,16 @@ import type { Client } from '../../../postgres/client.ts'
 import { addDataEntries, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { addRowDigests } from '../../../postgres/row-digest.ts'
 import { listRelations } from '../../../postgres/table-selection.ts'
+import type { Command } from '../../../process/command.ts'
 import { runAllOrStop } from '../../../concurrency/parallel.ts'
 import { getSplitSizes } from '../config.ts'
-import type { DumpStats } from './measure-archive.ts'
+import type { ArchiveReader, DumpStats } from './measure-archive.ts'
 import type { PagePlan } from '../pages/plan-pages.ts'
 import { archiveCommand, createRelease, type DumpJob, listTableOids, rowsCommand, type RunningDump, startArchiveDump } from './pg-dump.ts'
 import { countAllowedReaders, MIN_PARALLEL_BYTES } from './parallel-limits.ts'
 import { hasExactPattern, isSelected, type SourceRelation } from './resolve-selection.ts'
 import { storeArchive } from './store-archive.ts'
+import { withoutLockQueue } from './table-locks.ts'
 
 /** The tables whose rows one additional pg_dump reads. */
 export type TableGroup = SourceRelation[]
@@ -55,24 +57,36 @@ export async function planTableGroups(monitor: Client, { config, info }: DumpJob
   return processes.slice(1).map(({ tables }) => tables)
 }
 
-/** Starts the pg_dump processes of the part `database`. Its `locked` rejects if a process has selected other tables than planned. */
-export function startParallelDump(job: DumpJob, groups: readonly TableGroup[], { recorder, skipper }: Partial<PagePlan> = {}): RunningDump {
-  const skipped = skipper?.tables.map(({ relation }) => relation) ?? []
+/**
+ * Starts the pg_dump processes of the part `database`. Its `locked` rejects if a process has selected other tables than planned,
+ * or if an additional process has to wait for a lock.
+ */
+export function startParallelDump(
+  monitor: Client,
+  job: DumpJob,
+  groups: readonly TableGroup[],
+  { recorder, skipper }: Partial<PagePlan> = {},
+): RunningDump {
+  const skipped = skipper?.relations ?? []
   const failed = new AbortController()
   const signal = AbortSignal.any([job.signal, failed.signal])
   const toPatterns = (tables: TableGroup) => tables.map(({ pattern }) => pattern)
   const excludeRows = [...(job.selection?.excludeRows ?? []), ...toPatterns([...groups.flat(), ...skipped])]
-  const commands = [archiveCommand(job, { ...job.selection, excludeRows }), ...groups.map((tables) => rowsCommand(job, toPatterns(tables)))]
-  const dumps = commands.map((command, number) =>
-    startArchiveDump({ ...job, signal }, command, async (archive): Promise<Artifact[]> => {
+  const start = (command: Command, number: number, after?: Promise<unknown>) => {
+    const store = async (archive: ArchiveReader): Promise<Artifact[]> => {
       const { contents, ids } = await merged
       const stream = { number, mapId: (id: number) => ids[number]?.get(id) ?? id }
       return storeArchive(
         { ...archive, contents },
         { sink: job.sink, sizes: getSplitSizes(job.config), stream, recorder: recorder?.forArchive(archive, stream.mapId) },
       )
-    }),
-  )
+    }
+    return startArchiveDump({ ...job, signal }, command, store, after)
+  }
+
+  // The others start once the main process has all its locks. It may then wait for a migration without holding up a second one.
+  const main = start(archiveCommand(job, { ...job.selection, excludeRows }), 0)
+  const dumps = [main, ...groups.map((tables, at) => start(rowsCommand(job, toPatterns(tables)), at + 1, main.archive))]
   const archives = dumps.map(({ archive }) => archive)
   const merged = Promise.all(archives).then((all) => addDataEntries([...all.map(({ contents }) => contents), ...(skipper?.contents ?? [])]))
   merged.catch(() => {})
@@ -92,7 +106,11 @@ export function startParallelDump(job: DumpJob, groups: readonly TableGroup[], {
     })
   return {
     release,
-    locked: () => archives.map(async (archive, number) => requirePlannedTables((await archive).entries, [...groups, skipped], number)),
+    async locked() {
+      await main.archive
+      const all = await withoutLockQueue(monitor, job.applicationName, Promise.all(archives))
+      return [...new Set(all.flatMap(({ entries }, number) => requirePlannedTables(entries, [...groups, skipped], number)))]
+    },
     finished: runAllOrStop(tasks, stop).then((results) => ({
       artifacts: results.flatMap(({ artifacts }) => artifacts),
       stats: results.flatMap(({ stats }) => stats).reduce(addTableStats),

@@ -16,8 +16,11 @@ const FREE_SLOTS_SQL = `select least(
     nullif(datconnlimit, -1) - (select count(*) from pg_stat_activity where datid = d.oid))::int
   from pg_roles r, pg_database d where rolname = session_user and datname = current_database()`
 
+/** Returns the number of further sessions that the client's role can open in its database. */
+export const countFreeSlots = (client: Client): Promise<number> => queryValue<number>(client, FREE_SLOTS_SQL)
+
 /** Returns the number of sessions that may read tables, from 1 to `jobs`. */
 export async function countAllowedReaders(client: Client, jobs: number): Promise<number> {
-  const additional = Math.floor((await queryValue<number>(client, FREE_SLOTS_SQL)) / FREE_SLOTS_PER_PROCESS)
+  const additional = Math.floor((await countFreeSlots(client)) / FREE_SLOTS_PER_PROCESS)
   return Math.min(jobs, MAX_PROCESSES, 1 + Math.max(0, additional))
 }

@@ -1,5 +1,5 @@
 /** Recognizes the failures of pg_dump that a retry would repeat, and names their cause. */
-import { errors, hasErrorCode } from '../../../core/errors.ts'
+import { errors, hasErrorCode, type HoldfastError, messageOf } from '../../../core/errors.ts'
 import { describeConnection, parseConnection } from '../../../postgres/conninfo.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 
@@ -49,10 +49,23 @@ const PERMANENT_CAUSES: readonly { pattern: RegExp; cause: string; next: string 
   },
 ]
 
+/** Matches the errors of a server that does not know an exported snapshot, before and since PostgreSQL 17. */
+const UNKNOWN_SNAPSHOT = /invalid snapshot identifier|snapshot "[\dA-F-]+" does not exist/
+
+/** Returns the error for a backup whose sessions have reached different servers. It is retried, because a failover has the same effect. */
+export function severalServersError(connection: string, cause?: unknown): HoldfastError {
+  const server = describeConnection(connection)
+  const message = `Cannot back up ${server}: this address has led to different servers, or the server has ended a session, so the sessions cannot share a snapshot`
+  const next = "put the address of one server into the source's connection, or make the load balancer keep each client on one server"
+  return errors.sourceUnfit(message, { object: server, next, cause, retryable: true })
+}
+
 /**
- * Converts a permanent failure of pg_dump to SOURCE_UNFIT, which is not retried. Returns any other error unchanged.
+ * Converts a permanent failure of pg_dump to SOURCE_UNFIT, which is not retried, and an unknown snapshot to `severalServersError`. Returns
+ * any other error unchanged.
  */
 export function translateDumpError(error: unknown, connection: string): unknown {
+  if (UNKNOWN_SNAPSHOT.test(messageOf(error))) return severalServersError(connection, error)
   if (!hasErrorCode(error, 'PROCESS_FAILED') || !/pg_dump(?:all)?$/.test(error.object ?? '')) return error
   const stderr = String(error.details?.['stderr'] ?? '')
   const known = PERMANENT_CAUSES.find(({ pattern }) => pattern.test(stderr))

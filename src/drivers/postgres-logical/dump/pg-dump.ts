@@ -38,10 +38,10 @@ export interface DumpJob extends BackupJob<LogicalSourceConfig>, PgDumpOptions {
 
 export interface RunningDump {
   /**
-   * Returns one promise per pg_dump process, which resolves to the OIDs of its dumped tables once it has locked them all. The dump then
-   * pauses until `release` is called, so that the caller can check the tables before anything is uploaded.
+   * Resolves to the OIDs of the dumped tables once every pg_dump process has locked its tables. The dump then pauses until `release` is
+   * called, so that the caller can check the tables before anything is uploaded.
    */
-  locked(): Promise<readonly number[]>[]
+  locked(): Promise<readonly number[]>
   /** Ends the pause that follows pg_dump's locking of the tables. Uploads the dump if `shouldStore` is true, and otherwise aborts it. */
   release(shouldStore: boolean): Promise<void>
   finished: Promise<{ artifacts: Artifact[]; stats: DumpStats }>
@@ -86,24 +86,35 @@ interface ArchiveDump extends RunningDump {
   archive: Promise<ArchiveReader>
 }
 
-/** Runs a pg_dump command with the custom format. After the dump was released, `store` must read the archive to its end. */
-export function startArchiveDump(job: DumpJob, dump: Command, store: (archive: ArchiveReader) => Promise<Artifact[]>): ArchiveDump {
+/**
+ * Runs a pg_dump command with the custom format. After the dump was released, `store` must read the archive to its end.
+ *
+ * @param after - pg_dump starts when this promise has resolved.
+ */
+export function startArchiveDump(
+  job: DumpJob,
+  dump: Command,
+  store: (archive: ArchiveReader) => Promise<Artifact[]>,
+  after: Promise<unknown> = Promise.resolve(),
+): ArchiveDump {
   const { released, release } = createRelease()
   const opened = Promise.withResolvers<ArchiveReader>()
   opened.promise.catch(() => {})
-  const finished = withProgramOutput(dump, job, async ({ chunks, chain }) => {
-    const archive = await openArchive(chunks)
-    opened.resolve(archive)
-    await released
-    const artifacts = await store(archive).catch((error: unknown) => {
-      // If pg_dump failed, its error is the cause of the errors of the programs that read its output.
-      throw chain.stdout.errored ?? error
+  const run = () =>
+    withProgramOutput(dump, job, async ({ chunks, chain }) => {
+      const archive = await openArchive(chunks)
+      opened.resolve(archive)
+      await released
+      const artifacts = await store(archive).catch((error: unknown) => {
+        // If pg_dump failed, its error is the cause of the errors of the programs that read its output.
+        throw chain.stdout.errored ?? error
+      })
+      reportWarnings(job, chain.ended()[0]?.stderr ?? '')
+      return { artifacts, stats: archive.measure() }
     })
-    reportWarnings(job, chain.ended()[0]?.stderr ?? '')
-    return { artifacts, stats: archive.measure() }
-  })
+  const finished = after.then(run)
   finished.catch(opened.reject)
-  return { finished, archive: opened.promise, locked: () => [opened.promise.then(({ entries }) => listTableOids(entries))], release }
+  return { finished, archive: opened.promise, locked: async () => listTableOids((await opened.promise).entries), release }
 }
 
 /** Returns the OIDs of the tables that have an archive entry of one of the kinds. By default, these are definitions and rows. */

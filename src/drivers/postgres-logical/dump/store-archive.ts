@@ -1,8 +1,8 @@
 /**
  * Stores a pg_dump archive so that a later backup stores only the rows that changed, and a restore can read single tables.
  *
- * The data stream has the COPY text of each table, without dump IDs, which shift when a table is added, and without the length prefix that
- * pg_dump gives each row. Large objects keep pg_dump's encoding. split-archive.ts reassembles the archive.
+ * The data stream has the COPY text of each table, without dump IDs, which shift when a table is added, and without the length prefixes that
+ * pg_dump inserts. Large objects keep pg_dump's encoding. split-archive.ts reassembles the archive.
  */
 import { Readable } from 'node:stream'
 import type { Artifact, DumpBlock } from '../../../core/records.ts'
@@ -16,8 +16,8 @@ import { DATA_ROLE, encodeBlocks, locateBlocks, TOC_ROLE } from './split-archive
 /** Receives the rows of one pg_dump process, for the page index. */
 export interface ArchiveRecorder {
   begin(id: number, digest: RowDigest): void
-  /** Called after each piece of COPY text, which is a row or the end marker. */
-  endPiece(bytes: number): void
+  /** Called after each row, with the length of its COPY text in bytes. */
+  endRow(bytes: number): void
   /** Assigns the rows so far to their ranges. Call it after each input chunk. */
   drain(): Promise<void>
 }
@@ -45,19 +45,24 @@ export async function storeArchive(archive: ArchiveReader, { sink, sizes, stream
   const writer = sink.openChunked({ part, role: DATA_ROLE, required: true, segmentBytes: sizes.object })
   const splitter = createSplitter(writer, sizes, stream ? 0 : sizes.own - archive.contents.length)
   const chunker = createRowChunker(writer, splitter.add)
+  let rowBytes = 0
   const visitor: ArchiveVisitor = {
-    ...chunker,
+    pause: chunker.pause,
     begin(kind, id, digest) {
+      rowBytes = 0
       splitter.begin(kind, id)
       recorder?.begin(id, digest)
     },
-    row(chunk, from, to, rowBytes, hash) {
-      chunker.row(chunk, from, to, rowBytes, hash)
-      if (hash >= 0) recorder?.endPiece(rowBytes)
+    row(chunk, from, to, hash) {
+      chunker.row(chunk, from, to, hash)
+      rowBytes += to - from
+      if (hash < 0) return
+      recorder?.endRow(rowBytes)
+      rowBytes = 0
     },
     objects: (bytes) => splitter.add({ bytes, isOpaque: true, endsChunk: false }),
     end() {
-      chunker.pause()
+      chunker.end()
       splitter.end()
     },
   }
@@ -146,44 +151,71 @@ function createSplitter(writer: ChunkWriter, sizes: SplitSizes, minBytes: number
 
 /**
  * Groups rows into chunks of about `averageBytes`. Whether a chunk ends after a row depends on the row's hash, so an inserted or deleted
- * row changes only the chunks next to it. Removes the length prefixes by moving the rows within the input buffer.
+ * row changes only the chunks next to it. Removes the length prefixes by moving the rows within the input buffer. The result
+ * does not depend on how the rows are divided into parts.
  */
 export function createRowChunker(
   writer: ChunkWriter,
   add = (piece: Piece) => writePiece(writer, piece),
-): Pick<ArchiveVisitor, 'row' | 'pause'> {
+): Pick<ArchiveVisitor, 'row' | 'pause' | 'end'> {
   const averageBytes = writer.averageChunkBytes
   const minBytes = averageBytes / 2
   const maxBytes = averageBytes * 4
   /** Beyond the minimum size, a chunk ends after a row if its hash is below this value times the row's length. */
   const hashesPerByte = 2 ** 32 / (averageBytes - minBytes)
   let chunkBytes = 0
-  // The rows that were not passed on yet.
+  // The whole rows that were not passed on yet.
   let input: Buffer = Buffer.alloc(0)
   let start = 0
   let end = 0
+  // The length of the current row so far. Its first parts are kept until the row ends, or turns out to be long.
+  let rowBytes = 0
+  const firstParts: Buffer[] = []
 
   const flush = (endsChunk: boolean): void => {
     if (end > start || endsChunk) add({ bytes: input.subarray(start, end), isOpaque: false, endsChunk })
     start = end
     if (endsChunk) chunkBytes = 0
   }
+  const flushFirstParts = (isOpaque: boolean): void => {
+    for (const bytes of firstParts.splice(0)) add({ bytes, isOpaque, endsChunk: false })
+  }
+
+  /** A long row has chunks of its own, whose boundaries depend on its content. */
+  function addLongRow(bytes: Buffer, hasEnded: boolean): void {
+    flush(chunkBytes > 0)
+    flushFirstParts(true)
+    add({ bytes, isOpaque: true, endsChunk: hasEnded })
+  }
+
+  function endShortRow(chunk: Buffer, from: number, to: number, hash: number): void {
+    if (firstParts.length > 0) {
+      flush(false)
+      flushFirstParts(false)
+    }
+    if (start === end) {
+      input = chunk
+      start = from
+      end = from
+    } else if (end !== from) chunk.copyWithin(end, from, to)
+    end += to - from
+    chunkBytes += rowBytes
+    if (chunkBytes >= minBytes && (hash < rowBytes * hashesPerByte || chunkBytes >= maxBytes)) flush(true)
+  }
+
   return {
-    row(chunk, from, to, rowBytes, hash) {
-      if (rowBytes > maxBytes) {
-        flush(chunkBytes > 0)
-        add({ bytes: chunk.subarray(from, to), isOpaque: true, endsChunk: hash >= 0 })
-        return
-      }
-      if (start === end) {
-        input = chunk
-        start = from
-        end = from
-      } else chunk.copyWithin(end, from, to)
-      end += to - from
-      chunkBytes += to - from
-      if (hash >= 0 && chunkBytes >= minBytes && (hash < rowBytes * hashesPerByte || chunkBytes >= maxBytes)) flush(true)
+    row(chunk, from, to, hash) {
+      rowBytes += to - from
+      if (rowBytes > maxBytes) addLongRow(chunk.subarray(from, to), hash >= 0)
+      else if (hash >= 0) endShortRow(chunk, from, to, hash)
+      else firstParts.push(Buffer.from(chunk.subarray(from, to)))
+      if (hash >= 0) rowBytes = 0
     },
     pause: () => flush(false),
+    end() {
+      flush(false)
+      flushFirstParts(false)
+      rowBytes = 0
+    },
   }
 }

@@ -1,7 +1,6 @@
 /** Checks that the pg_dump processes of a backup have locked the tables of their snapshot, and that they do not block each other. */
-import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError, messageOf } from '../../../core/errors.ts'
-import { type Client, describeConnection, queryRows, withClient } from '../../../postgres/client.ts'
+import { type Client, describeConnection, queryColumn, queryRows, withClient } from '../../../postgres/client.ts'
 import {
   CATALOGS,
   collectReachable,
@@ -12,15 +11,15 @@ import {
   toObjectKey,
 } from '../../../postgres/dependencies.ts'
 import { CATALOG_SETTINGS } from '../../../postgres/session-settings.ts'
+import { watchWhile } from '../../../concurrency/wait.ts'
 import { asPolling } from '../../../concurrency/watchdog.ts'
 import { readColumns } from '../columns.ts'
-import type { RunningDump } from './pg-dump.ts'
 
 /**
  * Signals that a definition changed between the snapshot and pg_dump's lock, so a new snapshot is needed. TRUNCATE and table rewrites also
- * count, because an older snapshot sees the table as empty.
+ * count, because an older snapshot sees the table as empty. So does a statement that still waits for the backup's locks.
  */
-class SchemaChangedError extends Error {
+export class SchemaChangedError extends Error {
   readonly objects: string[]
 
   constructor(objects: string[]) {
@@ -29,11 +28,18 @@ class SchemaChangedError extends Error {
   }
 }
 
-/** Waits until the dump has its locks, and returns the OIDs of its tables. `monitor` must be outside the snapshot. */
-export async function waitForTableLocks(monitor: Client | string, applicationName: string, dump: RunningDump) {
-  const locked = dump.locked()
-  await requireNoLockQueue(monitor, applicationName, locked)
-  return [...new Set((await Promise.all(locked)).flat())]
+/**
+ * Takes the same lock as pg_dump on each table, without waiting.
+ *
+ * @param tables - Qualified and quoted names.
+ * @throws SchemaChangedError if another session has or awaits a conflicting lock, or if a table is gone.
+ */
+export async function lockWithoutWaiting(client: Client, tables: readonly string[]): Promise<void> {
+  if (tables.length === 0) return
+  await client.query(`lock table ${tables.map((name) => `only ${name}`).join(', ')} in access share mode nowait`).catch((error) => {
+    // The codes are lock_not_available, undefined_table and invalid_schema_name.
+    throw ['55P03', '42P01', '3F000'].includes(error.code) ? new SchemaChangedError([...tables]) : error
+  })
 }
 
 /** Lists schemas, functions, types, tables and sequences. Functions such as `pg_get_expr` would lock tables, and ignore the snapshot. */
@@ -70,12 +76,18 @@ export const readSchemaSnapshot = async (reader: Client) => ({
 })
 export type SchemaSnapshot = Awaited<ReturnType<typeof readSchemaSnapshot>>
 
-/** Reads the columns of the locked tables. Throws `SchemaChangedError` if it queues behind a statement that waits for the paused dumps. */
-export const readLockedColumns = (reader: Client, tables: readonly number[]) =>
-  readColumns(reader, tables, 100).catch((error: unknown) => {
-    // 55P03 is lock_not_available.
-    throw (error as { code?: string }).code === '55P03' ? new SchemaChangedError(['a table with a generated column']) : error
-  })
+const GENERATING_TABLES_SQL = `select format('%I.%I', nspname, relname) from pg_class c join pg_namespace n on n.oid = relnamespace
+  where c.oid in (select unnest($1::oid[])) and relkind in ('r', 'p') and exists (select from pg_attribute where attrelid = c.oid and attgenerated <> '')`
+
+/** Reads the columns of the locked tables. Throws `SchemaChangedError` instead of queuing behind a statement that waits for the dumps. */
+export async function readLockedColumns(reader: Client, tables: readonly number[]) {
+  // The server locks a table to print a generation expression.
+  await reader.query('savepoint generated')
+  await lockWithoutWaiting(reader, await queryColumn(reader, GENERATING_TABLES_SQL, tables))
+  const columns = await readColumns(reader, tables)
+  await reader.query('rollback to generated')
+  return columns
+}
 
 /**
  * Throws `SchemaChangedError` if one of the tables, or an object that it needs, has changed since the snapshot. pg_dump reads definitions
@@ -101,31 +113,26 @@ export async function requireUnchangedSchema(
   if (changed.length > 0) throw new SchemaChangedError([...new Set(changed.map(({ name }) => name))])
 }
 
-/**
- * Throws `SchemaChangedError` if one pg_dump process of the backup has locked all its tables while another still waits for a lock.
- *
- * Dumps do not block each other, so the second dump may be queued behind a statement such as TRUNCATE, which is waiting for the first
- * dump. If the backup continued, the application's queries on that table would be blocked until the first dump ends.
- */
-async function requireNoLockQueue(monitor: Client | string, applicationName: string, locked: readonly Promise<unknown>[]): Promise<void> {
-  if (locked.length < 2) return
-  const allLocked = Promise.all(locked).then(() => true)
-  await Promise.race([allLocked, ...locked])
-  while (!(await Promise.race([allLocked, delay(100, false)]))) {
-    const waiting = await asPolling(() => listAwaitedTables(monitor, applicationName))
-    if (waiting.length > 0) throw new SchemaChangedError(waiting.map(({ name }) => name))
-  }
-}
+/** Lists the relations for which a session of the backup attempt `$1` waits, while another of its sessions has locked a user's relation. */
+const LOCK_QUEUE_SQL = `with own as (select l.pid, l.relation, l.granted from pg_locks l join pg_stat_activity a on a.pid = l.pid
+    where starts_with(a.application_name || ' ', $1 || ' ') and l.relation >= ${FIRST_USER_OID})
+  select distinct w.relation::regclass::text from own w where not w.granted and exists (select from own h where h.granted and h.pid <> w.pid)`
+const LOCK_QUEUE_INTERVAL_MS = 50
 
-/** Lists the relations for whose locks the named sessions are waiting. */
-const listAwaitedTables = (on: Client | string, applicationName: string) =>
-  queryRows<{ name: string }>(
-    on,
-    `select distinct l.relation::pg_catalog.regclass::text as name
-     from pg_catalog.pg_locks l join pg_catalog.pg_stat_activity a on a.pid = l.pid
-     where a.application_name = $1 and l.locktype = 'relation' and not l.granted`,
-    applicationName,
-  )
+/**
+ * Awaits `work`, and throws `SchemaChangedError` if one session of the backup waits for a lock while another holds locks. The caller must
+ * then end the sessions.
+ *
+ * Readers do not block each other, so the waiting session is probably queued behind a statement such as ALTER TABLE, which waits for the other
+ * session. PostgreSQL cannot see this deadlock, and the application's queries on that table are queued too.
+ *
+ * @param monitor - A session outside a transaction.
+ */
+export const withoutLockQueue = <T>(monitor: Client, applicationName: string, work: Promise<T>): Promise<T> =>
+  watchWhile(work, LOCK_QUEUE_INTERVAL_MS, async () => {
+    const awaited = await asPolling(() => queryColumn(monitor, LOCK_QUEUE_SQL, applicationName))
+    if (awaited.length > 0) throw new SchemaChangedError(awaited)
+  })
 
 /**
  * Converts an error to a `SchemaChangedError` if a table changed before pg_dump could lock the table. A dropped table or schema counts as

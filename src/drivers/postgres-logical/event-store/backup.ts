@@ -4,7 +4,7 @@
  */
 import { errors, messageOf } from '../../../core/errors.ts'
 import type { Artifact, Inventory } from '../../../core/records.ts'
-import type { Client } from '../../../postgres/client.ts'
+import { type Client, withClient } from '../../../postgres/client.ts'
 import { withTablesOnly } from '../../../postgres/session-settings.ts'
 import type { BackupJob } from '../../../driver-kit/job.ts'
 import type { BackupOutput } from '../../../core/driver-results.ts'
@@ -12,6 +12,7 @@ import { backUpDatabase } from '../backup.ts'
 import { type EventStoreConfig, listParts } from '../config.ts'
 import type { DumpPart } from '../dump/pg-dump.ts'
 import { readGraphs } from './age-graphs.ts'
+import { findEventColumnProblems, requireNames } from './configured-names.ts'
 import { describeLog, readEventLog, readWatermarks, waitForSettledSequence } from './event-log.ts'
 import {
   type CatalogTable,
@@ -28,11 +29,15 @@ export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promis
   job.onProgress({ phase: 'wait for open transactions' })
   const boundary = await waitForSettledSequence(job)
   return backUpDatabase(job, async ({ read, store, omissions, signal, onWarning }) => {
-    const readState = async (client: Client) => ({
-      log: await readEventLog(client, events, boundary),
-      recorded: { ...(await readWatermarks(client, events)), ...(await readGraphs(client)) },
-      tables: await listCatalogTables(client),
-    })
+    // An owner may have added an index since the preflight. The snapshot would not show it, but the planner uses it.
+    const requireSafeTables = async () =>
+      requireNames('back up the event store', await withClient(job.connection, { signal }, (on) => findEventColumnProblems(on, events)))
+    const readState = async (client: Client) => {
+      const log = await readEventLog(client, events, boundary, requireSafeTables)
+      await requireSafeTables()
+      const recorded = { ...(await readWatermarks(client, events)), ...(await readGraphs(client)) }
+      return { log, recorded, tables: await listCatalogTables(client) }
+    }
     const { log, recorded, tables } = await read((client) => withTablesOnly(client, () => readState(client)))
     const reason = boundary.unsettledReason ?? 'transactions were open during the backup'
     if (log.inFlight.length > 0)

@@ -21,6 +21,7 @@ interface EventGap {
 /**
  * Counts the events in the event log table, and finds the gaps in the event numbers that open transactions may still fill.
  *
+ * @param beforeQuery - Called directly before each query on the event log.
  * @returns An object with these fields:
  * - `events`: the number of events.
  * - `max`: the highest event number.
@@ -28,10 +29,13 @@ interface EventGap {
  * - `settled`: the event number just before the first gap, or `max` if `inFlight` is empty.
  * - `settledEvents`: the number of events up to and including `settled`.
  */
-export async function readEventLog(client: Client, events: EventsConfig, boundary: SettledSequence) {
+export async function readEventLog(client: Client, events: EventsConfig, boundary: SettledSequence, beforeQuery: () => Promise<void>) {
+  await beforeQuery()
   const { count, max } = await readLogSize(client, events)
+  await beforeQuery()
   const inFlight = await listGaps(client, events, boundary.firstOpen)
   const settled = inFlight[0] ? inFlight[0].from - 1n : max
+  await beforeQuery()
   return { events: count, max, settled, settledEvents: await countEventsUpTo(client, events, settled), inFlight }
 }
 

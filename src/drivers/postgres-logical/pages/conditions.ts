@@ -1,35 +1,33 @@
 /**
- * Locks the large tables of a backup, and reads the conditions under which an unchanged page has the same COPY text as in an earlier backup.
+ * Finds the large tables of a backup, and reads the conditions under which an unchanged page has the same COPY text as in an earlier backup.
  * A table that is not known to meet them is read whole.
  */
 import { hash } from 'node:crypto'
 import { join } from 'node:path'
-import { type Client, closeSession, queryRow, queryRows } from '../../../postgres/client.ts'
+import { type Client, queryRow, queryRows } from '../../../postgres/client.ts'
 import { FIRST_USER_OID } from '../../../postgres/dependencies.ts'
 import { readSystemId } from '../../../postgres/login-rights.ts'
-import { isBehindPooler } from '../../../postgres/poolers.ts'
 import { readProgramVersion } from '../../../postgres/programs.ts'
-import { openReader } from '../../../postgres/snapshot-readers.ts'
 import { listRelations } from '../../../postgres/table-selection.ts'
 import { IS_SAFE_TO_QUERY_SQL } from '../../../postgres/user-code.ts'
 import { getSplitSizes } from '../config.ts'
-import { countAllowedReaders, MIN_PARALLEL_BYTES } from '../dump/parallel-limits.ts'
 import type { DumpJob } from '../dump/pg-dump.ts'
 import { hasExactPattern, isSelected, type SourceRelation } from '../dump/resolve-selection.ts'
-import type { IndexedTable, PageIndex } from './page-index.ts'
+import { SchemaChangedError } from '../dump/table-locks.ts'
+import { type IndexedTable, PAGE_INDEX_VERSION, type PageIndex } from './page-index.ts'
+import { type PageSession, USER_CODE_REASON } from './page-session.ts'
 
 export interface PagedTable {
   relation: SourceRelation
+  /** The size of the table in pages. It is 0 until the table is locked. */
   pages: number
   conditions: IndexedTable['conditions']
 }
 
-/** A session in the backup's snapshot that has locked `tables`. */
-export interface PageSession {
-  client: Client
-  horizon: string
+export interface LargeTables {
   /** The conditions that all tables have in common. */
   shared: IndexedTable['conditions']
+  /** The tables that meet the conditions. */
   tables: PagedTable[]
   /** The reason why a large table is read whole, by its name. */
   readWhole: Map<string, string>
@@ -51,13 +49,17 @@ const USED_TYPES_SQL = `with recursive used (oid) as (
 const describeColumns = (relation: string) => `array(select row(attnum, attname, atttypid, atttypmod, attgenerated, attmissingval::text)
   from pg_attribute where attrelid = ${relation} and attnum > 0 order by attnum)`
 
-/** Values of the types `reg…` and `aclitem` are printed as the current names of other objects. */
+/** True if another role owns `pg_class c`, or a partitioned table above it, and so can add an index to it at any time. */
+const HAS_OTHER_OWNER_SQL = `exists (select from pg_class o
+  where o.oid in (select c.oid union select pg_partition_ancestors(c.oid)) and pg_get_userbyid(o.relowner) <> session_user)`
+
+/** Takes no lock. Values of the types `reg…` and `aclitem` are printed as the current names of other objects. */
 const TABLES_SQL = `select c.oid::int8::float8 as oid, pg_relation_filenode(c.oid)::text as file,
-    (pg_relation_size(c.oid) / current_setting('block_size')::int)::float8 as pages,
     row(c.oid::regclass, pg_get_userbyid(relowner), relpersistence, relpartbound, ${describeColumns('c.oid')},
       array(select inhparent from pg_inherits where inhrelid = c.oid order by 1))::text as definition, types,
     case when relam <> (select oid from pg_am where amname = 'heap') then 'it has another access method'
-      when not ${IS_SAFE_TO_QUERY_SQL} then 'a query could run user-defined code'
+      when not ${IS_SAFE_TO_QUERY_SQL} then '${USER_CODE_REASON}'
+      when $3 and ${HAS_OTHER_OWNER_SQL} then 'the login is a superuser, and another role owns the table; see skipPages'
       when row_security_active(c.oid) then 'row security applies to it'
       when not has_table_privilege(c.oid, 'select') then 'the role may not read its system columns'
       else 'the text of the type ' || unknown || ' can change without a write' end as obstacle
@@ -79,63 +81,41 @@ const SERVER_SQL = `select row(extract(epoch from pg_postmaster_start_time()), p
   (select oid::text from pg_database where datname = current_database()) as database,
   row(version(), current_setting('lc_monetary'))::text as software`
 
-/** The settings of pg_dump's session, and further settings that make the planner read ranges of pages in order, with one process. */
-const SESSION_SQL = Object.entries({
-  ...{ timezone: 'UTC', bytea_output: 'hex', extra_float_digits: '3', IntervalStyle: 'postgres', synchronize_seqscans: 'off' },
-  ...{ enable_seqscan: 'off', enable_indexscan: 'off', enable_indexonlyscan: 'off', enable_bitmapscan: 'off', enable_tidscan: 'on' },
-  ...{ row_security: 'off', enable_memoize: 'off', max_parallel_workers_per_gather: '0', jit: 'off' },
-})
-  .map(([name, value]) => `set local ${name} = '${value}'`)
-  .join('; ')
-
 const digest = (value: unknown): string => hash('sha256', JSON.stringify(value)).slice(0, 32)
 
-async function openAndLock(job: DumpJob, tables: readonly SourceRelation[], waiting: '' | 'nowait'): Promise<Client> {
-  const { signal, applicationName, snapshot, config } = job
-  const client = await openReader(job.connection, { signal, applicationName, snapshot, lockWaitMs: config.lockWaitMs })
-  try {
-    await client.query(`${SESSION_SQL}; lock table ${tables.map(({ name }) => `only ${name}`).join(', ')} in access share mode ${waiting}`)
-    return client
-  } catch (error) {
-    await closeSession(client)
-    throw error
-  }
+/** Reads the conditions of each table, by OID, or the reason why it must be read whole. */
+async function readTableConditions(monitor: Client, { config, info }: DumpJob, relations: readonly SourceRelation[]) {
+  // An owner can add an index between the check for user-defined code and the planning of a query. A superuser takes no such risk by default.
+  const isOwnOnly = info.superuser && config.skipPages !== true
+  const oids = relations.map(({ oid }) => oid)
+  type Row = { oid: number; file: string; definition: string; types: string; obstacle: string | null }
+  const rows = await queryRows<Row>(monitor, TABLES_SQL, oids, PLAIN_EXTENSIONS, isOwnOnly)
+  const describe = ({ file, definition, types }: Row): PagedTable['conditions'] => ({
+    'it was rewritten': file,
+    'its definition has changed': digest(definition),
+    'one of its types has changed': digest(types),
+  })
+  return new Map(rows.map((row) => [row.oid, row.obstacle ?? describe(row)]))
 }
 
 /**
- * Opens further sessions to scan `tables`, up to `jobs` in all. Does without a session that gets no connection or would wait for a lock,
- * because it would wait for a statement that waits for the first session.
- */
-export async function openScanSessions(first: Client, job: DumpJob, tables: readonly PagedTable[]): Promise<Client[]> {
-  const { jobs, minParallelBytes = MIN_PARALLEL_BYTES } = job.config
-  const useful = Math.floor(tables.reduce((sum, { pages }) => sum + pages * 8192, 0) / minParallelBytes)
-  if (useful < 2 || isBehindPooler(job.connection)) return []
-  const wanted = Math.min(useful, await countAllowedReaders(first, jobs))
-  const relations = tables.map(({ relation }) => relation)
-  const opened = await Promise.allSettled(Array.from({ length: wanted - 1 }, () => openAndLock(job, relations, 'nowait')))
-  return opened.flatMap((result) => (result.status === 'fulfilled' ? result.value : []))
-}
-
-/**
- * Locks the large tables, before pg_dump does. Returns undefined if there are none. The caller closes the session.
+ * Returns the large tables of a backup, or undefined if there are none. Their conditions count only after `lockLargeTables`.
  *
  * @param monitor - A session outside the snapshot, because the server prints values with the current catalog.
  */
-export async function openPageSession(
+export async function findLargeTables(
   monitor: Client,
   job: DumpJob,
   relations: readonly SourceRelation[],
-): Promise<PageSession | undefined> {
+): Promise<LargeTables | undefined> {
   const { config, info } = job
   const minBytes = getSplitSizes(config).own
   const isPlain = (table: SourceRelation) => table.kind === 'r' && table.extension === null && !(info.replica && table.isUnlogged)
   const byOid = new Map(relations.filter((table) => isPlain(table) && isSelected(table)).map((table) => [table.oid, table]))
   const sizes = await listRelations(monitor, {}, [...byOid.keys()])
-  const large = sizes.flatMap(({ oid, bytes }) => (bytes >= minBytes && byOid.get(oid)) || [])
-  if (large.length === 0) return undefined
+  const candidates = sizes.flatMap(({ oid, bytes }) => (bytes >= minBytes && byOid.get(oid)) || [])
+  if (candidates.length === 0) return undefined
 
-  const client = await openAndLock(job, large, '')
-  const { horizon } = await queryRow<{ horizon: string }>(client, 'select pg_snapshot_xmin(pg_current_snapshot())::text as horizon')
   const server = await queryRow<{ start: string; database: string; software: string }>(monitor, SERVER_SQL)
   const shared = {
     'the server was restarted or replaced': digest([await readSystemId(monitor), info.timeline, server.start]),
@@ -147,51 +127,64 @@ export async function openPageSession(
       await readProgramVersion(join(job.binDir, 'pg_dump')),
     ]),
   }
-  type Row = { oid: number; file: string; pages: number; definition: string; types: string; obstacle: string | null }
-  const rows = await queryRows<Row>(
-    monitor,
-    TABLES_SQL,
-    large.map(({ oid }) => oid),
-    PLAIN_EXTENSIONS,
-  )
-  const session: PageSession = { client, horizon, shared, tables: [], readWhole: new Map() }
-  for (const { oid, file, pages, definition, types, obstacle } of rows) {
+
+  const large: LargeTables = { shared, tables: [], readWhole: new Map() }
+  const extension = UNSAFE_EXTENSIONS.find((name) => name in info.extensions)
+  for (const [oid, own] of await readTableConditions(monitor, job, candidates)) {
     const relation = byOid.get(oid) as SourceRelation
-    const own = {
-      'it was rewritten': file,
-      'its definition has changed': digest(definition),
-      'one of its types has changed': digest(types),
-    }
-    const extension = UNSAFE_EXTENSIONS.find((name) => name in info.extensions)
-    const naming = hasExactPattern(relation) ? undefined : 'its name is not ASCII, and the database is not UTF8'
-    const reason = obstacle ?? naming ?? (extension && `the database uses the extension ${extension}`)
-    if (reason) session.readWhole.set(relation.name, reason)
-    else session.tables.push({ relation, pages, conditions: { ...shared, ...own } })
+    if (typeof own === 'string') large.readWhole.set(relation.name, own)
+    else if (!hasExactPattern(relation)) large.readWhole.set(relation.name, 'its name is not ASCII, and the database is not UTF8')
+    else if (extension) large.readWhole.set(relation.name, `the database uses the extension ${extension}`)
+    else large.tables.push({ relation, pages: 0, conditions: { ...shared, ...own } })
   }
-  return session
+  return large
 }
+
+/**
+ * Locks the tables, sets their sizes, and reads their conditions again, because only a lock keeps them true.
+ *
+ * @throws SchemaChangedError if a lock is not available at once, or if a table has changed.
+ */
+export async function lockLargeTables(monitor: Client, session: PageSession, job: DumpJob, { tables }: LargeTables): Promise<void> {
+  const relations = tables.map(({ relation }) => relation)
+  const sizes = await session.lock(relations)
+  for (const [at, table] of tables.entries()) table.pages = sizes[at] as number
+
+  const current = await readTableConditions(monitor, job, relations)
+  const changed = tables.filter(({ relation, conditions }) => {
+    const own = current.get(relation.oid)
+    return typeof own !== 'object' || findChange(own, conditions) !== undefined
+  })
+  if (changed.length > 0) throw new SchemaChangedError(changed.map(({ relation }) => relation.name))
+}
+
+/** Returns the reason of the first condition that differs. */
+const findChange = (now: PagedTable['conditions'], before = now) => Object.keys(now).find((reason) => now[reason] !== before[reason])
 
 /** Transaction IDs of 32 bits can be compared only within 2^31 of each other. */
 const MAX_TRANSACTIONS = 1_000_000_000n
 
-/** Returns the entry of a table in an earlier index, or the reason why the rule does not hold for it. */
-export function matchIndex(
-  index: PageIndex,
-  { horizon, shared }: PageSession,
-  { relation, conditions }: PagedTable,
-): IndexedTable | string {
-  const indexed = index.tables.find(({ oid }) => oid === relation.oid)
-  const findChange = (now: PagedTable['conditions'], before = now) => Object.keys(now).find((reason) => now[reason] !== before[reason])
-  if (!indexed && index.candidates.includes(relation.oid)) return 'the full backup could not map its rows to pages'
+/**
+ * Returns the entry of a table in an earlier index, or the reason why the rule does not hold for it.
+ *
+ * @param horizon - The horizon of the current snapshot.
+ */
+export function matchIndex(index: PageIndex, { shared }: LargeTables, table: PagedTable, horizon: string): IndexedTable | string {
+  if (index.version !== PAGE_INDEX_VERSION) return 'another version of Holdfast wrote the page index'
+  if (wasRefused(index, table)) return 'the full backup could not map its rows to pages'
+  const indexed = index.tables.find(({ oid }) => oid === table.relation.oid)
   if (!indexed) return findChange(shared, index.tables[0]?.conditions) ?? 'the full backup has no page index for it'
-  const changed = findChange(conditions, indexed.conditions)
+  const changed = findChange(table.conditions, indexed.conditions)
   const distance = BigInt(horizon) - BigInt(index.horizon)
   return changed ?? (distance > MAX_TRANSACTIONS ? 'the full backup is a billion transactions old' : indexed)
 }
 
+/** Returns true if the table met the conditions of the index, but could not be indexed. Another full backup would fare no better. */
+const wasRefused = ({ version, candidates, tables }: PageIndex, { relation }: PagedTable): boolean =>
+  version === PAGE_INDEX_VERSION && candidates.includes(relation.oid) && !tables.some(({ oid }) => oid === relation.oid)
+
 /** Returns true if a new full backup would let later deltas skip most of the pages that `index` does not. */
-export function isIndexOutdated(index: PageIndex, session: PageSession): boolean {
-  const wasRefused = (oid: number) => index.candidates.includes(oid) && !index.tables.some((table) => table.oid === oid)
-  const isOutdated = (table: PagedTable) => typeof matchIndex(index, session, table) === 'string' && !wasRefused(table.relation.oid)
-  return session.tables.reduce((sum, table) => sum + (isOutdated(table) ? table.pages : -table.pages), 0) > 0
+export function isIndexOutdated(index: PageIndex, large: LargeTables, horizon: string): boolean {
+  const isOutdated = (table: PagedTable) => typeof matchIndex(index, large, table, horizon) === 'string' && !wasRefused(index, table)
+  return large.tables.reduce((sum, table) => sum + (isOutdated(table) ? table.pages : -table.pages), 0) > 0
 }

@@ -25,26 +25,34 @@ export interface IndexedTable {
   ranges: Uint32Array
 }
 
+/** No backup skips pages by an index of another version. Indexes without a version may have wrong counts. */
+export const PAGE_INDEX_VERSION = 2
+
 export interface PageIndex {
+  version?: number
   /** The ID of the recovery point. */
   id: string
   /** The oldest transaction that was still running for the backup's snapshot, as an `xid8`. */
   horizon: string
   tables: IndexedTable[]
-  /** The OIDs of all tables that met the conditions, even if they could not be indexed. */
+  /** The OIDs of all tables that met the conditions and whose scan did not fail, even if they could not be indexed. */
   candidates: number[]
   /** If set, the index is empty. */
   violation?: PageViolation
 }
 
 /** Stands for the index of a full backup that has none. */
-export const EMPTY_INDEX: PageIndex = { id: '', horizon: '0', tables: [], candidates: [] }
+export const EMPTY_INDEX: PageIndex = { version: PAGE_INDEX_VERSION, id: '', horizon: '0', tables: [], candidates: [] }
 
 /** Limits the memory of an index to 16 MB. */
 const MAX_RANGES = 2 ** 20
 
-export const choosePagesPerRange = (totalPages: number): number =>
-  2 ** Math.max(0, Math.ceil(Math.log2(Math.max(1, totalPages) / MAX_RANGES)))
+/** Limits the memory of a scan on the server to about 75 MB, because it keeps one counter for each range. */
+const MAX_TABLE_RANGES = 2 ** 19
+
+/** Returns the size of a table's ranges, given its pages and those of all indexed tables. */
+export const choosePagesPerRange = (tablePages: number, allPages: number): number =>
+  2 ** Math.ceil(Math.log2(Math.max(1, tablePages / MAX_TABLE_RANGES, allPages / MAX_RANGES)))
 
 export const countRanges = ({ ranges }: Pick<IndexedTable, 'ranges'>): number => ranges.length / RANGE_FIELDS
 
@@ -54,6 +62,12 @@ export function sumRanges(ranges: Uint32Array, field: number, from: number, to: 
   for (let at = from * RANGE_FIELDS + field; at < Math.min(to * RANGE_FIELDS, ranges.length); at += RANGE_FIELDS)
     sum += ranges[at] as number
   return sum
+}
+
+/** Returns the digest of all rows in the runs of ranges, in the format of `RowDigest.digest`. */
+export function sumDigests(ranges: Uint32Array, runs: readonly { first: number; end: number }[]): string {
+  const sumHalf = (field: number) => runs.reduce((sum, { first, end }) => (sum + sumRanges(ranges, field, first, end)) >>> 0, 0)
+  return [DIGEST_ONE, DIGEST_TWO].map((field) => sumHalf(field).toString(16).padStart(8, '0')).join('')
 }
 
 export function encodePageIndex({ tables, ...index }: PageIndex): Buffer {

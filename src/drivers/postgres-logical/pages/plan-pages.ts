@@ -1,57 +1,91 @@
 /** Decides whether a backup records or skips pages, and reports the outcome. */
-import { describeViolation, type PageReport } from '../../../core/page-report.ts'
+import { canBeBase } from '../../../core/delta-policy.ts'
+import { ALL_TABLES, describeViolation, type PageReport } from '../../../core/page-report.ts'
 import { type Client, closeSession } from '../../../postgres/client.ts'
+import { countFreeSlots } from '../dump/parallel-limits.ts'
 import type { DumpJob } from '../dump/pg-dump.ts'
 import type { SourceRelation } from '../dump/resolve-selection.ts'
-import { isIndexOutdated, openPageSession } from './conditions.ts'
-import { decodePageIndex, EMPTY_INDEX, encodePageIndex } from './page-index.ts'
+import { findLargeTables, isIndexOutdated, type LargeTables, lockLargeTables } from './conditions.ts'
+import { decodePageIndex, EMPTY_INDEX, encodePageIndex, type PageIndex } from './page-index.ts'
+import { openPageSession } from './page-session.ts'
 import { createPageRecorder, type PageRecorder } from './record-pages.ts'
 import { createPageSkipper, type PageSkipper } from './skip-pages.ts'
 
 export interface PagePlan {
-  /** True if a session holds locks on the large tables until `finish`. */
-  hasLocks?: true
+  /**
+   * Locks the large tables until `finish`. Call it after pg_dump has its locks, and leave the monitor open: `finish` closes it. Missing if the
+   * plan has no session.
+   */
+  lock?(): Promise<void>
   recorder?: PageRecorder | undefined
   skipper?: PageSkipper | undefined
-  /** Closes the session, and attaches the page index of a full backup. Call it after the dump has ended. */
+  /** Closes the session, and attaches the page index of a full backup. Call it as soon as the dump has ended. */
   finish(): Promise<PageReport | undefined>
 }
 
-/** Opens the session for pages, if the backup can record or skip any. */
-export async function planPages(monitor: Client, job: DumpJob, relations: readonly SourceRelation[]): Promise<PagePlan> {
+const readAll = (report?: PageReport): PagePlan => ({ finish: async () => report })
+const readAllBecause = (reason: string): PagePlan => readAll({ readWhole: { [ALL_TABLES]: reason } })
+
+/**
+ * Opens the session for pages, if the backup can record or skip any. Takes no lock that outlasts this call.
+ *
+ * @param obstacle - The reason why this snapshot must do without the session.
+ */
+export async function planPages(monitor: Client, job: DumpJob, relations: readonly SourceRelation[], obstacle?: string): Promise<PagePlan> {
   const { attachment } = job.sink
-  const { base, id, attempt } = job.request
-  const readAll = (report?: PageReport): PagePlan => ({ finish: async () => report })
-  if (!job.config.skipPages || !attachment) return readAll()
+  if (job.config.skipPages === false || !attachment) return readAll()
+
+  // A full backup keeps a violation in its index. A delta has no index, so it passes one on in its manifest.
   const stored = await attachment.read()
   const index = stored ? decodePageIndex(stored) : EMPTY_INDEX
-  if (stored && index.violation) {
-    attachment.write?.(stored)
-    return readAll({ violation: index.violation })
+  const previous = (await job.request.readPrevious?.(({ kind }) => canBeBase(kind)))?.consistency.pages
+  const violation = index.violation ?? previous?.violation
+  if (violation) {
+    attachment.write?.(encodePageIndex({ ...EMPTY_INDEX, violation }))
+    return readAll({ violation })
   }
+
   // The queries for pages may be what failed.
-  if (!attachment.write && attempt > 1) return readAll({ readWhole: { 'all tables': 'an earlier attempt failed' } })
-  const session = await openPageSession(monitor, job, relations)
-  if (!session) return readAll()
-  const recorder = attachment.write && createPageRecorder(session, index)
-  const skipper = !recorder && base ? createPageSkipper(session, index, base) : undefined
-  return {
-    hasLocks: true,
-    recorder,
-    skipper,
-    async finish() {
-      const recorded = await recorder?.finish(id)
-      await closeSession(session.client)
-      if (!recorded)
-        return {
-          ...skipper?.totals,
-          readWhole: Object.fromEntries(session.readWhole),
-          isOutdated: isIndexOutdated(index, session) || undefined,
-        }
-      const violation = recorded.violations.length > 0 ? { base: index.id, foundBy: id, tables: recorded.violations } : undefined
-      attachment.write?.(encodePageIndex(violation ? { ...EMPTY_INDEX, violation } : recorded.index))
-      if (violation) job.onWarning(describeViolation(violation))
-      return violation && { violation }
-    },
+  if (!attachment.write && job.request.attempt > 1) return readAllBecause('an earlier attempt failed')
+  const large = await findLargeTables(monitor, job, relations)
+  if (!large) return readAll()
+  if (large.tables.length === 0) return readAll({ readWhole: Object.fromEntries(large.readWhole) })
+  if (obstacle) return readAllBecause(obstacle)
+
+  // Besides the session for pages, pg_dump and pg_dumpall need one connection each, and an event store needs two more.
+  const missing = (job.config.events ? 5 : 3) - (await countFreeSlots(monitor))
+  if (missing > 0) return readAllBecause(`the connection limit of the role, database or server is too low by ${missing}`)
+  return openPlan(monitor, job, { large, index, round: (previous?.sampleRound ?? -1) + 1 })
+}
+
+async function openPlan(
+  monitor: Client,
+  job: DumpJob,
+  { large, index, round }: { large: LargeTables; index: PageIndex; round: number },
+): Promise<PagePlan> {
+  const { base, id } = job.request
+  const writeIndex = job.sink.attachment?.write
+  const session = await openPageSession(monitor, job)
+  const recorder = writeIndex && createPageRecorder(session, large, index)
+  const skipper = !recorder && base ? createPageSkipper({ session, large, index, base, round }) : undefined
+
+  async function finish(): Promise<PageReport | undefined> {
+    const recorded = await recorder?.finish(id)
+    await Promise.all([session.close(), closeSession(monitor)])
+
+    const tables = recorded?.violations ?? skipper?.violations ?? []
+    const violation = tables.length > 0 ? { base: index.id, foundBy: id, tables } : undefined
+    if (recorded) writeIndex?.(encodePageIndex(violation ? { ...EMPTY_INDEX, violation } : recorded.index))
+    if (violation) {
+      job.onWarning(describeViolation(violation))
+      return { violation }
+    }
+
+    const readWhole = Object.fromEntries(large.readWhole)
+    if (recorded) return large.readWhole.size > 0 ? { readWhole } : undefined
+    const isOutdated = isIndexOutdated(index, large, session.horizon) || undefined
+    return { ...(skipper && { ...skipper.totals, sampleRound: round }), readWhole, isOutdated }
   }
+
+  return { lock: () => lockLargeTables(monitor, session, job, large), recorder, skipper, finish }
 }

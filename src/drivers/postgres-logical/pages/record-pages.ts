@@ -2,83 +2,96 @@
  * Builds the page index of a full backup. pg_dump writes a table in physical order, so the number of rows in each range of pages tells where
  * that range is in the COPY text. Also tests the rule for unchanged pages against the previous index.
  */
+import { createSemaphore } from '../../../concurrency/semaphore.ts'
+import { messageOf } from '../../../core/errors.ts'
 import { isLoadedDirectly, isolateEntries, type TocEntry } from '../../../postgres/dump-toc.ts'
 import type { RowDigest } from '../../../postgres/row-digest.ts'
-import { createSemaphore } from '../../../concurrency/semaphore.ts'
 import type { ArchiveReader } from '../dump/measure-archive.ts'
 import type { ArchiveRecorder } from '../dump/store-archive.ts'
-import { matchIndex, type PagedTable, type PageSession } from './conditions.ts'
+import { type LargeTables, matchIndex, type PagedTable } from './conditions.ts'
 import {
   BYTES,
   choosePagesPerRange,
   DIGEST_ONE,
   DIGEST_TWO,
   type IndexedTable,
+  PAGE_INDEX_VERSION,
   type PageIndex,
   RANGE_FIELDS,
   ROWS,
   sumRanges,
 } from './page-index.ts'
-import { countRows } from './scan-pages.ts'
-
-/** The number of ranges that one query counts. */
-const BATCH_RANGES = 4096
+import type { PageSession } from './page-session.ts'
+import { countRangeRows, type RangeCounts } from './scan-pages.ts'
 
 export type PageRecorder = ReturnType<typeof createPageRecorder>
+type TableRecorder = ReturnType<typeof recordTable>
 
-/** @param previous - The index of the previous full backup. */
-export function createPageRecorder(session: PageSession, previous: PageIndex) {
-  const pagesPerRange = choosePagesPerRange(session.tables.reduce((sum, { pages }) => sum + pages, 0))
-  const byOid = new Map(session.tables.map((table) => [table.relation.oid, table]))
-  const recorded: (ReturnType<typeof recordTable> & Omit<IndexedTable, 'ranges'>)[] = []
-  const turns = createSemaphore(1)
+/**
+ * Adds the tables whose scan fails to `large.readWhole`.
+ *
+ * @param previous - The index of the previous full backup.
+ */
+export function createPageRecorder(session: PageSession, large: LargeTables, previous: PageIndex) {
+  const byOid = new Map(large.tables.map((table) => [table.relation.oid, table]))
+  const recorded: { name: string; recorder: TableRecorder; indexed: Omit<IndexedTable, 'ranges'> }[] = []
+  const candidates = new Set(byOid.keys())
+  const sessionLimit = createSemaphore(1)
 
-  function openTable(table: PagedTable) {
-    const matched = matchIndex(previous, session, table)
+  /** Starts the scan of a table once `after` has resolved. */
+  function openTable(table: PagedTable, after: Promise<unknown>) {
+    const { relation, pages } = table
+    const allPages = large.tables.reduce((sum, other) => sum + other.pages, 0)
+    const pagesPerRange = choosePagesPerRange(pages, allPages)
+    const length = Math.ceil(pages / pagesPerRange)
+    const matched = matchIndex(previous, large, table, session.horizon)
     const before = typeof matched === 'object' && matched.pagesPerRange <= pagesPerRange ? matched : undefined
-    const scan = { table: table.relation.name, pagesPerRange, horizon: before && previous.horizon }
-    const count = (first: number, length: number) =>
-      turns.run(() => countRows(session.client, { ...scan, starts: Array.from({ length }, (_, at) => (first + at) * pagesPerRange) }))
-    return recordTable(
-      table.relation.name,
-      Math.ceil(table.pages / pagesPerRange),
-      count,
-      before && { ...before, scale: pagesPerRange / before.pagesPerRange },
-    )
+    const scan = () => countRangeRows(session, { relation, pagesPerRange, length, horizon: before && previous.horizon })
+
+    // A failed scan leaves this table without an index. It fails neither the backup nor the other tables.
+    const counts = after
+      .then(() => sessionLimit.run(scan))
+      .catch((error: unknown): undefined => {
+        large.readWhole.set(relation.name, messageOf(error))
+        candidates.delete(relation.oid)
+      })
+    const recorder = recordTable(length, counts, before && { ranges: before.ranges, scale: pagesPerRange / before.pagesPerRange })
+    return { recorder, counts, pagesPerRange }
   }
 
   return {
     /** @param mapId - Translates the dump IDs of `archive` to the IDs in the stored archive. */
     forArchive({ entries, contents }: Pick<ArchiveReader, 'entries' | 'contents'>, mapId = (id: number) => id): ArchiveRecorder {
       const isIndexed = (entry: TocEntry) => entry.kind === 'TABLE DATA' && byOid.has(entry.oid) && isLoadedDirectly(entry)
-      const indexed = new Map(entries.filter(isIndexed).map((entry) => [entry.id, entry]))
-      const tocs = isolateEntries(contents, [...indexed.keys()])
-      let waiting: ReturnType<typeof recordTable>[] = []
-      let current: { table: ReturnType<typeof recordTable>; digest: RowDigest; rows: number } | undefined
+      const indexedEntries = entries.filter(isIndexed)
+      const ids = indexedEntries.map(({ id }) => id)
+      const tocs = isolateEntries(contents, ids)
+
+      // The scans run ahead of pg_dump, in its order. The archives of a parallel dump take turns.
+      const recorders = new Map<number, TableRecorder>()
+      let lastScan: Promise<unknown> = Promise.resolve()
+      for (const { id, oid } of indexedEntries) {
+        const table = byOid.get(oid) as PagedTable
+        const { recorder, counts, pagesPerRange } = openTable(table, lastScan)
+        const toc = tocs.get(id)?.toString('base64') ?? ''
+        const indexed = { oid, conditions: table.conditions, pagesPerRange, id: mapId(id), contents: toc }
+        recorded.push({ name: table.relation.name, recorder, indexed })
+        recorders.set(id, recorder)
+        lastScan = counts
+      }
+
+      let waiting: TableRecorder[] = []
+      let current: { recorder: TableRecorder; digest: RowDigest } | undefined
       return {
         begin(id, digest) {
-          const table = byOid.get(indexed.get(id)?.oid ?? 0)
-          current = table && { table: openTable(table), digest, rows: 0 }
-          if (!table || !current) return
-          waiting.push(current.table)
-          const { relation, conditions } = table
-          recorded.push({
-            ...current.table,
-            oid: relation.oid,
-            conditions,
-            pagesPerRange,
-            id: mapId(id),
-            contents: tocs.get(id)?.toString('base64') ?? '',
-          })
+          const recorder = recorders.get(id)
+          current = recorder && { recorder, digest }
+          if (recorder) waiting.push(recorder)
         },
-        endPiece(bytes) {
-          if (!current || current.digest.rows === current.rows) return
-          current.table.add(current.digest.rows - current.rows, bytes, current.digest)
-          current.rows = current.digest.rows
-        },
+        endRow: (bytes) => current?.recorder.add(bytes, current.digest),
         async drain() {
-          for (const table of waiting) await table.drain()
-          waiting = current ? [current.table] : []
+          for (const recorder of waiting) await recorder.drain()
+          waiting = current ? [current.recorder] : []
         },
       }
     },
@@ -86,73 +99,58 @@ export function createPageRecorder(session: PageSession, previous: PageIndex) {
     async finish(id: string): Promise<{ index: PageIndex; violations: string[] }> {
       const tables: IndexedTable[] = []
       const violations: string[] = []
-      for (const { add: _add, drain: _drain, finish, name, ...table } of recorded) {
-        const { isConsistent, isViolated } = await finish()
+      for (const { name, recorder, indexed } of recorded) {
+        const { isConsistent, isViolated } = await recorder.finish()
         if (isViolated) violations.push(name)
-        if (isConsistent) tables.push(table)
+        if (isConsistent) tables.push({ ...indexed, ranges: recorder.ranges })
       }
-      return { index: { id, horizon: session.horizon, tables, candidates: [...byOid.keys()] }, violations }
+      return { index: { version: PAGE_INDEX_VERSION, id, horizon: session.horizon, tables, candidates: [...candidates] }, violations }
     },
   }
 }
 
 /**
- * Groups the rows of one table into ranges.
+ * Groups the rows of one table into `length` ranges.
  *
+ * @param scan - Resolves to undefined if the scan has failed.
  * @param before - The table in the previous index, of whose ranges `scale` form one range.
  */
-function recordTable(
-  name: string,
-  length: number,
-  count: (first: number, length: number) => Promise<number[]>,
-  before?: { ranges: Uint32Array; scale: number },
-) {
+function recordTable(length: number, scan: Promise<RangeCounts | undefined>, before?: { ranges: Uint32Array; scale: number }) {
   const ranges = new Uint32Array(length * RANGE_FIELDS)
   /** The length of each unassigned row, and the table's two sums after it. */
   const pending: number[] = []
-  // A failed count leaves the table without an index, and does not fail the backup.
-  const countBatch = async (first: number) => (first < length ? count(first, Math.min(BATCH_RANGES, length - first)).catch(() => []) : [])
-  let [counts, next] = [[] as number[], countBatch(0)]
   let [range, rows, bytes, one, two] = [0, 0, 0, 0, 0]
   let [isConsistent, isViolated] = [true, false]
 
-  function endRange(expected: number, sumOne: number, sumTwo: number): void {
+  function endRange(hasNewRows: boolean, sumOne: number, sumTwo: number): void {
     const fields = [rows, bytes, (sumOne - one) >>> 0, (sumTwo - two) >>> 0]
     ranges.set(fields, range * RANGE_FIELDS)
     if (bytes >= 2 ** 32) isConsistent = false
     const earlier = (field: number) => before && sumRanges(before.ranges, field, range * before.scale, (range + 1) * before.scale) >>> 0
-    if (expected === earlier(ROWS) && [BYTES, DIGEST_ONE, DIGEST_TWO].some((field) => earlier(field) !== fields[field])) isViolated = true
+    const looksUnchanged = !hasNewRows && rows === earlier(ROWS)
+    if (looksUnchanged && [BYTES, DIGEST_ONE, DIGEST_TWO].some((field) => earlier(field) !== fields[field])) isViolated = true
     ;[range, rows, bytes, one, two] = [range + 1, 0, 0, sumOne, sumTwo]
   }
 
   /** Stops at a range that needs more rows. */
   async function drain(): Promise<void> {
+    const counts = await scan
     let at = 0
-    while (isConsistent && range < length) {
-      if (range % BATCH_RANGES === 0 && counts.length === 0) [counts, next] = [await next, countBatch(range + BATCH_RANGES)]
-      const expected = counts[range % BATCH_RANGES]
-      if (expected === undefined) {
-        isConsistent = false
-        break
-      }
-      const wanted = expected < 0 ? -1 - expected : expected
+    while (counts && isConsistent && range < length) {
+      const wanted = counts.rows[range] as number
       for (; rows < wanted && at < pending.length; at += 3, rows++) bytes += pending[at] as number
       if (rows < wanted) break
-      endRange(expected, wanted === 0 ? one : (pending[at - 2] as number), wanted === 0 ? two : (pending[at - 1] as number))
-      if (range % BATCH_RANGES === 0) counts = []
+      const [sumOne, sumTwo] = wanted === 0 ? [one, two] : [pending[at - 2] as number, pending[at - 1] as number]
+      endRange(counts.hasNewRows[range] === 1, sumOne, sumTwo)
     }
-    if (at < pending.length) isConsistent = false
+    if (!counts || at < pending.length) isConsistent = false
     pending.length = 0
   }
 
   return {
-    name,
     ranges,
     drain,
-    add(added: number, rowBytes: number, digest: RowDigest): void {
-      if (added !== 1) isConsistent = false
-      pending.push(rowBytes, digest.sumOne, digest.sumTwo)
-    },
+    add: (rowBytes: number, digest: RowDigest): void => void pending.push(rowBytes, digest.sumOne, digest.sumTwo),
     async finish() {
       await drain()
       isConsistent &&= range === length

@@ -1,66 +1,90 @@
 /**
- * Counts the visible rows in ranges of a table's pages, and finds the rows that an earlier snapshot may not have seen.
+ * Builds and runs the queries that find and read the changed pages of a table.
  *
- * A row version never changes. If a range has no row at or after the horizon of an earlier snapshot, all its rows were visible then. If their
- * number is the same too, none is gone.
+ * A row version never changes. If a range of pages has no row at or after the horizon of an earlier snapshot, all its rows were visible then.
+ * If their number is the same too, none is gone.
+ *
+ * The user's table always has the alias `u`, and every other name is qualified, so that none of its columns can capture a name of the query.
  */
-import { type Client, queryRow } from '../../../postgres/client.ts'
+import type { SourceRelation } from '../dump/resolve-selection.ts'
+import type { PageQuery, PageSession } from './page-session.ts'
 
-/** Returns the condition for the rows of the pages from `first` up to but excluding `end`, which are SQL expressions. */
-export const isInPages = (first: string, end: string): string =>
-  `ctid >= ('(' || ${first} || ',0)')::tid and ctid < ('(' || ${end} || ',0)')::tid`
+/** The ranges of a table's pages from `first` up to but excluding `end`. */
+export interface RangeRun {
+  first: number
+  end: number
+}
 
 interface PageScan {
-  /** The qualified and quoted name. */
-  table: string
-  /** The first page of each range. */
-  starts: readonly number[]
+  relation: SourceRelation
+  /** A power of two. */
   pagesPerRange: number
+  /** The number of ranges to count separately. */
+  length: number
   /** An `xid8`. Without it, no row counts as new. */
   horizon?: string | undefined
 }
 
-/** After a wraparound, a frozen row can have a negative age, which no other visible row has. The type `oid` compares ages as unsigned. */
-function buildScanSql({ table, pagesPerRange, horizon }: PageScan, source: string): string {
-  const isNew = horizon === undefined ? 'false' : `min(age(xmin)::oid) <= age('${BigInt(horizon)}'::xid8::xid)::oid`
-  return `from ${source}, lateral (select count(*) as rows, coalesce(${isNew}, false) as has_new
-    from only ${table} where ${isInPages('start', `start + ${pagesPerRange}`)}) counted`
+/** Both arrays have one element per range, and a last one for all pages after these ranges. */
+export interface RangeCounts {
+  rows: Uint32Array
+  /** 1 if the range has a row at or after the horizon. */
+  hasNewRows: Uint8Array
 }
 
-const toArraySql = (numbers: readonly number[]): string => `'{${numbers.join()}}'::int8[]`
-
-/** Runs `use` in a savepoint, whose rollback releases the locks that the planner takes on indexes. */
-export async function withoutIndexLocks<T>(client: Client, use: () => Promise<T>): Promise<T> {
-  await client.query('savepoint pages')
-  const result = await use()
-  await client.query('rollback to pages; release pages')
-  return result
-}
-
-/** Returns the number of rows of each range. It is negative, `-1 - rows`, if the range has new rows. */
-export async function countRows(client: Client, scan: PageScan): Promise<number[]> {
-  const source = `unnest(${toArraySql(scan.starts)}) start`
-  const sql = `select coalesce(json_agg(case when has_new then -1 - rows else rows end order by start), '[]') as counts ${buildScanSql(scan, source)}`
-  return (await withoutIndexLocks(client, () => queryRow<{ counts: number[] }>(client, sql))).counts
+/** Returns SQL for the first page of the row's range, as four bytes. `tidsend` starts with the page number in big-endian order. */
+function buildRangeSql(pagesPerRange: number): string {
+  let sql = 'substring(tidsend(u.ctid) for 4)'
+  for (let bit = 0; 2 ** bit < pagesPerRange; bit++) sql = `set_bit(${sql}, ${24 - 8 * Math.floor(bit / 8) + (bit % 8)}, 0)`
+  return sql
 }
 
 /**
- * Returns the first page and the current number of rows of each range that has new rows, or another number of rows than `before`.
+ * Counts the visible rows in each range with one sequential scan.
  *
- * @param clients - Sessions in the same snapshot, which share the work.
+ * @throws PageQueryError if the query is refused or fails.
  */
-export async function findChangedRanges(
-  clients: readonly Client[],
-  scan: PageScan,
-  before: readonly number[],
-): Promise<[start: number, rows: number][]> {
-  const share = Math.ceil(scan.starts.length / clients.length)
-  const scanShare = async (client: Client, at: number) => {
-    const [starts = [], counts = []] = [scan.starts, before].map((all) => all.slice(at * share, (at + 1) * share))
-    if (starts.length === 0) return []
-    const source = `unnest(${toArraySql(starts)}, ${toArraySql(counts)}) known (start, before)`
-    const sql = `select coalesce(json_agg(array[start, rows] order by start), '[]') as changed ${buildScanSql(scan, source)} where has_new or rows <> before`
-    return (await withoutIndexLocks(client, () => queryRow<{ changed: [number, number][] }>(client, sql))).changed
+export async function countRangeRows(session: PageSession, { relation, pagesPerRange, length, horizon }: PageScan): Promise<RangeCounts> {
+  // After a wraparound, a frozen row can have a negative age, which no other visible row has. The type `oid` compares ages as unsigned.
+  const isNew = horizon === undefined ? 'false' : `min(age(u.xmin)::oid) <= age('${BigInt(horizon)}'::xid8::xid)::oid`
+  const range = `case when u.ctid < '(${length * pagesPerRange},0)'::tid then ${buildRangeSql(pagesPerRange)} end`
+  const sql = `select encode(r.page, 'hex'), r.rows, r.has_new
+    from (select ${range}, count(*), ${isNew} from only ${relation.name} u group by 1) r (page, rows, has_new)`
+
+  const counts = { rows: new Uint32Array(length + 1), hasNewRows: new Uint8Array(length + 1) }
+  await session.query(relation, { sql, scan: 'sequential' }, async (batches) => {
+    for await (const batch of batches)
+      for (const line of batch.toString('latin1').split('\n').slice(0, -1)) {
+        const [page = '', rows, hasNew] = line.split('\t')
+        const at = page === '\\N' ? length : Number.parseInt(page, 16) / pagesPerRange
+        counts.rows[at] = Number(rows)
+        counts.hasNewRows[at] = Number(hasNew === 't')
+      }
+  })
+  return counts
+}
+
+/**
+ * Returns the query for the rows of some ranges, in physical order.
+ *
+ * @param table.columns - The table's columns, as a list for SQL.
+ * @param runs - In ascending order, without overlaps.
+ */
+export function selectRanges(
+  { relation, columns, pagesPerRange }: { relation: SourceRelation; columns: string; pagesPerRange: number },
+  runs: readonly RangeRun[],
+  scan: PageQuery['scan'],
+): PageQuery {
+  const toTids = (ranges: number[]) => `'{${ranges.map((range) => `"(${range * pagesPerRange},0)"`).join()}}'::tid[]`
+  // The columns are resolved in the innermost query, where `u` is the only table.
+  const select = `select ${columns} from only ${relation.name} u`
+  if (scan === 'sequential') {
+    // A row is inside a run if an odd number of the bounds are at or before it.
+    const bounds = toTids(runs.flatMap(({ first, end }) => [first, end]))
+    return { scan, sql: `${select} where width_bucket(u.ctid, ${bounds}) % 2 = 1` }
   }
-  return (await Promise.all(clients.map(scanShare))).flat()
+  // OFFSET keeps the planner from flattening the subquery, so that the runs are read one after the other.
+  const [firsts, ends] = [toTids(runs.map(({ first }) => first)), toTids(runs.map(({ end }) => end))]
+  const rows = `${select} where u.ctid >= run.first and u.ctid < run.last offset 0`
+  return { scan, sql: `select r.* from unnest(${firsts}, ${ends}) run (first, last), lateral (${rows}) r` }
 }

@@ -1,76 +1,112 @@
 /** Stores the rows of large tables in a delta: reads the changed ranges of pages, and refers to the full backup for the others. */
-import { to as copyTo } from 'pg-copy-streams'
 import { errors } from '../../../core/errors.ts'
 import type { Artifact, DumpBlock, Manifest } from '../../../core/records.ts'
-import { type Client, closeSession } from '../../../postgres/client.ts'
 import { BLOCK_TABLE_DATA, parseCopyTarget } from '../../../postgres/dump-toc.ts'
 import { addRowDigests, RowDigest } from '../../../postgres/row-digest.ts'
-import { quoteLiteral } from '../../../postgres/sql.ts'
 import type { ChunkWriter } from '../../../repository/delta/chunk-writer.ts'
 import { getSplitSizes } from '../config.ts'
-import { type DumpStats, openArchive } from '../dump/measure-archive.ts'
+import { type ArchiveReader, type DumpStats, openArchive } from '../dump/measure-archive.ts'
 import type { DumpJob } from '../dump/pg-dump.ts'
 import { DATA_ROLE, findSplitArchive, type LocatedBlock } from '../dump/split-archive.ts'
 import { createRowChunker } from '../dump/store-archive.ts'
-import { batchWholeLines } from '../load/large-tables.ts'
-import { matchIndex, openScanSessions, type PagedTable, type PageSession } from './conditions.ts'
-import { BYTES, countRanges, DIGEST_ONE, DIGEST_TWO, type IndexedTable, type PageIndex, ROWS, sumRanges } from './page-index.ts'
-import { findChangedRanges, isInPages, withoutIndexLocks } from './scan-pages.ts'
+import { checkSkipping, type SkipPlan } from './check-skipping.ts'
+import { type LargeTables, matchIndex, type PagedTable } from './conditions.ts'
+import { BYTES, countRanges, type IndexedTable, type PageIndex, ROWS, sumDigests, sumRanges } from './page-index.ts'
+import { PageQueryError, type PageSession } from './page-session.ts'
+import { countRangeRows, type RangeRun, selectRanges } from './scan-pages.ts'
 
 /** A table of which only the changed pages are read. `block` is its COPY text in the full backup. */
-export type SkippedTable = PagedTable & { indexed: IndexedTable; block: LocatedBlock }
+interface SkippedTable {
+  table: PagedTable
+  indexed: IndexedTable
+  block: LocatedBlock
+}
+
+/** Without `changed`, the table is read whole. */
+type PlannedTable = SkippedTable & Omit<SkipPlan, 'changed'> & Partial<SkipPlan> & { archive: ArchiveReader }
 
 export type PageSkipper = NonNullable<ReturnType<typeof createPageSkipper>>
 
-/** A first scan tests this many ranges at once, which costs the server less. */
-const GROUP_RANGES = 64
-/** The number of ranges that one round of queries covers. */
-const SLICE_RANGES = 128 * GROUP_RANGES
+/** The share of the server's buffer cache that the tables of a delta may use together, for their samples and again for their changes. */
+const CACHE_SHARE = 0.01
+/** The size of the buffer ring that pg_dump uses for each table. */
+const RING_PAGES = 32
 
-/** Returns undefined if no table meets the conditions. Adds the reasons of the others to `session.readWhole`. */
-export function createPageSkipper(session: PageSession, index: PageIndex, base: Manifest) {
+interface SkipperInput {
+  session: PageSession
+  large: LargeTables
+  index: PageIndex
+  base: Manifest
+  /** Selects the sample of skipped pages that is checked. */
+  round: number
+}
+
+/** Returns undefined if no table meets the conditions. Adds the reasons of the others to `large.readWhole`. */
+export function createPageSkipper({ session, large, index, base, round }: SkipperInput) {
   const { data = [], blocks = [] } = findSplitArchive(base) ?? {}
   const tables: SkippedTable[] = []
-  for (const table of session.tables) {
-    const indexed = matchIndex(index, session, table)
+  for (const table of large.tables) {
+    const indexed = matchIndex(index, large, table, session.horizon)
     const block = typeof indexed === 'object' ? blocks.find(({ id }) => id === indexed.id) : undefined
-    if (typeof indexed === 'object' && block) tables.push({ ...table, indexed, block })
-    else session.readWhole.set(table.relation.name, typeof indexed === 'string' ? indexed : 'the full backup is too small')
+    if (typeof indexed === 'object' && block) tables.push({ table, indexed, block })
+    else large.readWhole.set(table.relation.name, typeof indexed === 'string' ? indexed : 'the full backup is too small')
   }
+  if (tables.length === 0) return undefined
   // A restore reads the objects of the full backup fastest in their order.
   tables.sort((a, b) => a.block.start - b.block.start)
-  if (tables.length === 0) return undefined
-  const totals = { readPages: 0, skippedPages: 0, skippedBytes: 0 }
+  const totals = { readPages: 0, skippedPages: 0, skippedBytes: 0, sampledPages: 0, sampledBytes: 0 }
+  const violations: string[] = []
+  const allRanges = tables.reduce((sum, { indexed }) => sum + countRanges(indexed), 0)
+
+  /** Finds the changed ranges of a table, and checks the others. */
+  async function planTable(skipped: SkippedTable): Promise<PlannedTable> {
+    const { indexed } = skipped
+    const { relation } = skipped.table
+    const archive = await openArchive([Buffer.from(indexed.contents, 'base64')].values())
+    const { columns } = parseCopyTarget(archive.entries[0]?.copy ?? '')
+    const cacheBudget = Math.max(RING_PAGES, (session.cachePages * CACHE_SHARE * countRanges(indexed)) / Math.max(1, allRanges))
+    const whole = { ...skipped, relation, archive, columns, cacheBudget }
+    try {
+      const planned = { ...whole, changed: await findChangedRuns(session, skipped, index.horizon) }
+      const { ok, sampledPages, sampledBytes } = await checkSkipping(session, planned, round)
+      if (!ok) violations.push(relation.name)
+      totals.sampledPages += sampledPages
+      totals.sampledBytes += sampledBytes
+      return planned
+    } catch (error) {
+      if (!(error instanceof PageQueryError)) throw error
+      large.readWhole.set(relation.name, error.message)
+      return whole
+    }
+  }
+
   return {
-    tables,
+    relations: tables.map(({ table }) => table.relation),
     totals,
+    /** The names of the tables that failed the checks. */
+    violations,
     /** One table of contents per table. */
     contents: tables.map(({ indexed }) => Buffer.from(indexed.contents, 'base64')),
     /** @param ids - The dump ID of each table's rows in the new archive. */
     async store(job: DumpJob, ids: readonly number[]): Promise<{ artifacts: Artifact[]; stats: DumpStats[] }> {
-      const { client } = session
-      const others = await openScanSessions(client, job, tables)
-      const writer = job.sink.openChunked({
-        part: 'database/pages',
-        role: DATA_ROLE,
-        required: true,
-        segmentBytes: getSplitSizes(job.config).object,
-      })
+      // All checks come first, so that this backup skips nothing if one of them fails.
+      let planned = await Array.fromAsync(tables, planTable)
+      if (violations.length > 0) planned = planned.map(({ changed: _, ...whole }) => whole)
+
+      const segmentBytes = getSplitSizes(job.config).object
+      const writer = job.sink.openChunked({ part: 'database/pages', role: DATA_ROLE, required: true, segmentBytes })
       const stored: DumpBlock[] = []
       const stats: DumpStats[] = []
-      const store = { client, scanners: [client, ...others], horizon: index.horizon, encoding: job.info.encoding, writer, data, totals }
       try {
-        for (const [at, table] of tables.entries()) {
+        for (const [at, table] of planned.entries()) {
           const start = writer.position
-          stats.push(await storeTable(store, table))
+          stats.push(await storeTable({ session, writer, data, totals, readWhole: large.readWhole }, table))
           stored.push([ids[at] as number, BLOCK_TABLE_DATA, writer.position - start])
           writer.endSegment()
         }
       } catch (error) {
         await writer.abort(error)
         throw error
-      } finally {
-        await Promise.all(others.map(closeSession))
       }
       const artifacts = (await writer.end()).map(({ blocks: _, ...segment }, at) => (at === 0 ? { ...segment, blocks: stored } : segment))
       return { artifacts, stats }
@@ -78,150 +114,142 @@ export function createPageSkipper(session: PageSession, index: PageIndex, base: 
   }
 }
 
+/** Returns the runs of ranges that have new rows, or another number of rows than in the full backup. */
+async function findChangedRuns(session: PageSession, { table, indexed }: SkippedTable, horizon: string): Promise<SkipPlan['changed']> {
+  const { ranges, pagesPerRange } = indexed
+  const length = countRanges(indexed)
+  const counts = await countRangeRows(session, { relation: table.relation, pagesPerRange, length, horizon })
+  const runs: SkipPlan['changed'] = []
+  for (const [first, rows] of counts.rows.entries()) {
+    if (!counts.hasNewRows[first] && rows === sumRanges(ranges, ROWS, first, first + 1)) continue
+    // The last count is for all pages that were added since the full backup.
+    const end = first < length ? first + 1 : Math.ceil(table.pages / pagesPerRange)
+    const last = runs.at(-1)
+    if (last?.end === first) Object.assign(last, { end, rows: last.rows + rows })
+    else runs.push({ first, end, rows })
+  }
+  return runs
+}
+
 interface TableStore {
-  client: Client
-  /** The sessions that look for changed pages, including `client`. */
-  scanners: readonly Client[]
-  horizon: string
-  encoding: string
+  session: PageSession
   writer: ChunkWriter
   /** The segments of the full backup. */
   data: readonly Artifact[]
   totals: Record<'readPages' | 'skippedPages' | 'skippedBytes', number>
+  readWhole: LargeTables['readWhole']
 }
 
-/** Consecutive changed ranges, from `first` up to but excluding `end`, and their current number of rows. */
-interface Run {
-  first: number
-  end: number
-  rows: number
-}
-
-async function storeTable(store: TableStore, table: SkippedTable): Promise<DumpStats> {
-  const { client, writer, data, totals } = store
-  const { indexed, block } = table
-  const { ranges, pagesPerRange } = indexed
-  const archive = await openArchive([Buffer.from(indexed.contents, 'base64')].values())
-  const { name, columns } = parseCopyTarget(archive.entries[0]?.copy ?? '')
-  const length = Math.max(countRanges(indexed), Math.ceil(table.pages / pagesPerRange))
+async function storeTable(store: TableStore, table: PlannedTable): Promise<DumpStats> {
+  const { session, writer } = store
+  const { relation, archive, columns, changed } = table
   const start = writer.position
+  const output = openTableOutput(store, table)
+
+  // COPY returns the rows in the same order, so it can continue wherever the query has stopped.
+  const isComplete = changed !== undefined && (await storeChangedRuns(store, { ...table, changed }, output))
+  if (!isComplete) {
+    let storedRows = output.measure().rows
+    await session.copyTable(relation, columns, (batches) => output.writeRows(batches, () => storedRows-- <= 0))
+  }
+  output.reuseEndMarker()
+
+  const { name } = parseCopyTarget(archive.entries[0]?.copy ?? '')
+  return { ...archive.measure(), tables: { [name]: { ...output.measure(), columns } }, bytes: writer.position - start }
+}
+
+/** Reads the changed runs, and reuses the ranges between them. Returns false if the query has failed, possibly after some rows. */
+async function storeChangedRuns({ session, totals, readWhole }: TableStore, plan: SkipPlan, output: TableOutput): Promise<boolean> {
+  const { relation, columns, changed, indexed } = plan
+  const { pagesPerRange } = indexed
+  const mismatch = () =>
+    errors.unexpected(`the changed pages of ${relation.name} have other rows than were counted`, { object: relation.name })
+  const pages = changed.reduce((sum, { first, end }) => sum + (end - first) * pagesPerRange, 0)
+  totals.readPages += pages
+
+  // The counts tell where the rows of each run begin.
+  let [next, remaining] = [0, 0]
+  const beginRow = (): true => {
+    while (remaining === 0) {
+      const run = changed[next++]
+      if (!run) throw mismatch()
+      output.beginRun(run)
+      remaining = run.rows
+    }
+    remaining--
+    return true
+  }
+  const filled = changed.filter(({ rows }) => rows > 0)
+  try {
+    const query = selectRanges({ relation, columns, pagesPerRange }, filled, pages > plan.cacheBudget ? 'sequential' : 'ranges')
+    if (filled.length > 0) await session.query(relation, query, (batches) => output.writeRows(batches, beginRow))
+  } catch (error) {
+    if (!(error instanceof PageQueryError)) throw error
+    readWhole.set(relation.name, error.message)
+    return false
+  }
+
+  // Only empty runs and unchanged ranges may follow the last row.
+  const rest = changed.slice(next)
+  if (remaining > 0 || rest.some(({ rows }) => rows > 0)) throw mismatch()
+  const length = Math.max(countRanges(indexed), changed.at(-1)?.end ?? 0)
+  for (const run of [...rest, { first: length, end: length }]) output.beginRun(run)
+  return true
+}
+
+const NEWLINE = 10
+type TableOutput = ReturnType<typeof openTableOutput>
+
+/** Writes the COPY text of one table from new rows and from ranges of the full backup, and computes its row count and digest. */
+function openTableOutput({ writer, data, totals }: TableStore, { indexed, block }: SkippedTable) {
+  const { ranges, pagesPerRange } = indexed
+  const chunker = createRowChunker(writer)
   const read = new RowDigest()
-  const kept = { rows: 0, one: 0, two: 0 }
-  /** The next range, and its position in the full backup. */
+  const skipped: RangeRun[] = []
+  // The next range, and its position in the full backup.
   let [range, position] = [0, block.start]
 
-  const reuse = (bytes: number): void => {
-    let offset = position
+  function reuse(start: number, bytes: number): void {
+    chunker.pause()
+    let offset = start
     for (const { key, plainBytes = 0 } of data) {
       const [from, to] = [Math.max(0, offset), Math.min(plainBytes, offset + bytes)]
       if (from < to) writer.reuseRange(key, from, to - from)
       offset -= plainBytes
     }
-    position += bytes
     totals.skippedBytes += bytes
   }
-  const skipTo = (end: number): void => {
-    kept.rows += sumRanges(ranges, ROWS, range, end)
-    kept.one = (kept.one + sumRanges(ranges, DIGEST_ONE, range, end)) >>> 0
-    kept.two = (kept.two + sumRanges(ranges, DIGEST_TWO, range, end)) >>> 0
-    totals.skippedPages += (end - range) * pagesPerRange
-    reuse(sumRanges(ranges, BYTES, range, end))
-    range = end
-  }
-  const beginRun = ({ first, end }: Run): void => {
-    skipTo(first)
-    position += sumRanges(ranges, BYTES, first, end)
-    totals.readPages += (end - first) * pagesPerRange
-    range = end
-  }
 
-  for await (const runs of findRuns(store, table, length)) {
-    const [firsts, ends] = (['first', 'end'] as const).map((side) => `'{${runs.map((run) => run[side] * pagesPerRange)}}'::int8[]`)
-    // OFFSET keeps the planner from flattening the subquery, so that the runs are read one after the other.
-    const query = `select rows.* from unnest(${firsts}, ${ends}) run (first, last),
-      lateral (select ${columns} from only ${table.relation.name} where ${isInPages('run.first', 'run.last')} offset 0) rows`
-    const copy = copyTo(`copy (${query}) to stdout (encoding ${quoteLiteral(store.encoding)})`)
-    await withoutIndexLocks(client, () => writeRuns({ writer, read, runs, beginRun, name }, client.query(copy)))
-  }
-  skipTo(length)
-  // The end marker follows the rows.
-  reuse(block.end - position)
-  const digest = addRowDigests(read.digest(), [kept.one, kept.two].map((sum) => sum.toString(16).padStart(8, '0')).join(''))
-  return { ...archive.measure(), tables: { [name]: { rows: read.rows + kept.rows, digest, columns } }, bytes: writer.position - start }
-}
-
-/** Yields the changed ranges of a table in order, one slice at a time. */
-async function* findRuns(
-  { scanners, horizon, writer }: TableStore,
-  { relation, indexed }: SkippedTable,
-  length: number,
-): AsyncGenerator<Run[]> {
-  const { ranges, pagesPerRange } = indexed
-  const findChanged = async (firsts: number[], size: number) => {
-    const scan = {
-      table: relation.name,
-      starts: firsts.map((first) => first * pagesPerRange),
-      pagesPerRange: size * pagesPerRange,
-      horizon,
-    }
-    const changed = await findChangedRanges(
-      scanners,
-      scan,
-      firsts.map((first) => sumRanges(ranges, ROWS, first, first + size)),
-    )
-    return changed.map(([page, rows]) => ({ first: page / pagesPerRange, rows }))
-  }
-  const listRanges = (first: number, end: number, step = 1) =>
-    Array.from({ length: Math.ceil((Math.min(end, length) - first) / step) }, (_, at) => first + at * step)
-  for (let slice = 0, isScattered = false; slice < length; slice += SLICE_RANGES) {
-    const all = listRanges(slice, slice + SLICE_RANGES, GROUP_RANGES)
-    const groups = isScattered ? all : (await findChanged(all, GROUP_RANGES)).map(({ first }) => first)
-    const changed = await findChanged(
-      groups.flatMap((first) => listRanges(first, first + GROUP_RANGES)),
-      1,
-    )
-    // The first scan does not repay itself if it rules out few groups.
-    isScattered = new Set(changed.map(({ first }) => Math.floor(first / GROUP_RANGES))).size > all.length / 4
-    const runs: Run[] = []
-    for (const { first, rows } of changed) {
-      const last = runs.at(-1)
-      if (last?.end === first) Object.assign(last, { end: first + 1, rows: last.rows + rows })
-      else runs.push({ first, end: first + 1, rows })
-    }
-    await writer.drain()
-    if (runs.length > 0) yield runs
-  }
-}
-
-const NEWLINE = 10
-
-/** Stores the COPY text of the runs. Calls `beginRun` before the rows of each. */
-async function writeRuns(
-  { writer, read, runs, beginRun, name }: { writer: ChunkWriter; read: RowDigest; runs: Run[]; beginRun(run: Run): void; name: string },
-  text: AsyncIterable<Buffer>,
-): Promise<void> {
-  const chunker = createRowChunker(writer)
-  const mismatch = () => errors.unexpected(`the changed pages of ${name} have other rows than were counted`, { object: name })
-  let [next, remaining] = [0, 0]
-  for await (const lines of batchWholeLines(text, 0)) {
-    const view = new DataView(lines.buffer, lines.byteOffset, lines.length)
-    for (let from = 0; from < lines.length; remaining--) {
-      while (remaining === 0) {
-        const run = runs[next++]
-        if (!run) throw mismatch()
+  return {
+    /** Reuses the ranges between the previous run and this one. */
+    beginRun({ first, end }: RangeRun): void {
+      reuse(position, sumRanges(ranges, BYTES, range, first))
+      skipped.push({ first: range, end: first })
+      totals.skippedPages += (first - range) * pagesPerRange
+      position += sumRanges(ranges, BYTES, range, end)
+      range = end
+    },
+    /** @param beginRow - Called before each row. The row is dropped if it returns false. */
+    async writeRows(batches: AsyncIterable<Buffer>, beginRow: () => boolean): Promise<void> {
+      for await (const lines of batches) {
+        const view = new DataView(lines.buffer, lines.byteOffset, lines.length)
+        for (let from = 0; from < lines.length; ) {
+          const isWanted = beginRow()
+          const to = isWanted ? read.updateRow(view, from, lines.length) : lines.indexOf(NEWLINE, from) + 1
+          if (isWanted) chunker.row(lines, from, to, read.lastRowHash >>> 0)
+          from = to
+        }
         chunker.pause()
-        beginRun(run)
-        remaining = run.rows
+        await writer.drain()
       }
-      const to = lines.indexOf(NEWLINE, from) + 1
-      if (to === 0) throw mismatch()
-      read.update(view, from, to)
-      chunker.row(lines, from, to, to - from, read.lastRowHash >>> 0)
-      from = to
-    }
-    chunker.pause()
-    await writer.drain()
+    },
+    reuseEndMarker(): void {
+      const start = block.start + sumRanges(ranges, BYTES, 0, countRanges(indexed))
+      reuse(start, block.end - start)
+    },
+    measure: () => ({
+      rows: skipped.reduce((sum, { first, end }) => sum + sumRanges(ranges, ROWS, first, end), read.rows),
+      digest: addRowDigests(read.digest(), sumDigests(ranges, skipped)),
+    }),
   }
-  if (remaining > 0 || runs.slice(next).some(({ rows }) => rows > 0)) throw mismatch()
-  runs.slice(next).forEach(beginRun)
 }
