@@ -114,6 +114,7 @@ export const ERRORS = {
     EXIT.refused,
     'let the failover finish, because the new primary may already accept writes; you can fail back afterwards',
   ),
+  WRONG_HOST: entry(false, EXIT.refused, 'run each worker with a role host:<name> only on the machine of that name'),
   NOT_READY: entry(false, EXIT.refused, 'fix the reported problem, then check again: holdfast status'),
   LAG_TOO_LARGE: entry(
     false,

@@ -1,5 +1,4 @@
 /** Describes where repositories are, and finds sources whose backups would be lost together with their data. */
-import { hostname, networkInterfaces } from 'node:os'
 import { listSourceRepositories } from '../config/lookup.ts'
 import type { Config, RepositoryConfig, SourceConfig } from '../config/schema.ts'
 import { isObjectStorage } from '../schema/repositories.ts'
@@ -7,6 +6,7 @@ import { resolveSecret } from '../schema/secrets.ts'
 import { usesPgbackrest } from '../drivers/postgres-physical/config.ts'
 import { pathExists } from '../filesystem/missing-files.ts'
 import { inspectFileSystem } from '../filesystem/mounts.ts'
+import { isThisMachine } from '../network/local-address.ts'
 import { resolveParameters } from '../postgres/connection-parameters.ts'
 import { parseConnection } from '../postgres/conninfo.ts'
 import { getTraits } from '../drivers/registry.ts'
@@ -54,9 +54,4 @@ export async function isLocalSource(source: SourceConfig): Promise<boolean> {
   }
   for (const url of urls) if (!isThisMachine(new URL(await resolveSecret(url)).hostname)) return false
   return urls.length > 0
-}
-
-function isThisMachine(host: string): boolean {
-  const addresses = Object.values(networkInterfaces()).flatMap((entries = []) => entries.map(({ address }) => address))
-  return /^127(\.\d+){3}$/.test(host) || ['localhost', hostname(), ...addresses].includes(host.replace(/^\[|\]$/g, ''))
 }

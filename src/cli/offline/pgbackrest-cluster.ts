@@ -135,7 +135,9 @@ export async function listStartCommands(dataDir: string, into: string, hasTarget
   return [
     `# PostgreSQL ${major}. It accepts only connections through the socket in ${socket}; to change that, set listen_addresses in ${join(dataDir, 'postgresql.auto.conf')}`,
     ...(link === into ? [] : [linkNote]),
-    ...(hasTarget ? [] : ['# It replays all archived WAL. To stop before a mistake, restore again with --time']),
+    hasTarget
+      ? '# No WAL is replayed yet. Start it with pg_ctl, because a cluster manager such as Patroni drops the target. The log must then say "recovery stopping", unless the target is the end of the log'
+      : '# It replays all archived WAL. To stop before a mistake, restore again with --time',
     ...(found ? [] : [`# PostgreSQL ${major} is not installed on this machine: install it, then restore again`]),
     `${runAs}${program('pg_ctl')} -D ${quoteShellArg(dataDir)} -l ${quoteShellArg(join(into, 'log'))} -t 3600 -w start`,
     `${runAs}${program('psql')} -h ${quoteShellArg(socket)} -p ${PORT} -U postgres -d postgres`,

@@ -4,12 +4,12 @@
  * The backup is staged next to the data directory, verified, and started once with the site's configuration. Then it is swapped in. The
  * final WAL replay and promotion happen on the live server, which has archiving enabled, so all WAL of the new timeline is archived.
  */
-import { readdir, readFile, rm } from 'node:fs/promises'
+import { readdir, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { parseLsn, segmentName, segmentNumberAt } from '../../core/wal-lsns.ts'
+import { parseLsn } from '../../core/wal-lsns.ts'
 import { queryValue } from '../../postgres/client.ts'
 import { editConfigFile, reloadConfigFiles } from '../../postgres/config-files.ts'
 import { estimateLoss } from '../../postgres/estimate-loss.ts'
@@ -34,9 +34,11 @@ import { requireNoOwnStorage } from '../../driver-kit/own-storage.ts'
 import { unlinkShortPath } from '../../driver-kit/scratch-dir.ts'
 import { switchWalAndAwaitArchive } from './archiver-health.ts'
 import { openPresentArchive, requireContinuableArchive } from './as-of.ts'
+import { type BranchPoint, describeBranch, getLastReplayedSegment, isBranchAt, readBranchPoint } from './branch-point.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import type { PhysicalEngine, WalArchive } from './engine.ts'
 import {
+  findLiveBinDir,
   getLiveCluster,
   isInOtherContainer,
   readClusterFingerprint,
@@ -52,6 +54,7 @@ import {
   planInPlaceRecovery,
   removeRecoverySettings,
 } from './in-place-recovery.ts'
+import { requireReplaceableServer } from './replaceable-server.ts'
 import { describeEmptyTables, listRestoreWarnings, requireSpace, restoreAndReplay } from './restore.ts'
 import { describeSiteFiles, hasCluster, keepSiteFiles, removeHoldingDirs, requireReplaceableLinks, stageLinks } from './site-layout.ts'
 import { describeHeldSubscriptions, disableSubscriptions, inspectSubscriptions, listSubscriptions } from './subscriptions.ts'
@@ -66,6 +69,8 @@ type InPlaceJob = RestoreJob<PhysicalSourceConfig>
  */
 export interface StagedCluster extends StagedDirectory {
   target: InPlaceRecoveryTarget
+  /** Where replay stopped during staging. Unless `target.liveRecovery` is set, the new timeline must begin exactly there. */
+  stoppedAt: BranchPoint
   /** True if the cluster starts without logical replication workers, because it may have enabled subscriptions. */
   holdsSubscriptions: boolean
   /** Notes on the site's files and links, for the result of the commit. */
@@ -98,6 +103,7 @@ async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Prom
   const { dataDir } = cluster
   // This rejects a directory that cannot be replaced, before the checks below misread it.
   await readClusterFingerprint(cluster)
+  await requireReplaceableServer(cluster)
   if (await pathExists(join(dataDir, 'standby.signal')))
     throw errors.sourceUnfit(`Cannot restore ${dataDir} in place: it is a standby, and follows its primary`, {
       object: dataDir,
@@ -160,7 +166,8 @@ async function stage(engine: PhysicalEngine, job: InPlaceJob) {
     const holdsSubscriptions = await needsHold()
     if (holdsSubscriptions) await addSubscriptionHold(path, osUser)
     const { links, notes } = await stageLinks(cluster.dataDir, path, job.signal)
-    return { path, target, links, holdsSubscriptions, notes: [...fileNotes, ...notes], warnings }
+    const stoppedAt = { lsn: restored.stoppedAt.lsn, timeline: restored.stoppedAt.timeline }
+    return { path, target, stoppedAt, links, holdsSubscriptions, notes: [...fileNotes, ...notes], warnings }
   })
   return { database: cluster.dataDir, bytes: job.manifest.sizeBytes, staged, warnings: warnings.length > 0 ? warnings : undefined }
 }
@@ -186,16 +193,19 @@ async function commit(
       ...toSwapTarget(cluster, job.manifest.id),
       keepSiteFiles: (path: string) => keepSiteFiles(dataDir, path, cluster.osUser),
     }
-    const keptAs = await swapDirectory(swap, staged, { ...job, signal })
+    // Staging can take hours, so the server is checked again before it is stopped.
+    const requireConfirmed = () => job.requireConfirmed().then(() => requireReplaceableServer(cluster))
+    const keptAs = await swapDirectory(swap, staged, { ...job, signal, requireConfirmed })
     const diagnose = () => diagnoseStart({ cluster, target: staged.target, signal }, keptAs)
     return {
       keptAs,
       started: cluster.service && (await startServer(cluster, job.manifest.consistency.systemId, { ...job, signal }, diagnose)),
     }
   })
-  const warnings = started
-    ? await finishRecovery(job, openPresentArchive(engine, job), staged.target, started)
-    : [`start the server on ${dataDir}: it finishes its recovery, and then accepts writes`]
+  const recovery = started && (await finishRecovery(job, openPresentArchive(engine, job), { ...staged, keptAs }, started))
+  const warnings = recovery?.warnings ?? [
+    `start the server on ${dataDir}: it finishes its recovery, and then accepts writes. Holdfast has not seen it reach ${staged.target.description}`,
+  ]
   const subscriptionNote =
     staged.holdsSubscriptions &&
     (started && 'lsn' in started
@@ -209,7 +219,7 @@ async function commit(
   if (started) await rm(stagingDir, { recursive: true, force: true, maxRetries: 5 })
   const keptDirs = [keptAs ?? '', ...(staged.links ?? []).map(({ kept }) => kept)]
   const notes = [
-    `the server continues from ${staged.target.description}`,
+    recovery?.isAtTarget && `the server continues from ${staged.target.description}: ${describeBranch(recovery.branch)}`,
     started && 'lsn' in started && `the server accepts writes on timeline ${started.timeline}, since ${started.lsn}`,
     keptAs && `the old cluster is kept at ${keptAs}. To delete it: rm -r ${keptDirs.map(quoteShellArg).join(' ')}`,
     ...staged.notes,
@@ -227,11 +237,57 @@ async function commit(
   return { database: dataDir, ...(dataTime && { dataTime }), keptAs, notes, warnings: warnings.length > 0 ? warnings : undefined }
 }
 
-/** Removes the recovery settings of the started server, checks the result of its recovery, and returns warnings. */
-async function finishRecovery(job: InPlaceJob, archive: WalArchive, target: InPlaceRecoveryTarget, started: ServerStartResult) {
-  const { dataDir, osUser } = getLiveCluster(job)
+/** A staged cluster after the swap. `keptAs` is the path of the replaced data directory, if there was one. */
+type SwappedCluster = StagedCluster & { keptAs: string | undefined }
+
+/**
+ * Removes the recovery settings of the started server, and checks the result of its recovery.
+ * @throws TARGET_NOT_REACHED if its timeline did not branch off at the target.
+ */
+async function finishRecovery(job: InPlaceJob, archive: WalArchive, swapped: SwappedCluster, started: ServerStartResult) {
+  const cluster = getLiveCluster(job)
+  const { dataDir, osUser } = cluster
   await removeRecoverySettings(dataDir, osUser)
+  // A leftover signal file would make the next start another recovery.
+  await rm(join(dataDir, 'recovery.signal'), { force: true })
   await reloadConfigFiles(dataDir)
+
+  const branch = await readBranchPoint(dataDir, await findLiveBinDir(cluster), osUser)
+  const shortfall = checkBranchPoint(dataDir, swapped, branch)
+  const warnings = [...shortfall, ...(await checkRecoveredServer(job, archive, started))]
+  return { branch, isAtTarget: shortfall.length === 0, warnings }
+}
+
+/**
+ * Compares the beginning of the new timeline with the target. Returns a warning if replay ended before the archive's last segment, because
+ * that segment may hold only a part of a record.
+ *
+ * @throws TARGET_NOT_REACHED if replay ended at any other position than the target.
+ */
+function checkBranchPoint(dataDir: string, { target, stoppedAt, keptAs }: SwappedCluster, branch: BranchPoint | undefined): string[] {
+  const { liveRecovery, lastSegment: last, description } = target
+  if (!liveRecovery && isBranchAt(branch, stoppedAt)) return []
+  if (liveRecovery && branch && parseLsn(branch.lsn) >= parseLsn(stoppedAt.lsn)) {
+    if (!last) return []
+    const reached = getLastReplayedSegment(branch, last.segmentBytes)
+    if (reached >= last.name && branch.timeline <= last.timeline) return []
+    if (branch.timeline === last.timeline) return [`replay ended at ${branch.lsn}, before the end of the archive, ${last.name}`]
+  }
+  const expected = liveRecovery ? description : `${description} (${stoppedAt.lsn} of timeline ${stoppedAt.timeline})`
+  const kept = keptAs ? `, and the old cluster is kept at ${keptAs}` : ''
+  throw errors.targetNotReached(
+    `The server on ${dataDir} did not recover to ${expected}: ${describeBranch(branch)}. It stays in place, because it may have new writes${kept}`,
+    {
+      object: dataDir,
+      details: { branch },
+      next: 'keep clients away from the server. Find the program that changed its recovery settings, such as a cluster manager or service.start, and start the restore again',
+    },
+  )
+}
+
+/** Makes a recovered server ready for clients, and returns warnings. */
+async function checkRecoveredServer(job: InPlaceJob, archive: WalArchive, started: ServerStartResult): Promise<string[]> {
+  const { dataDir } = getLiveCluster(job)
   // Replay creates new tablespaces inside the data directory. They stay there unless the replaced cluster had a location for them.
   const tablespaces = (await readdir(join(dataDir, 'pg_tblspc'), { withFileTypes: true }))
     .filter((entry) => entry.isDirectory())
@@ -245,7 +301,7 @@ async function finishRecovery(job: InPlaceJob, archive: WalArchive, target: InPl
   }
   const lifted = await liftStandbyNames(job)
   const contents = await listRestoreWarnings(job.connection)
-  const warnings = await checkReplayReachedEnd(dataDir, started.timeline, target)
+  const warnings: string[] = []
   // Without a working archiver, the new writes are not recoverable.
   await switchWalAndAwaitArchive(job, archive).catch((error: unknown) => {
     if (job.signal.aborted) throw error
@@ -267,20 +323,6 @@ async function liftStandbyNames(job: InPlaceJob): Promise<string[]> {
   if (job.config.group !== undefined) return []
   const fix = `when they stream again, run: alter system set synchronous_standby_names = '${names.replaceAll("'", "''")}'; select pg_reload_conf()`
   return [`synchronous_standby_names is lifted, so commits do not wait for standbys; ${fix}`]
-}
-
-/**
- * Returns a warning if WAL replay ended before the end of the archive. The end of replay is read from the history file of the new timeline.
- */
-async function checkReplayReachedEnd(dataDir: string, newTimeline: number, { lastSegment }: InPlaceRecoveryTarget): Promise<string[]> {
-  if (!lastSegment) return []
-  const { name, timeline, segmentBytes } = lastSegment
-  const file = join(dataDir, 'pg_wal', `${newTimeline.toString(16).toUpperCase().padStart(8, '0')}.history`)
-  const history = await readFile(file, 'utf8').catch(() => undefined)
-  if (history === undefined) return [`Holdfast cannot tell whether replay reached the end of the archive, ${name}: ${file} cannot be read`]
-  const [, lsn = '0/0'] = history.trim().split('\n').at(-1)?.split('\t') ?? []
-  const lastReplayed = segmentName({ timeline, number: segmentNumberAt(parseLsn(lsn) - 1n, segmentBytes) }, segmentBytes)
-  return lastReplayed >= name ? [] : [`replay ended at ${lsn}, before the end of the archive, ${name}`]
 }
 
 /**

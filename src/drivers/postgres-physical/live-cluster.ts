@@ -9,6 +9,7 @@ import type { DriverContext } from '../../core/progress.ts'
 import { queryRow, queryValue, withClient } from '../../postgres/client.ts'
 import { destroyInstance, stopInstance } from '../../postgres/isolated-instance.ts'
 import { findBinDir, readDataDirVersion } from '../../postgres/programs.ts'
+import { isServerIn } from '../../postgres/server-identity.ts'
 import { processesIn } from '../../process/find-processes.ts'
 import { until } from '../../concurrency/wait.ts'
 import { ifMissing, pathExists } from '../../filesystem/missing-files.ts'
@@ -49,7 +50,7 @@ export function toSwapTarget(cluster: LiveCluster, id: string): SwapTarget {
     stopHint: 'stop the server, then start the restore with --no-safety-backup; or set service.stop and service.start of the source',
     stopTimeoutMs: 120_000,
     findHiddenPidFile: async () => ((await isInOtherContainer(cluster)) ? join(dataDir, 'postmaster.pid') : undefined),
-    mayHaveWrites: () => hasFinishedRecovery(dataDir),
+    mayHaveWrites: async () => !(await hasSignalFile(dataDir)) || (await hasLeftRecovery(cluster)),
   }
 }
 
@@ -70,8 +71,18 @@ const isRunning = async (dataDir: string): Promise<boolean> => (await processesI
 
 const isAnswering = ({ connection }: LiveCluster): Promise<boolean> => queryValue<boolean>(connection, 'select true').catch(() => false)
 
-/** Returns true if the restored cluster has finished recovery. PostgreSQL removes the file recovery.signal before accepting writes. */
-const hasFinishedRecovery = async (dataDir: string): Promise<boolean> => !(await pathExists(join(dataDir, 'recovery.signal')))
+/** Returns true if a file requests recovery. PostgreSQL removes the file before it accepts writes. */
+const hasSignalFile = async (dataDir: string): Promise<boolean> =>
+  (await pathExists(join(dataDir, 'recovery.signal'))) || pathExists(join(dataDir, 'standby.signal'))
+
+/**
+ * Returns true if the control file shows that recovery has ended. A signal file can outlast the recovery: if both files exist, a promotion
+ * may remove only standby.signal.
+ */
+async function hasLeftRecovery(cluster: LiveCluster): Promise<boolean> {
+  const state = (await readLiveControlData(cluster).catch(() => undefined))?.['Database cluster state']
+  return state === 'in production' || state === 'shut down'
+}
 
 /**
  * Returns the system identifier of the cluster in the data directory, or undefined if the directory is missing or empty.
@@ -97,9 +108,13 @@ async function readSystemId(cluster: LiveCluster): Promise<string | undefined> {
 }
 
 /** Reads the control file with the pg_controldata version that matches the data directory. */
-async function readLiveControlData({ dataDir, binDir, osUser }: LiveCluster): Promise<ControlFileFields> {
-  return readControlData(dataDir, binDir ?? (await findBinDir({ version: await readDataDirVersion(dataDir), server: true })), osUser)
+async function readLiveControlData(cluster: LiveCluster): Promise<ControlFileFields> {
+  return readControlData(cluster.dataDir, await findLiveBinDir(cluster), cluster.osUser)
 }
+
+/** Returns the directory of the PostgreSQL programs that match the live data directory. */
+export const findLiveBinDir = async ({ dataDir, binDir }: LiveCluster): Promise<string> =>
+  binDir ?? findBinDir({ version: await readDataDirVersion(dataDir), server: true })
 
 /**
  * Returns a fingerprint that identifies a running or stopped cluster: `<host>:<dataDir>:<system identifier>`. The user confirms this
@@ -139,6 +154,7 @@ export type ServerStartResult = WritablePosition | { unconfirmed: string }
  *
  * @param diagnose - Finds out why a server that is still in recovery has exited.
  * @throws PROCESS_FAILED if the server does not stay up. The error is retryable only if the next start may have another outcome.
+ * @throws TARGET_NOT_REACHED if the server was started as a standby, or pauses its replay.
  */
 export async function startServer(
   cluster: LiveCluster,
@@ -160,7 +176,10 @@ export async function startServer(
     const result = await probeWrites(cluster, systemId).catch(toProbeFailure)
     const hasStarted = (await readStartTime()) !== previousStart
     const hasPidFile = await pathExists(join(dataDir, 'postmaster.pid'))
-    const [isRecovered, isUp] = await Promise.all([hasFinishedRecovery(dataDir), isRunning(dataDir)])
+    const [hasSignal, isUp] = await Promise.all([hasSignalFile(dataDir), isRunning(dataDir)])
+    const mayBeOpen = hasPidFile && ('lsn' in result || !result.isStartingUp)
+    const isRecovered = !hasSignal || (mayBeOpen && (await hasLeftRecovery(cluster)))
+    if (!isRecovered) await requireRecoveryCanEnd(dataDir, 'isPaused' in result)
     if (isRecovered && 'lsn' in result) return result
     const { reason, isPermanent, isStartingUp } = 'lsn' in result ? OTHER_SERVER_ANSWERS : result
     wasRunning ||= isUp && hasPidFile
@@ -182,11 +201,27 @@ export async function startServer(
   return until(probe, { timeoutMs: REPLAY_TIMEOUT_MS, everyMs: 250, label: `the server on ${dataDir} to accept writes`, signal })
 }
 
+/** Throws TARGET_NOT_REACHED if the server was started in a way in which its recovery would never end. */
+async function requireRecoveryCanEnd(dataDir: string, isPaused: boolean): Promise<void> {
+  const isStandby = await pathExists(join(dataDir, 'standby.signal'))
+  if (!isStandby && !isPaused) return
+  const problem = isStandby ? 'it was started as a standby' : 'its replay is paused'
+  throw errors.targetNotReached(
+    `The server on ${dataDir} cannot finish its recovery: ${problem}, although Holdfast did not configure that`,
+    {
+      object: dataDir,
+      next: 'set service.start to a command that starts PostgreSQL with its configuration files as they are, and stop any cluster manager. Then start the restore again',
+    },
+  )
+}
+
 /** The reason why write access could not be confirmed. */
 interface WriteProbeFailure {
   reason: string
   isPermanent?: boolean
   isStartingUp?: boolean
+  /** Set if the restored server itself answers, and has paused its replay. */
+  isPaused?: true
 }
 
 const OTHER_SERVER_ANSWERS: WriteProbeFailure = { reason: 'another server answers at its address' }
@@ -203,7 +238,11 @@ function probeWrites(cluster: LiveCluster, systemId: string | undefined): Promis
          from pg_control_system(), pg_control_checkpoint()`,
     )
     if (systemId !== undefined && system !== systemId) return { reason: `the server that answers belongs to the database system ${system}` }
-    if (recovering) return { reason: 'the server that answers is in recovery' }
+    if (recovering) {
+      const isPaused =
+        (await queryValue<boolean>(client, 'select pg_is_wal_replay_paused()')) && (await isServerIn(client, cluster.dataDir))
+      return { reason: 'the server that answers is in recovery', ...(isPaused && { isPaused }) }
+    }
     // The system identifier is not enough to recognize the server, because a promoted standby and the replaced cluster have the same one.
     if (checkpoint !== (await readLiveControlData(cluster))['Latest checkpoint location']) return OTHER_SERVER_ANSWERS
     // Assigning a transaction ID tests write access.

@@ -25,6 +25,7 @@ import { SCRATCH_USER } from '../../process/launch.ts'
 import type { ReplayStopTarget, RestoredInstance, RestoreJob, RestoreOutput } from '../../driver-kit/job.ts'
 import { requireFreeSpace } from '../../filesystem/free-space.ts'
 import { installWalRequestScript, serveWal, walRequestCommand, walRequestDir } from './basebackup/serve-wal.ts'
+import { describeBranch, isBranchAt, readBranchPoint } from './branch-point.ts'
 import { downloadBundledWal, hasBundledWal, preferBundledWal } from './bundled-wal.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import type { InstanceDirs, PhysicalEngine, RestorableBackup, WalArchive } from './engine.ts'
@@ -192,7 +193,19 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
     if (stopAt) requireTargetReached(stopped, stopAt, newestSegment(listing, plan.timeline))
     const position = { ...stopped, timeline: timelineAt(stopped.lsn, plan.timeline, listing.histories) }
     await writeFile(join(dir, STOP_FILE), JSON.stringify(position))
-    if (job.promote && stopped.paused) await promoteRestoredInstance(connection, signal)
+    if (job.promote && stopped.paused) {
+      await promoteRestoredInstance(connection, signal)
+      const branch = await readBranchPoint(dirs.dataDir, binDir, SCRATCH_USER)
+      if (!isBranchAt(branch, position))
+        throw errors.targetNotReached(
+          `The restored instance was promoted at another position than ${position.lsn}: ${describeBranch(branch)}`,
+          {
+            object: dirs.dataDir,
+            details: { branch },
+            next: 'start the restore again, and do not connect to the instance before it has finished',
+          },
+        )
+    }
     return position
   })
   const target: RestoredInstance = { kind: stopAt ? 'new-instance' : 'scratch', dir, connection, database }
