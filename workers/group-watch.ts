@@ -4,6 +4,7 @@ import { getOtherSiteName, resolveSite } from '../activities/failover/resolve-si
 import type { Config, FailoverGroupConfig } from '../src/config/schema.ts'
 import { type CompletedFence, WATCH_GROUPS } from '../src/contract/group-watch.ts'
 import { CONTROL_QUEUE } from '../src/contract/queues-and-roles.ts'
+import { requireLocalSite } from '../src/failover/site-location.ts'
 import { completePendingFence } from '../src/failover/watch/complete-fence.ts'
 import { PROBE_INTERVAL_MS, probeSite } from '../src/failover/watch/probe.ts'
 import { logger } from '../src/observability/logger.ts'
@@ -39,7 +40,9 @@ export function startGroupWatch(config: Config, roles: { control: boolean; hosts
 
 async function guardSite(config: Config, group: string, settings: FailoverGroupConfig, site: string): Promise<void> {
   const other = await resolveSite(settings, getOtherSiteName(settings, site))
-  await completePendingFence(await resolveSite(settings, site), {
+  const local = await resolveSite(settings, site)
+  await requireLocalSite(local, other)
+  await completePendingFence(local, {
     group,
     primary: other.name,
     primaryHost: other.host,

@@ -1,4 +1,4 @@
-/** Implements `holdfast up`: an embedded Temporal server, a worker with all roles, the web UI and the schedules, in one process tree. */
+/** Implements `holdfast up`: an embedded Temporal server, a worker with all local roles, the web UI and the schedules, in one process tree. */
 import { once } from 'node:events'
 import type { UpOptions } from '../src/cli/context.ts'
 import { loadConfigOrLastValid, loadConfigVersion, saveLastValid } from '../src/config/last-valid.ts'
@@ -12,16 +12,16 @@ import { ensureBackupPrograms } from '../src/programs/required-programs.ts'
 import { checkListenAddress, type RunningWebServer, startWebServer } from '../src/server/listen.ts'
 import { listRecoveryPoints } from '../src/status/list-points.ts'
 import { describeLostState } from '../src/status/lost-state.ts'
-import { listRequiredQueues } from '../src/temporal/task-queues.ts'
 import { type EmbeddedServer, startEmbeddedServer } from '../src/temporal/embedded-server.ts'
 import { createFirstBackupQueue } from '../src/temporal/first-backups.ts'
 import { readNotices, writeNotice } from '../src/temporal/notices.ts'
 import { toFailure } from '../src/temporal/runs/convert-failure.ts'
 import { planSchedules, reconcileSchedules } from '../src/temporal/schedules.ts'
 import { ignoreOutputErrors, keepLivenessProbe, repeat } from './background-tasks.ts'
+import { listLocalRoles } from './local-roles.ts'
 import { createSelfCheck, SELF_CHECK_INTERVAL_MS } from './self-check.ts'
 import { openServices } from './services.ts'
-import { installRuntime, parseRoles, type RunningWorker, startWorker, type WorkerRoles } from './worker.ts'
+import { installRuntime, type RunningWorker, startWorker } from './worker.ts'
 
 /** The running parts, and the configuration that they currently use. */
 interface Installation {
@@ -77,7 +77,7 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
   signal.throwIfAborted()
   ignoreOutputErrors()
   installRuntime()
-  const worker = await startWorker(config, listAllRoles(config))
+  const worker = await startWorker(config, await listLocalRoles(config, report))
   cleanups.push(worker.stop)
   signal.throwIfAborted()
   const getConfig = (): Config => installation.config
@@ -115,7 +115,7 @@ async function reload(installation: Installation, options: UpOptions): Promise<b
     requireSameServer(installation.config, config)
     // The web server goes first, because it can refuse a configuration.
     await page.reload({ ...openPageContext(config, temporal.uiUrl), listProblems })
-    await worker.reload(config, listAllRoles(config))
+    await worker.reload(config, await listLocalRoles(config, report))
     installation.config = config
     await recordAppliedConfig(installation, options, text)
   } catch (error) {
@@ -167,8 +167,6 @@ function openPageContext(config: Config, uiUrl: string | undefined) {
   const services = openServices(config)
   return { services, config: { ...config, temporal: { ui: uiUrl, ...config.temporal } }, onClose: services.close }
 }
-
-const listAllRoles = (config: Config): WorkerRoles => parseRoles(['data', ...listRequiredQueues(config).map(({ roles }) => roles)].join())
 
 async function countRecoveryPoints(config: Config, source: string): Promise<number> {
   const services = openServices(config)

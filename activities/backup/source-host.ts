@@ -11,8 +11,9 @@ import {
 import { errors, messageOf } from '../../src/core/errors.ts'
 import type { PgbackrestConfig } from '../../src/drivers/postgres-physical/config.ts'
 import { readPosition, withSite } from '../../src/failover/site.ts'
+import { requireLocalSite } from '../../src/failover/site-location.ts'
 import { getSourceConfig } from '../runtime/services.ts'
-import { resolveSite } from '../failover/resolve-site.ts'
+import { resolveSite, resolveSitePair } from '../failover/resolve-site.ts'
 
 /** Returns the name and configuration of the failover group that a source belongs to, if any. */
 export function findGroupOfSource(config: Config, source: string): [string, FailoverGroupConfig] | undefined {
@@ -133,6 +134,17 @@ const listSites = (config: Config, name: string): SiteConfig[] => Object.values(
  */
 export function findSiteOnHost(config: Config, name: string, host: string | undefined): SiteConfig | undefined {
   return listSites(config, name).find((site) => site.host === host)
+}
+
+/**
+ * Requires that the site on `host` is on this machine, if the source is a physical source of a failover group.
+ *
+ * @throws WRONG_HOST if the site is elsewhere, or if nothing shows where it is.
+ */
+export async function requireLocalSourceSite(config: Config, name: string, host: string | undefined): Promise<void> {
+  const [, group] = findGroupOfPhysicalSource(config, name) ?? []
+  const site = Object.entries(group?.sites ?? {}).find(([, site]) => site.host === host)?.[0]
+  if (group && site) await requireLocalSite(...(await resolveSitePair(group, site)))
 }
 
 /** Lists all hosts that may have files of this source. Empty if any data worker runs its activities. */

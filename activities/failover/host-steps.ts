@@ -33,7 +33,14 @@ import { requireSiteDown, signsOfLife } from './dns-and-probes.ts'
 import { createPlanStepActivities } from './plan-steps.ts'
 import { createRebuildActivities } from './rebuild-standby.ts'
 import type { Services } from '../runtime/services.ts'
-import { createSiteActivities, createWalCommands, getOtherSiteName, getStopTimeoutMs, type SiteJob } from './resolve-site.ts'
+import {
+  createLocalSiteActivities,
+  createSiteActivities,
+  createWalCommands,
+  getOtherSiteName,
+  getStopTimeoutMs,
+  type SiteJob,
+} from './resolve-site.ts'
 import { readLastReplayedCommit } from '../../src/postgres/last-replayed-commit.ts'
 
 interface ReplayTarget {
@@ -185,13 +192,13 @@ const HOST_STEPS = {
   recordEvidence: async ({ group, site, getSite }: SiteJob) => recordEvidence(site, await getSite(getOtherSiteName(group, site.name))),
 
   openToClients: ({ site }: SiteJob, { epoch }: { epoch: number }) => openToClients(site, epoch),
-
-  signsOfLife,
 }
 
 /** Creates all failover activities that a site's host serves on its own task queue. */
 export const createHostActivities = (services: Services) => ({
-  ...createSiteActivities(services, HOST_STEPS),
+  ...createLocalSiteActivities(services, HOST_STEPS),
+  // Probes the other site over the network.
+  ...createSiteActivities(services, { signsOfLife }),
   ...createRebuildActivities(services),
   ...createPlanStepActivities(services),
 })

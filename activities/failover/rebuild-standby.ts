@@ -22,7 +22,7 @@ import { ensureSlot } from '../../src/failover/lag-and-slots.ts'
 import { pathExists } from '../../src/filesystem/missing-files.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import {
-  createSiteActivities,
+  createLocalSiteActivities,
   createWalCommands,
   getStopTimeoutMs,
   type SiteJob,
@@ -114,7 +114,16 @@ const REBUILD_STEPS = {
     return { ...(await rejoinAsStandby({ site, primary: await getSite(primary), epoch, isClosed })), oldestUnarchived }
   },
 
-  /** Runs on the primary's host. Restores a lifted `synchronous_standby_names`, or returns its value if too few standbys stream. */
+  /**
+   * Deletes the old data directory of a rebuilt site. If the export of lost writes was incomplete, keeps the directory and returns its
+   * path.
+   */
+  removeOldData: async ({ site }: SiteJob): Promise<{ kept?: string }> => ({ kept: await removeOldDataIfExported(site) }),
+}
+
+/** The steps that run on the primary's host. */
+const PRIMARY_STEPS = {
+  /** Restores a lifted `synchronous_standby_names`, or returns its value if too few standbys stream. */
   async awaitStreaming({ site, getSite }: SiteJob, input: RebuildInput & { timeoutMs?: number }) {
     const { epoch, timeoutMs = STREAMING_TIMEOUT_MS } = input
     const primary = await getSite(input.primary)
@@ -125,16 +134,13 @@ const REBUILD_STEPS = {
     const { isLifted, names } = await restoreStandbyNames(primary)
     return { streaming, slot, liftedNames: isLifted ? names : undefined }
   },
-
-  /**
-   * Deletes the old data directory of a rebuilt site. If the export of lost writes was incomplete, keeps the directory and returns its
-   * path.
-   */
-  removeOldData: async ({ site }: SiteJob): Promise<{ kept?: string }> => ({ kept: await removeOldDataIfExported(site) }),
 }
 
-/** Creates the activities that rebuild a site. These activities run on the site's host. */
-export const createRebuildActivities = (services: SiteServices) => createSiteActivities(services, REBUILD_STEPS)
+/** Creates the activities that rebuild a site. */
+export const createRebuildActivities = (services: SiteServices) => ({
+  ...createLocalSiteActivities(services, REBUILD_STEPS),
+  ...createLocalSiteActivities(services, PRIMARY_STEPS, 'primary'),
+})
 
 async function prepareRebuild({ site, getSite, reportPhase }: SiteJob, { epoch, isDisposable, ...input }: RebuildInput) {
   const primary = await getSite(input.primary)

@@ -12,6 +12,7 @@ import { withControlFileDir } from '../../src/failover/control-data.ts'
 import type { ArchivePush } from '../../src/failover/archive-status.ts'
 import { getRebuildPaths } from '../../src/failover/rebuild/progress-file.ts'
 import { resolveSiteBinDir, type Site } from '../../src/failover/site.ts'
+import { requireLocalSite } from '../../src/failover/site-location.ts'
 import type { ArchiveGet } from '../../src/postgres/wal-files.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'
@@ -46,6 +47,12 @@ export async function resolveSite(group: FailoverGroupConfig, name: string, sign
   const password = group.database.password && (await resolveSecret(group.database.password))
   const replicationPassword = group.database.replicationPassword && (await resolveSecret(group.database.replicationPassword))
   return { ...site, name, binDir, database: { ...group.database, password, replicationPassword }, signal }
+}
+
+/** Resolves a site and the group's other site. The other site is missing while a drill simulates its loss. */
+export async function resolveSitePair(group: FailoverGroupConfig, name: string): Promise<[Site, Site | undefined]> {
+  const other = Object.keys(group.sites).find((site) => site !== name)
+  return [await resolveSite(group, name), other === undefined ? undefined : await resolveSite(group, other)]
 }
 
 /** Returns the name of the group's other site. */
@@ -97,6 +104,25 @@ export function createSiteActivities<Steps extends Record<string, SiteStep>>(ser
     })
   const activities = Object.entries(steps).map(([name, step]) => [name, bind(step)])
   return Object.fromEntries(activities) as { [Name in keyof Steps]: SiteActivity<Steps[Name]> }
+}
+
+/**
+ * Like {@link createSiteActivities}, for steps that use a site's files, processes or supervisor. Each activity first proves that the site is
+ * on this machine, and throws WRONG_HOST otherwise.
+ *
+ * @param localSiteKey - The field of the input that names the site on whose host the steps run.
+ */
+export function createLocalSiteActivities<Steps extends Record<string, SiteStep>>(
+  services: SiteServices,
+  steps: Steps,
+  localSiteKey: 'site' | 'primary' = 'site',
+) {
+  const guard = (step: SiteStep) => async (job: SiteJob, input: never) => {
+    await requireLocalSite(...(await resolveSitePair(job.group, input[localSiteKey])))
+    return step(job, input)
+  }
+  const guarded = Object.entries(steps).map(([name, step]) => [name, guard(step)])
+  return createSiteActivities(services, Object.fromEntries(guarded) as Steps)
 }
 
 /** The pgBackRest commands that write and read the WAL archive of a failover group on one site. */

@@ -11,6 +11,7 @@ import type { InPlaceCommitResult } from '../../src/driver-kit/driver.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import { loadDriver, getTraits } from '../../src/drivers/registry.ts'
 import { type SourceDependents, listSourceDependents } from './applications.ts'
+import { requireLocalSourceSite } from '../backup/source-host.ts'
 import { getActivityHost, type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { listRelatedTables, prepareCopyBack } from './copy-back.ts'
 import { describeRestorePreview, listItemsAtRisk } from './describe-preview.ts'
@@ -159,6 +160,7 @@ const isCopy = (options?: DriverRestoreOptions): boolean => options?.server?.isS
 
 async function requireInPlaceSupport(services: Services, { source, credentials, repository, options }: Omit<RestorePointRef, 'id'>) {
   if (!isCopy(options)) refuseSelfRestore(services.config, source)
+  await requireLocalSourceSite(services.config, source, getActivityHost())
   const access = { credentials, server: options?.server?.name }
   const { inPlace, inPlaceHint, kind } = await services.driver(source, getActivityHost(), access, repository)
   if (inPlace) return inPlace

@@ -161,7 +161,9 @@ export function temporalUnreachableError(address: string, cause: unknown): Holdf
   }
   return errors.temporalUnreachable(`Temporal at ${address} does not answer: ${messageOf(cause)}`, {
     object: address,
-    next: `start it: holdfast up; with a Temporal server of your own, check temporal.address in holdfast.yaml and that ${address} can be reached`,
+    next: port
+      ? `start it: holdfast up; with a Temporal server of your own, check temporal.address in holdfast.yaml and that ${address} can be reached`
+      : `check temporal.address in holdfast.yaml, and that ${address} runs and can be reached. If it is lost, fail over with the printed runbook, or restore with --offline (docs/total-loss.md)`,
     cause,
   })
 }
