@@ -190,10 +190,11 @@ async function createRecoveryPoint(
     isRetentionDue,
     isVerificationDue,
     lockWarning,
+    forkWarning,
   } = await step('publish', () => control.publish(manifest, id))
 
   run.notes.push(...(preflight.notes ?? []), ...(stored.note ? [stored.note] : []))
-  run.warn(preflight.quotaWarning, ...preflight.warnings, ...stored.warnings, lockWarning)
+  run.warn(preflight.quotaWarning, ...preflight.warnings, ...stored.warnings, lockWarning, forkWarning)
   if (shrink && kind !== 'pre_restore') run.warn(shrinkWarning(source, shrink))
   if (staged)
     await step('removeSnapshot', () =>

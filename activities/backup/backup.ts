@@ -43,6 +43,7 @@ import { resolveSite } from '../failover/resolve-site.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
 import type { RecoveryObjectives } from '../../src/core/measurement.ts'
 import type { BackupFormat } from '../../src/core/driver-results.ts'
+import { isAbandonedPoint } from '../../src/core/forked-history.ts'
 
 /** Where and how the activities of a source run. Without `host`, any data worker runs them. */
 export interface ResolvedSource {
@@ -280,6 +281,7 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
     const { base, deltas, note, warning } = await selectBasePoint(catalog, store, planned)
     const sink = createSink({ base, deltas })
     const recordedLabels = await listLabels(services, { source, repository })
+    const abandoned = recordedLabels.length > 0 ? (await catalog.listEarlierPoints(source, id)).filter(isAbandonedPoint) : []
     const artifacts = createArtifactSource({ store, identityFile: encryption.identityFile, findHeaders: catalog.headers(), signal })
     const previousCheckpoint = checkpoint && { checkpoint, source: artifacts }
     const readPrevious = async (filter = (_: PointSummary) => true) => {
@@ -293,6 +295,7 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
         kind,
         attempt,
         recordedLabels,
+        abandonedLabels: abandoned.flatMap(({ label }) => label ?? []),
         saveCheckpoint,
         previousCheckpoint,
         base,

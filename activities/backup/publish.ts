@@ -14,6 +14,7 @@ import { isRetentionDue } from '../retention/prune-and-hold-points.ts'
 import { openSourceRepository, type RecoveryPointRef, type Services, getSourceConfig } from '../runtime/services.ts'
 import { isActivityAbandoned, requireCurrentAttempt } from '../runtime/stale-attempt.ts'
 import { recordPageViolation } from '../verify/record-result.ts'
+import { describeFork } from '../../src/core/forked-history.ts'
 
 /**
  * Identifies a staging record, which describes an uploaded but unpublished backup. `digest` is the record's hash, and reveals if another
@@ -45,6 +46,8 @@ interface Publication {
   /** True if a schedule took the first backup of a source, which would otherwise be unverified until the next scheduled verification. */
   isVerificationDue?: boolean
   lockWarning?: string
+  /** Set if the new recovery point is, or may be, outside the current history of its source. */
+  forkWarning?: string
 }
 
 /** Creates the activities that publish or discard the uploaded data of a backup or import. */
@@ -68,7 +71,7 @@ export function createPublishActivities(services: Services) {
       if (!staged) {
         await catalog.deleteAttemptLeftovers(source, id)
         const points = await catalog.listPoints(source)
-        return { id, parents: points.find((point) => point.id === id)?.parents, shrink: findUnacceptedShrink(points) }
+        return describePublished(points, id)
       }
       const configured = getSourceConfig(config, source)
       const { driver, shrinkThreshold } = configured
@@ -130,7 +133,14 @@ export function createPublishActivities(services: Services) {
       const options = { requireCurrent: () => requireCurrentAttempt(), isAbandoned: () => isActivityAbandoned() }
       const all = await catalog.publishBackup(manifest, options)
       const isVerificationDue = all.length === 1 && all[0]?.isScheduled && findVerificationInterval(configured) !== undefined
-      return { id, parents, shrink: guard.shrink, isRetentionDue: isRetentionDue(config, source, all), isVerificationDue, lockWarning }
+      return {
+        ...describePublished(all, id),
+        parents,
+        shrink: guard.shrink,
+        isRetentionDue: isRetentionDue(config, source, all),
+        isVerificationDue,
+        lockWarning,
+      }
     },
 
     /** Deletes the objects and incomplete uploads of an unpublished recovery point. Does nothing if it is published. */
@@ -139,6 +149,14 @@ export function createPublishActivities(services: Services) {
       await catalog.discard(point.source, point.id)
     },
   }
+}
+
+/** Describes the published recovery point `id`, given all recovery points of its source. */
+function describePublished(points: readonly PointSummary[], id: string): Publication {
+  const point = points.find((candidate) => candidate.id === id)
+  const fork = point && point.kind !== 'pre_restore' ? describeFork(point) : undefined
+  const forkWarning = fork && `${fork}. Check that the source connects to the current primary: holdfast point list ${point?.source}`
+  return { id, parents: point?.parents, shrink: findUnacceptedShrink(points), forkWarning }
 }
 
 /** Returns the stored size of a backup in bytes: the size that an engine such as pgBackRest reported, or else the sum of its own objects. */

@@ -2,7 +2,7 @@
 import { createHash } from 'node:crypto'
 import { formatSetId } from '../../src/repository/catalog/set-records.ts'
 import { getConfigEntry, listSourceRepositories } from '../../src/config/lookup.ts'
-import { type Config, isCluster } from '../../src/config/schema.ts'
+import { type Config, isCluster, isPostgres } from '../../src/config/schema.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { NEW_INSTANCE_FINGERPRINT } from '../../src/core/ids.ts'
@@ -14,6 +14,8 @@ import type { BackupResult } from '../../src/contract/results.ts'
 import { withRepositoryTimeout } from '../../src/storage/select-readable-replica.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
 import type { RecoveryObjectives } from '../../src/core/measurement.ts'
+import { describeFork, isAbandonedPoint, markForks } from '../../src/core/forked-history.ts'
+import { createPointLister } from '../restore/rank-repositories.ts'
 
 /** A source in a recovery set. `after` names the members that must be restored before it. */
 export interface PlannedSetMember {
@@ -166,8 +168,10 @@ export function createSetActivities(services: Services) {
       })
       const named = records.find(({ id }) => id === recoverySet)
       if (named) return named
-      const [newest] = records.filter(({ complete }) => complete).sort((a, b) => Date.parse(b.createdAt) - Date.parse(a.createdAt))
-      if (recoverySet === undefined && newest) return warnings.length > 0 ? { ...newest, warnings } : newest
+      const complete = records.filter(({ complete }) => complete).sort((a, b) => Date.parse(b.createdAt) - Date.parse(a.createdAt))
+      const readable = repositories.filter((_, index) => answers[index]?.status === 'fulfilled')
+      const newest = recoverySet === undefined ? await findCurrentSet(services, complete, readable, warnings) : undefined
+      if (newest) return warnings.length > 0 ? { ...newest, warnings } : newest
       if (failures.length > 0) throw failures[0]
       throw errors.notFound(
         recoverySet === undefined ? `${set} has no complete recovery set` : `${set} has no recovery set ${recoverySet}`,
@@ -178,6 +182,38 @@ export function createSetActivities(services: Services) {
 }
 /** The activities that back up and recover sets. */
 export type SetActivities = ReturnType<typeof createSetActivities>
+
+/**
+ * Returns the first of `records` that has no recovery point on an abandoned timeline, and adds a warning if that skips a record.
+ *
+ * @throws NOT_FOUND if every record has such a recovery point.
+ */
+async function findCurrentSet(services: Services, records: SetRecord[], repositories: string[], warnings: string[]) {
+  const [newest] = records
+  if (!newest) return undefined
+  const listings = newest.members.flatMap(({ source }) => {
+    const settings = services.config.sources[source]
+    if (!settings || !isPostgres(settings)) return []
+    const { listPoints } = createPointLister(services, source)
+    // The restore of the source reports a repository that cannot be listed.
+    return listSourceRepositories(settings).flatMap((name) => (repositories.includes(name) ? listPoints(name).catch(() => []) : []))
+  })
+  const abandoned = markForks((await Promise.all(listings)).flat()).filter(isAbandonedPoint)
+  const findAbandoned = ({ members }: SetRecord) =>
+    abandoned.find((point) => members.some(({ source, id }) => source === point.source && id === point.id))
+  const skipped = findAbandoned(newest)
+  if (!skipped) return newest
+
+  const reason = `in ${skipped.source}, ${describeFork(skipped)}`
+  const current = records.find((record) => !findAbandoned(record))
+  if (!current)
+    throw errors.notFound(`${newest.set} has no recovery set in the current history: ${reason}`, {
+      object: newest.set,
+      next: `holdfast set backup ${newest.set}. To use the abandoned data, name its recovery set: ${newest.id}`,
+    })
+  warnings.push(`The recovery set ${newest.id} is newer, but was not used: ${reason}`)
+  return current
+}
 
 const getSetConfig = (config: Config, set: string) => getConfigEntry('set', config.sets, set)
 

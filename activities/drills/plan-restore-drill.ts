@@ -14,6 +14,7 @@ import { intersectRanges, pickRandomTime, type TimeRange } from '../../src/core/
 import { createSetActivities, listSetMembers, resolveSetObjectives } from '../backup/sets.ts'
 import { createPointSelectionActivities } from '../restore/resolve-point.ts'
 import type { Services } from '../runtime/services.ts'
+import { isAbandonedPoint } from '../../src/core/forked-history.ts'
 
 export type RestoreDrillConfig = Extract<DrillConfig, { scope: 'restore' }>
 
@@ -112,7 +113,7 @@ async function chooseRandomSet(services: Services, set: string, sources: string[
 
 async function listReadablePoints(services: Services, source: string): Promise<PointSummary[]> {
   const { points } = await (await services.catalog(getSourceConfig(services.config, source).repository)).scan(source)
-  return points.filter((point) => findArchiveClass(point, points) === undefined)
+  return points.filter((point) => !isAbandonedPoint(point) && findArchiveClass(point, points) === undefined)
 }
 
 /** Chooses one moment that all sources can be restored to. A source without WAL gets its last recovery point before that moment. */

@@ -1,4 +1,5 @@
 /** Rates the repositories of a source, so that a recovery reads from the repository that answers and has the newest data. */
+import { listSourceRepositories } from '../../src/config/lookup.ts'
 import { usesPgbackrest } from '../../src/config/schema.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { isDamaged } from '../../src/core/verification-failures.ts'
@@ -6,6 +7,7 @@ import { isFallbackPoint } from '../../src/core/replication-policy.ts'
 import { findNewestPoint } from '../../src/core/select-point.ts'
 import { withRepositoryTimeout } from '../../src/storage/select-readable-replica.ts'
 import { getSourceConfig, type Services } from '../runtime/services.ts'
+import { markForks } from '../../src/core/forked-history.ts'
 
 interface RankRequest {
   source: string
@@ -17,6 +19,27 @@ interface RankRequest {
   avoidsDamage?: boolean
 }
 
+/** Creates functions that read the recovery points of a source. Each repository is listed at most once. */
+export function createPointLister(services: Services, source: string) {
+  const repositories = listSourceRepositories(getSourceConfig(services.config, source))
+  const listings = new Map<string, Promise<PointSummary[]>>()
+  const scan = async (repository: string) =>
+    (await withRepositoryTimeout((await services.catalog(repository)).scan(source), repository)).points
+  const listPoints = (repository: string): Promise<PointSummary[]> => {
+    const listing = listings.get(repository) ?? scan(repository)
+    listings.set(repository, listing)
+    return listing
+  }
+  return {
+    listPoints,
+    /** Marks forks with the evidence of all readable repositories. After a failover, each primary may have written to its own. */
+    async markAcrossRepositories(points: PointSummary[]): Promise<PointSummary[]> {
+      if (repositories.length === 1 || !points.some(({ position }) => position)) return points
+      return markForks(points, (await Promise.all(repositories.map((name) => listPoints(name).catch(() => [])))).flat())
+    },
+  }
+}
+
 /**
  * Creates the `rank` function for `searchRepositories`, which throws if a repository is unreachable.
  *
@@ -24,23 +47,25 @@ interface RankRequest {
  * source's own repository ranks first, unless a replica repository has a newer backup that the own repository missed or that is
  * damaged there.
  */
-export function createRepositoryRanker(services: Services, { source, host, replaysWal, avoidsDamage }: RankRequest) {
+export function createRepositoryRanker(
+  services: Services,
+  { source, host, replaysWal, avoidsDamage }: RankRequest,
+  { listPoints, markAcrossRepositories } = createPointLister(services, source),
+) {
   const configured = getSourceConfig(services.config, source)
-  const listPoints = async (repository: string) =>
-    (await withRepositoryTimeout((await services.catalog(repository)).scan(source), repository)).points
-  let ownPoints: Promise<PointSummary[]> | undefined
-  const listOwnPoints = () => (ownPoints ??= listPoints(configured.repository))
+  const listOwnPoints = () => listPoints(configured.repository)
   const readWal = async (repository: string) => (await services.repositoryDriver(source, host, repository)).pointInTime?.window?.()
   const hasOwnWal = usesPgbackrest(configured) && host !== undefined
   return async (repository: string): Promise<string> => {
     const isOwn = repository === configured.repository
-    const [points, wal] = await Promise.all([isOwn ? listOwnPoints() : listPoints(repository), hasOwnWal ? readWal(repository) : undefined])
+    const [points, wal] = await Promise.all([listPoints(repository), hasOwnWal ? readWal(repository) : undefined])
     // A segment name begins with its timeline, so the WAL after a failover outranks all WAL of the old primary.
     if (wal && replaysWal) return `${wal.windows.at(-1)?.to.wal ?? ''}${wal.gaps.every(({ expired }) => expired) ? '1' : ''}`
     // The rank of the own repository reports a failure to list it.
     const damagedIds = avoidsDamage ? (await listOwnPoints().catch(() => [])).filter(isDamaged).map(({ id }) => id) : []
     const isCandidate = (point: PointSummary) =>
       damagedIds.includes(point.id) ? point.verification?.ok !== false : isOwn || isFallbackPoint(point)
-    return findNewestPoint(points.filter((point) => point.kind !== 'pre_restore' && isCandidate(point)))?.createdAt ?? ''
+    const marked = await markAcrossRepositories(points)
+    return findNewestPoint(marked.filter((point) => point.kind !== 'pre_restore' && isCandidate(point)))?.createdAt ?? ''
   }
 }

@@ -4,13 +4,14 @@ import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
 import { describeMissingRecords } from '../../src/contract/expected-records.ts'
-import { type PointSelection, choosePoint, describeUnverifiedChoice, refuseOnlySafetyBackups } from '../../src/core/select-point.ts'
+import { type PointSelection, choosePoint, describeUnverifiedChoice, requireDefaultPoint } from '../../src/core/select-point.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { chooseForRestore } from '../../src/core/shrink.ts'
 import { findArchiveClass } from '../../src/core/storage-classes.ts'
-import { createRepositoryRanker } from './rank-repositories.ts'
+import { createPointLister, createRepositoryRanker } from './rank-repositories.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 import { type PointOrigin, searchRepositories, withRepositoryTimeout } from '../../src/storage/select-readable-replica.ts'
+import { isAbandonedPoint } from '../../src/core/forked-history.ts'
 
 /** The selected recovery point, warnings about it, and its repository. */
 export type ResolvedPoint = PointSelection & PointOrigin & { note?: string }
@@ -38,17 +39,20 @@ export function createPointSelectionActivities(services: Services) {
   return {
     async resolvePoint(query: PointQuery): Promise<ResolvedPoint> {
       const { source, host, recoveryPoint, usable = false, repository, readable = false, replaysWal = false } = query
+      const lister = createPointLister(services, source)
       return searchRepositories(services, {
         source,
         repository,
         rank: isPointAlias(recoveryPoint)
-          ? createRepositoryRanker(services, { source, host, replaysWal, avoidsDamage: usable })
+          ? createRepositoryRanker(services, { source, host, replaysWal, avoidsDamage: usable }, lister)
           : undefined,
-        async select({ points, problems, repository: searched, onlyId: requested = recoveryPoint }) {
+        async select({ points: listed, problems, repository: searched, onlyId: requested = recoveryPoint }) {
+          // A request that names the recovery point or the repository must not wait for other repositories.
+          const points = isPointAlias(recoveryPoint) && repository === undefined ? await lister.markAcrossRepositories(listed) : listed
           if (!points.some(({ id }) => id === requested)) refuseUntrusted(problems, requested)
           const candidates = readable && isPointAlias(requested) ? preferReadable(points) : points
           if (!usable || requested !== 'latest') return choosePoint(candidates, source, requested)
-          refuseOnlySafetyBackups(candidates)
+          requireDefaultPoint(candidates)
           const choice = chooseForRestore(candidates, Date.now()) ?? choosePoint(candidates, source, requested)
           const missing = await (await services.catalog(searched)).findMissingRecords(source, (key) => key > choice.id)
           const canUndelete = services.config.repositories[searched]?.type === 's3'
@@ -83,7 +87,7 @@ const isPointAlias = (requested: string) => requested === 'latest' || requested 
 /** Excludes recovery points in an archive storage class, unless that would exclude all of them. */
 function preferReadable(points: PointSummary[]): PointSummary[] {
   const readable = points.filter((point) => findArchiveClass(point, points) === undefined)
-  return readable.length > 0 ? readable : points
+  return readable.some((point) => !isAbandonedPoint(point)) ? readable : points
 }
 
 /**

@@ -1,7 +1,7 @@
 /** Activities that restore a recovery point to a new instance, or in place by staging and committing it. */
 import { resolveRestorePath } from '../../src/config/allowed-paths.ts'
 import type { RestoreAccess } from '../../src/config/restore-credentials.ts'
-import { type Config, isPostgres, type SourceConfig } from '../../src/config/schema.ts'
+import { type Config, isCluster, isPostgres, type SourceConfig } from '../../src/config/schema.ts'
 import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import { amendError, errors, hasErrorCode } from '../../src/core/errors.ts'
@@ -21,6 +21,7 @@ import { markPointIfDamaged } from './mark-damaged-point.ts'
 import { trySwitchWal } from './point-in-time.ts'
 import { createServerActivities } from './servers.ts'
 import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
+import { recordTimeline } from './record-timeline.ts'
 
 interface RestorePointRef extends RecoveryPointRef, RestoreAccess {
   options?: DriverRestoreOptions
@@ -106,7 +107,10 @@ export function createRestoreActivities(services: Services) {
     commitRestore: withContext(
       async (step: RestoreStepInput & { confirm: string; staged?: unknown }, context): Promise<InPlaceCommitResult> => {
         const { inPlace, request } = await openInPlace(context, step)
-        return inPlace.commit(request, step.confirm, step.staged)
+        const result = await inPlace.commit(request, step.confirm, step.staged)
+        if (!isCluster(getSourceConfig(services.config, step.source))) return result
+        const warnings = await recordTimeline(services, step.source, context.signal)
+        return warnings.length > 0 ? { ...result, warnings: [...(result.warnings ?? []), ...warnings] } : result
       },
     ),
 

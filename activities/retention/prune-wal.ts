@@ -23,6 +23,7 @@ import { withProgress, getActivityHost } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, requireSameRepository, resolveRepositoryName, type Services } from '../runtime/services.ts'
 import type { WalPrunePlan, WalPruneReport } from '../../src/core/wal-retention.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
+import { isAbandonedPoint } from '../../src/core/forked-history.ts'
 
 /** Identifies a `holdfast wal push` archive of a source. */
 interface WalArchiveLocation {
@@ -128,6 +129,8 @@ export interface AssessedPoint {
   usable: boolean
   /** True if the recovery point has an unresolved verification failure. */
   failed: boolean
+  /** True if the recovery point is on an abandoned timeline, so that it is no base for a recovery of the current history. */
+  isAbandoned?: boolean
 }
 
 /** The recovery points that depend on a WAL archive, and therefore determine which segments must be kept. */
@@ -155,6 +158,7 @@ export async function readPointInventory(services: Services, source: string, rep
     manifest: (await catalog.readManifest(source, point.id)).manifest,
     usable: describeVerificationFailure(point, points) === undefined,
     failed: failed.includes(point),
+    isAbandoned: isAbandonedPoint(point),
   }))
   return { points: assessed, untrusted: problems.map(({ key }) => key).filter((key) => parsePointKey(key)?.kind === 'manifest') }
 }
@@ -296,7 +300,7 @@ async function createPlanner(services: Services, location: WalArchiveLocation, p
   const plan = (await services.repositoryDriver(location.source, getActivityHost())).pointInTime?.planWalPruning
   if (!plan) throw unknownArchiveError(location)
   const manifests = points.map(({ manifest }) => manifest)
-  const unusable = points.filter(({ usable }) => !usable).map(({ manifest }) => manifest.id)
+  const unusable = points.filter(({ usable, isAbandoned }) => !usable || isAbandoned).map(({ manifest }) => manifest.id)
   return (files: readonly ArchivedWalFile[]) => plan({ archive: location.archive, files, points: manifests, unusable, before })
 }
 

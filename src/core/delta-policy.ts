@@ -3,6 +3,7 @@ import { parseDurationSeconds, plural } from './format.ts'
 import { type PointKind, getRequestedMethod } from './ids.ts'
 import type { PointSummary } from './records.ts'
 import { isFutureDated, newestFirst } from './select-point.ts'
+import { isAbandonedPoint } from './forked-history.ts'
 
 /** The `deltas` setting of a source. */
 export interface DeltaSettings {
@@ -60,7 +61,7 @@ const MIN_INDEX_AGE_MS = 6 * 3_600_000
  */
 export function planDelta(all: readonly PointSummary[], settings: DeltaSettings, keyId: string, now: number): BasePlan {
   if (!settings.enabled) return {}
-  const points = all.filter((point) => canBeBase(point.kind) && !isFutureDated(point, now)).sort(newestFirst)
+  const points = all.filter((point) => canBeBase(point.kind) && !isAbandonedPoint(point) && !isFutureDated(point, now)).sort(newestFirst)
   const lost = points[0]?.parents.find((parent) => !all.some(({ id }) => id === parent))
   if (lost) return { warning: `${lost}, the base of ${points[0]?.id}, is missing or not trusted` }
   const fulls = points.filter(({ parents }) => parents.length === 0)

@@ -163,6 +163,31 @@ export const omissionSchema = z.object({
 })
 export type Omission = z.infer<typeof omissionSchema>
 
+const lsn = z.string().regex(/^[0-9A-F]{1,8}\/[0-9A-F]{1,8}$/i)
+
+const timelinePositionSchema = z.object({
+  systemId: z.string(),
+  timeline: z.number().int(),
+  lsn,
+  /** The ancestors of the timeline, oldest first, as in its history file. Absent if they are unknown. */
+  forks: z.array(z.object({ timeline: z.number().int(), lsn })).optional(),
+  /** True if the server was a standby. The position is then its last restartpoint, and its data can be later. */
+  isStandby: z.literal(true).optional(),
+})
+/** A position in the history of a PostgreSQL cluster. */
+export type TimelinePosition = z.infer<typeof timelinePositionSchema>
+
+const timelineSightingSchema = timelinePositionSchema.extend({
+  at: isoTime,
+  /** True if the timeline was seen in the WAL archive and not on a server. `at` is then the time of its last segment. */
+  isArchived: z.literal(true).optional(),
+})
+/** Evidence that a timeline was in use at the time `at`. */
+export type TimelineSighting = z.infer<typeof timelineSightingSchema>
+
+/** Marks a recovery point that is outside the current history of its source (`abandoned`), or that may be (`undecided`). */
+export type ForkMark = { state: 'abandoned'; currentTimeline: number } | { state: 'undecided' }
+
 /** The record that describes a recovery point. A recovery point exists once its manifest is published. */
 export const manifestSchema = defineRecord('manifest', {
   source: z.string(),
@@ -203,6 +228,10 @@ export const manifestSchema = defineRecord('manifest', {
     lsn: z.string().optional(),
     timeline: z.number().int().optional(),
     systemId: z.string().optional(),
+    /** The end of a PostgreSQL backup in the history of its cluster. */
+    position: timelinePositionSchema.optional(),
+    /** A timeline in the WAL archive whose history does not include this backup. */
+    rival: timelineSightingSchema.optional(),
     restorePoint: z.string().optional(),
     snapshot: z.string().optional(),
     pages: pageReportSchema.optional(),
@@ -261,6 +290,8 @@ export const holdSchema = defineRecord('hold', {
   acceptsShrink: z.string().optional(),
   /** Set if an operator confirms the clock after a gap in the backups. `held` is then ignored. */
   acceptsGap: z.literal(true).optional(),
+  /** The timeline that a restore in place has started. `held` is then ignored. */
+  sighting: timelineSightingSchema.optional(),
   actor: z.string(),
   reason: z.string(),
   at: isoTime,
@@ -329,6 +360,12 @@ export interface PointSummary
   indexKeyId?: string
   /** As in the manifest's `consistency`. */
   pages?: Pick<PageReport, 'skippedPages' | 'isOutdated' | 'violation'>
+  /** As in the manifest's `consistency`. */
+  position?: TimelinePosition
+  /** The other timelines that the records of this recovery point name. */
+  sightings?: TimelineSighting[]
+  /** Set by `markForks`. Not cached with the rest of the summary, because it depends on other recovery points. */
+  fork?: ForkMark
   /** The pgBackRest label, if any. */
   label?: string
   /** True if the recovery point is protected from deletion, either by a person or automatically because the source shrank. */

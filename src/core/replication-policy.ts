@@ -5,6 +5,7 @@ import { describeVerificationFailure, isDamaged } from './verification-failures.
 import type { PointSummary } from './records.ts'
 import { planRetention, type RetentionRules } from './retention-policy.ts'
 import { findArchiveClass } from './storage-classes.ts'
+import { isAbandonedPoint } from './forked-history.ts'
 
 /** Returns true if the recovery point was stored in a replica repository instead of the source's own repository. */
 export const isFallbackPoint = ({ tags }: Pick<PointSummary, 'tags'>): boolean => tags.includes(FALLBACK_TAG)
@@ -59,7 +60,9 @@ export function selectPointsToReplicate(
     .sort(newestFirst)
     .map((point) => ({ point, reason: describeVerificationFailure(point, primary) ?? describeArchived(point, primary, options.retrieved) }))
   const usable = candidates.flatMap(({ point, reason }) => (reason === undefined ? [point] : []))
-  const missing = selectRetainedMissing(usable.slice(0, options.newest), replica, options.rules, now)
+  // A recovery point on an abandoned timeline must not use up the places of the current history.
+  const newest = [usable, usable.filter((point) => !isAbandonedPoint(point))].flatMap((history) => history.slice(0, options.newest))
+  const missing = selectRetainedMissing([...new Set(newest)], replica, options.rules, now)
   const damaged = usable.filter(({ id }) => replica.some((other) => other.id === id && isDamaged(other)))
   const points = [
     ...damaged.map(({ id }) => ({ id, isRepair: true as const })),
@@ -96,7 +99,7 @@ export function findReplicaLagStart(
   replica: readonly PointSummary[],
   kinds: ReplicationRules['kinds'],
 ): string | undefined {
-  const newestReplica = findNewestPoint(replica)
+  const newestReplica = findNewestPoint(replica.map((point) => ({ ...point, fork: undefined })))
   if (!newestReplica) return undefined
   const newer = primary.filter(({ createdAt }) => Date.parse(createdAt) > Date.parse(newestReplica.createdAt))
   const pending = newer.filter((point) => isReplicatedKind(point.kind, kinds) && describeVerificationFailure(point, primary) === undefined)

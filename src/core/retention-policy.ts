@@ -5,6 +5,7 @@ import { isFutureDated, newestFirst } from './select-point.ts'
 import { describeVerificationFailure, getDepthRank } from './verification-failures.ts'
 import type { PointSummary } from './records.ts'
 import { findDeclineReference, findShrinkHold } from './shrink.ts'
+import { getBranchKey, isAbandonedPoint } from './forked-history.ts'
 
 /** Count and age rules for keeping recovery points. An absent rule keeps nothing. */
 export interface KeepRules {
@@ -49,6 +50,9 @@ export interface RetentionPlan {
 /** Retention period of the safety backup that is taken before a restore in place. */
 export const SAFETY_BACKUP_DAYS = 7
 
+/** If it is unknown which history is current, each is counted on its own for this long after its last backup. */
+const RIVAL_HISTORY_DAYS = 30
+
 interface RetentionOutcome {
   delete: readonly unknown[]
   locked: readonly unknown[]
@@ -91,7 +95,7 @@ type KeepReasons = Map<PointSummary, string[]>
  *
  * A count rule such as `daily: 7` is applied twice: to all recovery points, and to the verified ones only. Backups of the current day (UTC)
  * and imports never displace another recovery point of an earlier day, and backups on request never displace scheduled ones, because taking a
- * backup needs fewer rights than deleting one.
+ * backup needs fewer rights than deleting one. Recovery points on an abandoned timeline displace no others, and expire no sooner for it.
  */
 export function planRetention(
   points: readonly PointSummary[],
@@ -122,10 +126,12 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
   // Future-dated recovery points must not count as the newest. Otherwise every new backup would be pruned immediately.
   for (const point of all) if (isFutureDated(point, now.getTime())) keep(point, 'dated in the future')
   const points = all.filter((point) => !kept.has(point))
-  for (const [suffix, counted] of listCountedSubsets(points, now)) {
-    const reasons = [...selectByRules(counted, rules, now)].filter(([point]) => point && !(suffix && kept.has(point)))
-    for (const [point, reason] of reasons) keep(point, reason + suffix)
-  }
+  for (const [history, inHistory] of listHistories(points, now))
+    for (const [subset, counted] of listCountedSubsets(inHistory, now)) {
+      const suffix = subset + history
+      const reasons = [...selectByRules(counted, rules, now)].filter(([point]) => point && !(suffix && kept.has(point)))
+      for (const [point, reason] of reasons) keep(point, reason + suffix)
+    }
   const shrinkHold = findShrinkHold(all)
   keep(shrinkHold, 'held until the shrink of the source is accepted')
   for (const point of points) if (point.held && point !== shrinkHold) keep(point, 'held')
@@ -143,6 +149,23 @@ export const AGE_SUSPENDED_REASON = 'deletion by age waits'
 
 const hasAgeRule = ({ kind }: PointSummary, rules: RetentionRules): boolean =>
   kind === 'pre_restore' || rules.pitrWindow !== undefined || (rules.kinds?.[kind] ?? rules).keepWithin !== undefined
+
+/**
+ * Returns all recovery points, and those of each history that may be the current one, with the suffix for their reasons. The rules apply to
+ * each list, so a mark can only add to the recovery points that are kept.
+ */
+function listHistories(points: PointSummary[], now: Date): [suffix: string, points: PointSummary[]][] {
+  if (points.every(({ fork }) => !fork)) return [['', points]]
+  const getRival = ({ fork, position }: PointSummary) => (fork?.state === 'undecided' && position ? getBranchKey(position) : undefined)
+  const rivals = [...new Set(points.flatMap((point) => getRival(point) ?? []))]
+  const candidates = [
+    points.filter(({ fork }) => !fork),
+    ...rivals.map((rival) => points.filter((point) => !point.fork || getRival(point) === rival)),
+  ]
+  const isRecent = ([newest]: PointSummary[]) => newest && ageSeconds(newest.createdAt, now) <= RIVAL_HISTORY_DAYS * 86_400
+  const histories = [points.filter((point) => !isAbandonedPoint(point)), ...candidates.filter(isRecent)]
+  return [['', points], ...histories.map((history): [string, PointSummary[]] => [' in its history', history])]
+}
 
 /** Returns the distinct subsets of recovery points to which the rules apply, each with the suffix for its reasons. */
 function listCountedSubsets(points: PointSummary[], now: Date): [suffix: string, points: PointSummary[]][] {

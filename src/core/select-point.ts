@@ -2,6 +2,7 @@
 import type { PointSummary } from './records.ts'
 import { describeVerificationFailure } from './verification-failures.ts'
 import { errors } from './errors.ts'
+import { describeFork, isAbandonedPoint } from './forked-history.ts'
 
 /** Comparator that sorts recovery points from newest to oldest. For equal times, the greater ID comes first. */
 export function newestFirst(a: Pick<PointSummary, 'createdAt' | 'id'>, b: Pick<PointSummary, 'createdAt' | 'id'>): number {
@@ -20,10 +21,10 @@ export const isFutureDated = ({ createdAt }: Pick<PointSummary, 'createdAt'>, no
 
 /**
  * Returns the newest recovery point. Skips the safety backups taken before restores unless no other recovery point exists, because they
- * contain data that was deliberately replaced.
+ * contain data that was deliberately replaced. Never returns a recovery point on an abandoned timeline.
  */
 export function findNewestPoint(points: readonly PointSummary[]): PointSummary | undefined {
-  const sorted = [...points].sort(newestFirst)
+  const sorted = points.filter((point) => !isAbandonedPoint(point)).sort(newestFirst)
   return sorted.find(({ kind }) => kind !== 'pre_restore') ?? sorted[0]
 }
 
@@ -41,13 +42,16 @@ export interface PointSelection {
 /**
  * Selects the default recovery point for a restore: the newest that has not failed verification, or the newest if all have failed. The
  * warnings name the skipped recovery points. Recovery points dated after `now` (epoch milliseconds) rank last, because their real age is
- * unknown. Never selects a safety backup.
+ * unknown. Never selects a safety backup, or a recovery point on an abandoned timeline.
  *
  * A newer unverified recovery point is preferred to an older verified one, which would silently lose all writes between the two. See
  * {@link describeUnverifiedChoice}.
  */
 export function selectDefaultPoint(points: readonly PointSummary[], now = Number.POSITIVE_INFINITY): PointSelection | undefined {
-  const regular = points.filter(({ kind }) => kind !== 'pre_restore')
+  const { regular = [], abandoned = [] } = Object.groupBy(
+    points.filter(({ kind }) => kind !== 'pre_restore'),
+    (point) => (isAbandonedPoint(point) ? 'abandoned' : 'regular'),
+  )
   const isFuture = (point: PointSummary) => isFutureDated(point, now)
   const sorted = regular.toSorted((a, b) => Number(isFuture(a)) - Number(isFuture(b)) || newestFirst(a, b))
   const at = sorted.findIndex((point) => describeVerificationFailure(point, points) === undefined)
@@ -58,6 +62,8 @@ export function selectDefaultPoint(points: readonly PointSummary[], now = Number
     .map((point) => `${point.id} ${isFuture(chosen) ? '' : 'is newer, but '}was not used: ${describeVerificationFailure(point, points)}`)
   const future = sorted.find(isFuture)
   const wrongClock = future ? [`${future.id} is dated in the future. Check this machine's clock, and specify a recovery point`] : []
+  const [forked] = abandoned.filter((point) => newestFirst(point, chosen) < 0).sort(newestFirst)
+  if (forked) skipped.push(`${forked.id} is newer, but was not used: it is on the abandoned timeline ${forked.position?.timeline}`)
   return { id: chosen.id, warnings: [...wrongClock, ...skipped, ...listPointWarnings(chosen, points)] }
 }
 
@@ -77,8 +83,20 @@ export function describeUnverifiedChoice(id: string, points: readonly PointSumma
   )
 }
 
-/** Throws NOT_FOUND if a source has only safety backups, which are restored only if the user names them. */
-export function refuseOnlySafetyBackups(points: readonly PointSummary[]): void {
+/** Throws NOT_FOUND if all backups of a source, apart from safety backups, are on abandoned timelines. */
+function refuseOnlyAbandoned(points: readonly PointSummary[]): void {
+  const regular = points.filter(({ kind }) => kind !== 'pre_restore').sort(newestFirst)
+  const [newest] = regular
+  if (!newest || !regular.every(isAbandonedPoint)) return
+  throw errors.notFound(`${newest.source} has no recovery point in its current history: ${describeFork(newest)}`, {
+    object: 'latest',
+    next: `back up the current primary: holdfast backup ${newest.source}. To use the abandoned data, name its recovery point: ${newest.id}`,
+  })
+}
+
+/** Throws NOT_FOUND if a source has only safety backups and backups on abandoned timelines, which are restored only if the user names them. */
+export function requireDefaultPoint(points: readonly PointSummary[]): void {
+  refuseOnlyAbandoned(points)
   const newest = findNewestPoint(points)
   if (newest?.kind !== 'pre_restore') return
   throw errors.notFound(`${newest.source} has only safety backups, which hold data that a restore replaced`, {
@@ -87,12 +105,13 @@ export function refuseOnlySafetyBackups(points: readonly PointSummary[]): void {
   })
 }
 
-/** Returns warnings about restoring a recovery point that failed verification, or that is the safety backup of an earlier restore. */
+/** Returns warnings about restoring a recovery point that failed verification, is outside the current history, or is a safety backup. */
 export function listPointWarnings(point: PointSummary, points: readonly PointSummary[]): string[] {
   const failure = describeVerificationFailure(point, points)
+  const fork = describeFork(point)
   return [
     ...(failure === undefined ? [] : [`${point.id}: ${failure}`]),
-    ...(point.kind === 'pre_restore' ? [`${point.id} is the safety backup of a restore`] : []),
+    ...(point.kind === 'pre_restore' ? [`${point.id} is the safety backup of a restore`] : fork ? [fork] : []),
   ]
 }
 
@@ -103,7 +122,9 @@ export function listPointWarnings(point: PointSummary, points: readonly PointSum
  */
 export function choosePoint(points: PointSummary[], source: string, requested: string): PointSelection {
   const sorted = points.toSorted(newestFirst)
-  const id = requested === 'random' ? sorted[Math.floor(Math.random() * sorted.length)]?.id : requested
+  if (requested === 'latest' || requested === 'random') refuseOnlyAbandoned(points)
+  const current = sorted.filter((point) => !isAbandonedPoint(point))
+  const id = requested === 'random' ? current[Math.floor(Math.random() * current.length)]?.id : requested
   const chosen = requested === 'latest' ? findNewestPoint(points) : sorted.find((point) => point.id === id)
   if (chosen) return { id: chosen.id, warnings: listPointWarnings(chosen, points) }
   throw errors.notFound(

@@ -6,6 +6,7 @@ import { parseDurationSeconds } from './format.ts'
 import type { PointKind } from './ids.ts'
 import { newestFirst } from './select-point.ts'
 import type { PointSummary } from './records.ts'
+import { isAbandonedPoint } from './forked-history.ts'
 
 export const STORAGE_CLASSES = ['STANDARD_IA', 'ONEZONE_IA', 'GLACIER_IR', 'GLACIER', 'DEEP_ARCHIVE'] as const
 export type StorageClass = (typeof STORAGE_CLASSES)[number]
@@ -89,8 +90,10 @@ const needsTransition = ({ storageClasses = ['STANDARD'] }: PointSummary, to: St
 const isArchived = ({ storageClasses = [] }: PointSummary): boolean => storageClasses.some(isArchiveClass)
 
 function findReasonToStayReadable(point: PointSummary, sorted: readonly PointSummary[], archived: ReadonlySet<string>): string | undefined {
-  if (sorted.find(({ kind }) => kind === point.kind) === point) return `it is the newest of kind ${point.kind}`
-  if (sorted.find(({ verified }) => verified) === point) return 'it is the newest verified recovery point'
+  for (const history of [sorted, sorted.filter((other) => !isAbandonedPoint(other))]) {
+    if (history.find(({ kind }) => kind === point.kind) === point) return `it is the newest of kind ${point.kind}`
+    if (history.find(({ verified }) => verified) === point) return 'it is the newest verified recovery point'
+  }
   const dependent = sorted.find(({ id, parents }) => parents.includes(point.id) && !archived.has(id))
   return dependent && `${dependent.id} needs it`
 }

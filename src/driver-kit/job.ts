@@ -111,6 +111,8 @@ export interface BackupRequest {
    * incremental backup must be based on one of them, because retention may delete any other backup. If absent, any backup may be the base.
    */
   recordedLabels?: readonly string[]
+  /** The labels among `recordedLabels` whose backups are on an abandoned timeline. They must not be a base. */
+  abandonedLabels?: readonly string[]
   /**
    * An earlier recovery point whose stored objects this backup may reuse. Absent if the driver does not set
    * `increments`, or if this is a full backup.

@@ -29,6 +29,8 @@ export interface ConnectOptions {
   isPooled?: boolean
   /** If true, even a pooler in session mode is refused. */
   isDirect?: boolean
+  /** If true, opens a WAL sender, which accepts replication commands. It has none of the fixed settings. */
+  isReplication?: boolean
   timeoutMs?: number
   /** Signal that closes the session's socket when aborted, even during a query. */
   signal?: AbortSignal
@@ -44,11 +46,15 @@ export interface ConnectOptions {
  */
 export async function connect(connection: string, options: ConnectOptions = {}): Promise<Client> {
   const params = resolveParameters({ ...parseConnection(connection), ...(options.database !== undefined && { dbname: options.database }) })
-  const config = { ...(await buildClientConfig(params, options)), application_name: sessionName(connection, options) }
+  const config = {
+    ...(await buildClientConfig(params, options)),
+    application_name: sessionName(connection, options),
+    ...(options.isReplication && { replication: 'database' }),
+  }
   const timeoutMs = config.connectionTimeoutMillis
   const open = (startup: string | undefined, begin?: BeginSession) =>
     openSession(params, { ...config, options: startup }, { signal: options.signal, server: describeConnection(connection), begin })
-  if (options.isPooled) return open(undefined)
+  if (options.isPooled || options.isReplication) return open(undefined)
   try {
     return await open(startupOptions(params), async (client) => {
       if (!(await beginSession(client, timeoutMs))) throw new Error('the session options did not reach the server')

@@ -2,6 +2,7 @@
 import type { RecoveryWindows } from '../core/pitr-plan.ts'
 import { newestFirst } from '../core/select-point.ts'
 import { getDataTime, type PointSummary } from '../core/records.ts'
+import { isAbandonedPoint } from '../core/forked-history.ts'
 
 export interface RecoveryPlan {
   /** The time that the restore reaches: the target time, or the creation time of an earlier recovery point. */
@@ -30,7 +31,7 @@ export function planRecoveryToTime(
   moment: string,
 ): RecoveryPlan | undefined {
   const at = Date.parse(moment)
-  const before = points.filter(({ createdAt }) => Date.parse(createdAt) <= at).toSorted(newestFirst)
+  const before = points.filter((point) => !isAbandonedPoint(point) && Date.parse(point.createdAt) <= at).toSorted(newestFirst)
   const time = restoreSeconds === undefined ? {} : { restore_seconds: restoreSeconds }
   if (isInWindow(windows, at)) {
     const exact = new Date(at).toISOString()

@@ -13,6 +13,7 @@ import { computeRepositoryUsage, type RepositoryUsage } from '../core/quota.ts'
 import { readWithReplicaFallback } from '../storage/select-readable-replica.ts'
 import { tryRepositories } from '../repository/try-repositories.ts'
 import { type ReplicaStatus, computeReplicaStatus } from './replica-health.ts'
+import { markForks } from '../core/forked-history.ts'
 
 /** Opens the catalog of a repository by name. */
 export interface CatalogProvider {
@@ -63,7 +64,7 @@ export async function listRecoveryPoints({ catalog }: CatalogProvider, config: C
   const found = new Map(listings.map(({ repository, points }) => [repository, points]))
   const reachable = source === undefined ? listings.filter((listing) => !('error' in listing)) : []
   return {
-    points: mergeReplicas(found, config),
+    points: markForks(mergeReplicas(found, config), [...found.values()].flat()),
     byRepository: found,
     problems: listings.flatMap(({ problems }) => problems),
     replicas: Object.fromEntries(

@@ -9,7 +9,7 @@ import { errors } from '../../core/errors.ts'
 import { createSilentContext } from '../../core/progress.ts'
 import { formatBytes } from '../../core/format.ts'
 import type { PointDifference } from '../../core/manifest-diff.ts'
-import { type PointSelection, refuseOnlySafetyBackups, selectDefaultPoint } from '../../core/select-point.ts'
+import { type PointSelection, requireDefaultPoint, selectDefaultPoint } from '../../core/select-point.ts'
 import type { DriverRestoreOptions } from '../../driver-kit/job.ts'
 import { formatChangeLines } from '../../driver-kit/confirm-in-place.ts'
 import type { Catalog } from '../../repository/catalog/catalog.ts'
@@ -86,7 +86,7 @@ function previewRestore(context: CommandContext, options: DiffOptions, signal: A
 async function selectDiffPoint(catalog: Catalog, source: string, recoveryPoint: string): Promise<PointSelection> {
   if (recoveryPoint !== 'latest') return { id: recoveryPoint, warnings: [] }
   const points = await catalog.listPoints(source)
-  refuseOnlySafetyBackups(points)
+  requireDefaultPoint(points)
   const found = selectDefaultPoint(points, Date.now())
   if (found) return found
   throw errors.notFound(`${source} has no recovery point`, { object: source, next: `holdfast backup ${source}` })

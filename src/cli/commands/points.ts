@@ -38,6 +38,7 @@ import {
 import { formatReplicas, formatSourceStats, formatUntrustedRecords } from '../format-status.ts'
 import { formatColumns } from '../output.ts'
 import { addDiffCommand } from './diff.ts'
+import { describeFork, FORK_LABELS } from '../../core/forked-history.ts'
 
 /** Registers `point` and its subcommands. */
 export function addPointCommands(program: CliCommand): void {
@@ -137,19 +138,24 @@ function showPoint(context: CommandContext, { source, recoveryPoint, repository:
       catalog.listHolds(source, id),
       catalog.findCommonRecipients(manifest),
     ])
-    const storageClasses = points.find((point) => point.id === id)?.storageClasses
+    const summary = points.find((point) => point.id === id)
+    const { storageClasses, fork } = summary ?? {}
     const shrink = findUnacceptedShrink(points)
     const dependents = points.filter(({ parents }) => parents.includes(id)).map((point) => point.id)
-    context.output.result({ manifest, digest, repository, replicas: others, storageClasses, dependents, verifications, holds, readers }, [
-      ...formatManifest(manifest),
-      dependents.length > 0 ? `base of ${formatShortList(dependents)}` : undefined,
-      storageClasses && `storage classes: ${storageClasses.join(', ')}`,
-      others.length > 0 ? `in ${repository}; also in ${others.join(', ')}` : undefined,
-      ...readers.map((recipient) => `readable with the key ${abbreviateRecipient(recipient)}`),
-      shrink && findShrinkHold(points)?.id === id ? shrinkWarning(source, shrink) : undefined,
-      ...verifications.flatMap(formatVerificationRecord),
-      ...holds.map(formatHold),
-    ])
+    context.output.result(
+      { manifest, digest, repository, replicas: others, storageClasses, fork, dependents, verifications, holds, readers },
+      [
+        ...formatManifest(manifest),
+        summary && describeFork(summary),
+        dependents.length > 0 ? `base of ${formatShortList(dependents)}` : undefined,
+        storageClasses && `storage classes: ${storageClasses.join(', ')}`,
+        others.length > 0 ? `in ${repository}; also in ${others.join(', ')}` : undefined,
+        ...readers.map((recipient) => `readable with the key ${abbreviateRecipient(recipient)}`),
+        shrink && findShrinkHold(points)?.id === id ? shrinkWarning(source, shrink) : undefined,
+        ...verifications.flatMap(formatVerificationRecord),
+        ...holds.map(formatHold),
+      ],
+    )
   })
 }
 
@@ -192,7 +198,11 @@ function formatPointTable(points: LocatedPoint[]): string[] {
   const rows = points.map((point) => [
     point.source,
     point.id,
-    point.kind === 'pre_restore' ? 'safety backup of replaced data' : point.kind,
+    point.kind === 'pre_restore'
+      ? 'safety backup of replaced data'
+      : point.fork
+        ? `${point.kind}, ${FORK_LABELS[point.fork.state]}`
+        : point.kind,
     formatBytes(point.storedBytes),
     verification(point),
     point.held ? 'held' : '',
@@ -243,7 +253,8 @@ function formatVerificationRecord({ depth, ok, completedAt, checks }: Verificati
   ]
 }
 
-function formatHold({ acceptsShrink, acceptsGap, held, actor, at, reason }: Hold): string {
+function formatHold({ acceptsShrink, acceptsGap, sighting, held, actor, at, reason }: Hold): string {
+  if (sighting) return `the cluster was on timeline ${sighting.timeline} at ${at}: ${reason}`
   const action = held ? 'held' : 'released'
   return `${acceptsShrink ? 'shrink accepted' : acceptsGap ? 'gap accepted' : action} by ${actor} at ${at}: ${reason}`
 }

@@ -13,7 +13,7 @@ import { type Config, type RepositoryConfig, usesPgbackrest } from '../../config
 import { readStanzaSettings } from '../../drivers/postgres-physical/pgbackrest/config-file.ts'
 import type { ReplayStopTarget } from '../../driver-kit/job.ts'
 import { mapConcurrently } from '../../concurrency/parallel.ts'
-import { listPointWarnings, refuseOnlySafetyBackups } from '../../core/select-point.ts'
+import { listPointWarnings, requireDefaultPoint } from '../../core/select-point.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -22,6 +22,7 @@ import { openStore } from '../../repository/stores/open.ts'
 import { type OfflineTarget, restoreFiles } from '../../download/plain-files.ts'
 import { type OfflineServerOptions, restoreToServer } from './server.ts'
 import { restoreCluster } from './pgbackrest-cluster.ts'
+import { describeFork } from '../../core/forked-history.ts'
 
 export interface OfflineRequest extends OfflineTarget, Partial<OfflineServerOptions> {
   source: string
@@ -195,10 +196,17 @@ async function selectManifest(
   request: OfflineRequest,
 ): Promise<{ manifest: Manifest; warnings: string[] }> {
   const { source, point, repository } = request
-  if (point !== 'latest') return { manifest: await readManifestById(catalog, request), warnings: [] }
+  if (point !== 'latest') {
+    const manifest = await readManifestById(catalog, request)
+    // A key that can read the recovery point may be unable to list the repository.
+    const points = manifest.consistency.position ? await catalog.listPoints(source).catch(() => []) : []
+    return { manifest, warnings: points.flatMap((listed) => (listed.id === point && describeFork(listed)) || []) }
+  }
   const { points, problems } = await catalog.scan(source)
-  refuseOnlySafetyBackups(points)
-  const found = chooseForRestore(points, Date.now())
+  // A point-in-time recovery selects its own base backup, and needs this one only to find the pgBackRest repository.
+  const candidates = request.target ? points.map((listed) => ({ ...listed, fork: undefined })) : points
+  requireDefaultPoint(candidates)
+  const found = chooseForRestore(candidates, Date.now())
   if (found) {
     const keys = [...problems.map(({ key }) => key), ...(request.asOf ? [] : await listHiddenKeys(store, source))]
     const later = keys.filter((key) => key > pointPrefix(source, found.id) && key.startsWith(sourcePrefix(source)))

@@ -23,7 +23,7 @@ import type { BackupOutput } from '../../core/driver-results.ts'
 import { keepDirAlive, removeAbandonedDirs } from '../../driver-kit/scratch-dir.ts'
 import { buildCorrections, buildValidations, CORRECTIONS_PART, digestColumns, VALIDATIONS_PART } from './columns.ts'
 import { listParts, type LogicalSourceConfig } from './config.ts'
-import { type DatabaseInfo, readDatabaseInfo, type RecordedSource, toRecordedDatabase } from './database-info.ts'
+import { type DatabaseInfo, readDatabaseInfo, type RecordedSource, toHistoryFields, toRecordedDatabase } from './database-info.ts'
 import { readDatabaseProperties } from './database-properties.ts'
 import { toDatabaseContent } from './dump-stats.ts'
 import { listOmissionCandidates, recordDumpOmissions } from './dump/find-omissions.ts'
@@ -41,6 +41,7 @@ import {
   type SchemaSnapshot,
   withoutLockQueue,
 } from './dump/table-locks.ts'
+import { readTimelinePosition } from '../../postgres/timeline-position.ts'
 
 /** Operations on the exported PostgreSQL snapshot of a running backup. The event store driver uses them to dump additional tables. */
 interface BackupSnapshot extends Pick<DumpJob, 'signal' | 'onWarning'> {
@@ -133,6 +134,7 @@ async function backUpSnapshot(
   const { binDir } = await resolveDumpPrograms(config, monitor)
   const info = await readDatabaseInfo(monitor)
   const settings = await readServerSettings(monitor, config.verify.checks, { withDatabase: true })
+  const position = await readTimelinePosition(monitor, connection, signal)
   const standby = info.replica ? await readStandbyDataTime(monitor, signal) : undefined
 
   return withReaders(connection, { signal, applicationName }, async ({ clients: [reader], snapshot, time, lsn }) => {
@@ -216,8 +218,7 @@ async function backUpSnapshot(
         ...source,
         pages: pageReport,
         preloads: preloads?.filter((name) => !skippedExtensions.includes(name)),
-        systemId: info.systemId ?? undefined,
-        timeline: info.timeline ?? undefined,
+        ...toHistoryFields(info, position, lsn),
       },
     }
   })

@@ -4,7 +4,7 @@
  */
 import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
+import type { Manifest, TimelinePosition } from '../../core/records.ts'
 import { type Client, queryRow } from '../../postgres/client.ts'
 import { findBinDir, parseMajorVersion, readProgramVersion, readServerVersion } from '../../postgres/programs.ts'
 import type { DumpSelection } from '../../postgres/table-selection.ts'
@@ -65,6 +65,13 @@ export function readDatabaseInfo(on: Client | string): Promise<DatabaseInfo> {
      from pg_database d where d.datname = current_database()`,
   )
 }
+
+/** Returns the manifest fields that locate a dump in the history of its server. `lsn` is the position of the snapshot. */
+export const toHistoryFields = ({ systemId, timeline }: DatabaseInfo, position: TimelinePosition | undefined, lsn: string) => ({
+  systemId: systemId ?? undefined,
+  timeline: position?.timeline ?? timeline ?? undefined,
+  position: position && !position.isStandby ? { ...position, lsn } : position,
+})
 
 /** The fields that this driver adds to the manifest's `consistency`. */
 export interface RecordedSource {

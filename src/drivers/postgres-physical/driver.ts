@@ -18,6 +18,8 @@ import { preflight } from './preflight.ts'
 import { checkpointAfterPromotion } from './backup-end-barrier.ts'
 import { restore } from './restore.ts'
 import { verify } from './verify.ts'
+import { readTimelinePosition } from '../../postgres/timeline-position.ts'
+import { describeHistory } from './backup-history.ts'
 
 const SERVER_PROGRAMS = ['postgres', 'pg_ctl', 'pg_amcheck', 'pg_controldata', 'pg_checksums', 'pg_waldump']
 
@@ -40,14 +42,17 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
     async backup(job) {
       const withPrograms = await resolveDumpPrograms(config, job.connection)
       await checkpointAfterPromotion(job.connection)
-      const output = await engine.backup({ ...job, config: withPrograms })
+      const position = await withClient(job.connection, {}, (client) => readTimelinePosition(client, job.connection, job.signal))
+      const output = await engine.backup({ ...job, config: withPrograms, position })
+      const { warnings, ...history } = await describeHistory(engine.openArchive(job), output, position)
       const settings = await withClient(job.connection, {}, (client) => readServerSettings(client, config.verify.checks))
       const stored = await storeSettings(job, settings)
       return {
         ...output,
         artifacts: [...output.artifacts, stored],
         storedBytes: output.storedBytes && output.storedBytes + stored.storedBytes,
-        consistency: { ...output.consistency, preloads: settings.preloads },
+        consistency: { ...output.consistency, ...history, preloads: settings.preloads },
+        warnings: [...output.warnings, ...warnings],
         omissions: await listPhysicalOmissions(job.connection, job.signal),
       }
     },

@@ -1,6 +1,6 @@
 /** The interface between the shared code of the physical driver and an engine, which takes the backups and archives the WAL. */
 import type { DriverContext } from '../../core/progress.ts'
-import type { Manifest } from '../../core/records.ts'
+import type { Manifest, TimelinePosition } from '../../core/records.ts'
 import type { WalArchiveListing } from '../../core/wal-lsns.ts'
 import type { Client } from '../../postgres/client.ts'
 import type { PointInTime } from '../../driver-kit/capabilities.ts'
@@ -47,7 +47,10 @@ export interface ArchiverDescription {
 }
 
 /** The context of a physical backup attempt. Its `binDir` is resolved to PostgreSQL programs that support the server's version. */
-export type PhysicalBackupJob<C = PhysicalSourceConfig> = BackupJob<C & { binDir: string }>
+export type PhysicalBackupJob<C = PhysicalSourceConfig> = BackupJob<C & { binDir: string }> & {
+  /** The position of the server at the start of the backup, if it is known. */
+  position?: TimelinePosition
+}
 
 /** Facts about a running cluster. */
 export interface ClusterSummary {

@@ -14,6 +14,7 @@ import { type CachedPoint, type CachedSource, type CachingContext, type CatalogC
 import { type CatalogContext, misplacedRecordError, writeIfPossible, type CatalogProblem, readOrReport } from './signed-records.ts'
 import { blake3Hex } from './signing.ts'
 import { summarizePoint } from './point-summary.ts'
+import { markForks } from '../../core/forked-history.ts'
 
 /** The recovery points of a repository, and the invalid records found while listing them. */
 export interface CatalogListing {
@@ -139,7 +140,7 @@ export async function rebuildIndex(context: CatalogContext): Promise<CatalogList
 }
 
 /** The version of the summary format. Increment it whenever the output of `summarizePoint` changes, to invalidate existing indexes. */
-const SUMMARY_VERSION = 8
+const SUMMARY_VERSION = 9
 
 async function findPoints(objects: ObjectListing['objects']): Promise<{ points: ListedPoint[]; reservations: PointObject[] }> {
   const folders = new Map<string, { records: PointObject[]; classes: Set<string | undefined> }>()
@@ -214,7 +215,7 @@ export function toCatalogListing(sources: { points: { values(): Iterable<CachedP
   const points: PointSummary[] = summaries
     .map((point) => (shrinkHolds.has(point) ? { ...point, held: true } : point))
     .sort((a, b) => compareKeys(formatPointName(a), formatPointName(b)))
-  return { points, problems: [...indexProblems, ...cached.flatMap(({ problems }) => problems)] }
+  return { points: markForks(points), problems: [...indexProblems, ...cached.flatMap(({ problems }) => problems)] }
 }
 
 const formatPointName = ({ source, id }: { source: string; id: string }): string => `${source}/${id}`

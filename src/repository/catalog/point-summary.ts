@@ -10,7 +10,8 @@ const SCHEDULED_RUN_ID = /^\w+\/[^/]+\/\w+-\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ(\/|$)
 /** Builds the listing entry of a recovery point. `verifications` and `holds` must be sorted oldest first. */
 export function summarizePoint(manifest: Manifest, verifications: VerificationRecord[], holds: Hold[]): PointSummary {
   const { omissions = [] } = manifest
-  const { pages } = manifest.consistency
+  const { pages, position, rival } = manifest.consistency
+  const sightings = [rival, ...holds.map(({ sighting }) => sighting)].filter((sighting) => sighting !== undefined)
   const verification = combineVerifications(verifications)
   return {
     source: manifest.source,
@@ -30,6 +31,8 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     pages: pages && { skippedPages: pages.skippedPages, isOutdated: pages.isOutdated, violation: pages.violation },
     description: manifest.description,
     schemaVersion: manifest.schemaVersion,
+    position,
+    sightings: sightings.length > 0 ? sightings : undefined,
     label: manifest.reference?.label,
     omitted: countOmitted(omissions),
     unavailable: countOmitted(omissions.filter(({ cause }) => cause === 'unavailable')),

@@ -20,6 +20,7 @@ import type { Store } from '../stores/store.ts'
 import type { Catalog } from './catalog.ts'
 import { extendLocks } from './extend-locks.ts'
 import { checkStoredObjects } from './manifests.ts'
+import { isAbandonedPoint } from '../../core/forked-history.ts'
 
 /** A source of less than this size in bytes is always stored whole, unless its driver has incremental backups. */
 export const MIN_DELTA_SOURCE_BYTES = 1024 * 1024
@@ -109,11 +110,12 @@ async function openBase(catalog: Catalog, store: Store, backup: NewBackup, id: s
 }
 
 /**
- * Returns the newest recovery point as the base for an engine's own incremental backup. Returns undefined if a failed verification suggests
- * that its objects are damaged. Such backups form a chain, so this considers every recovery point since the start of the chain.
+ * Returns the newest recovery point that is not on an abandoned timeline, as the base for an engine's own incremental backup. Returns
+ * undefined if a failed verification suggests that its objects are damaged. Such backups form a chain, so this considers every recovery
+ * point since the start of the chain.
  */
 export function selectIncrementalBase(points: readonly PointSummary[]): PointSummary | undefined {
-  const [base] = points.toSorted(newestFirst)
+  const [base] = points.filter((point) => !isAbandonedPoint(point)).sort(newestFirst)
   const owners = points.filter(({ id }) => id === base?.id || base?.parents.includes(id))
   const since = Math.min(...owners.map(({ createdAt }) => Date.parse(createdAt)))
   return points.some(({ verification, createdAt }) => verification?.ok === false && Date.parse(createdAt) >= since) ? undefined : base

@@ -14,6 +14,7 @@ import { toLocalDay } from './calendar.ts'
 import { actionBar, badge, emptyState, linkButton, panel, renderTable, renderTime } from './components.ts'
 import { type FormContext, formDialog, inputField, startForm } from './forms.ts'
 import { pageNumber, paginate, withQuery } from './lists.ts'
+import { FORK_LABELS } from '../../core/forked-history.ts'
 
 const PAGE_SIZE = 10
 const MAX_PLOTTED_POINTS = 500
@@ -68,8 +69,9 @@ function renderRow(point: LocatedPoint, source: SourceOverview, context: FormCon
 }
 
 /** Renders the kind of a recovery point, and its base. A safety backup stands out, because it holds the data that a restore replaced. */
-export function renderKind({ kind, parents }: LocatedPoint): string {
+export function renderKind({ kind, parents, fork }: LocatedPoint): string {
   if (kind === 'pre_restore') return html`!${badge('warn', KIND_LABELS[kind])} <small class="quiet">of replaced data</small>`
+  if (fork) return html`${KIND_LABELS[kind]} !${badge('warn', FORK_LABELS[fork.state])}`
   const delta = describeParents(parents)
   return delta ? html`${KIND_LABELS[kind]} <small class="quiet">${delta}</small>` : KIND_LABELS[kind]
 }

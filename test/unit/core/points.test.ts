@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { describeUnverifiedChoice, findNewestPoint, refuseOnlySafetyBackups, selectDefaultPoint } from '../../../src/core/select-point.ts'
+import { describeUnverifiedChoice, findNewestPoint, requireDefaultPoint, selectDefaultPoint } from '../../../src/core/select-point.ts'
 import { selectIncrementalBase } from '../../../src/repository/catalog/select-backup-base.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 
@@ -55,8 +55,8 @@ describe('the default recovery point of a restore', () => {
   it('is never a safety backup', () => {
     expect(selectDefaultPoint([verified(1, false), point(2, 'pre_restore')])).toMatchObject({ id: '1 manual' })
     expect(selectDefaultPoint([point(2, 'pre_restore')])).toBeUndefined()
-    expect(() => refuseOnlySafetyBackups([point(2, 'pre_restore')])).toThrow('has only safety backups')
-    expect(() => refuseOnlySafetyBackups([point(1, 'manual'), point(2, 'pre_restore')])).not.toThrow()
+    expect(() => requireDefaultPoint([point(2, 'pre_restore')])).toThrow('has only safety backups')
+    expect(() => requireDefaultPoint([point(1, 'manual'), point(2, 'pre_restore')])).not.toThrow()
   })
 
   it('has a note that names the newest verified recovery point, if it is newer and not verified', () => {

@@ -13,6 +13,7 @@ import { readJson } from '../../../filesystem/durable-files.ts'
 import type { BasebackupConfig } from '../config.ts'
 import type { PhysicalBackupJob } from '../engine.ts'
 import type { BackupManifestSummary } from './manifest-program.ts'
+import { isInHistory } from '../../../core/forked-history.ts'
 
 /** A backup attempt with its scratch directory. */
 export type BasebackupJob = PhysicalBackupJob<BasebackupConfig> & { dir: string }
@@ -41,7 +42,10 @@ export async function backUpClusterFiles(job: BasebackupJob, systemId: string) {
   const { kind, base, baseSource } = job.request
   const baseManifest = base?.artifacts.find(({ role }) => role === BACKUP_MANIFEST_ROLE)
   let fallback = kind === 'incremental' ? ', because there was no backup to build on' : undefined
-  if (base?.consistency.systemId === systemId && baseManifest && baseSource) {
+  const isSameSystem = base?.consistency.systemId === systemId
+  if (isSameSystem && base.consistency.position && job.position && !isInHistory(base.consistency.position, job.position))
+    fallback = `, because ${base.id} is not in the history of this server`
+  else if (isSameSystem && baseManifest && baseSource) {
     const manifestFile = join(job.dir, 'base-manifest')
     await baseSource.toFile(baseManifest, manifestFile)
     try {

@@ -25,6 +25,7 @@ import type { BackupType, StanzaBackup } from './client.ts'
 import { getPublicRepoOptions } from './config-file.ts'
 import { openStanza, type Stanza } from './stanza.ts'
 import { getRequestedMethod } from '../../../core/ids.ts'
+import { isInHistory } from '../../../core/forked-history.ts'
 
 type PgbackrestJob = PhysicalBackupJob<PgbackrestConfig>
 
@@ -70,11 +71,14 @@ async function takeOrReuseBackup(job: PgbackrestJob, stanza: Stanza) {
   const requested: BackupType = getRequestedMethod(kind) ?? 'full'
   const earlier = backups.find(({ pointId, isOrphan }) => pointId === id && !isOrphan)
   const unprotected = earlier ? undefined : findUnprotectedBase(backups, requested, recordedLabels)
+  const abandoned = earlier ? undefined : findAbandonedBase(backups, requested, job)
   const sessionOptions = await withClient(job.connection, {}, buildNoTimeoutOptions)
-  const taken = earlier ?? (await stanza.backup(unprotected === undefined ? requested : 'full', id, job, sessionOptions))
+  const taken = earlier ?? (await stanza.backup((unprotected ?? abandoned) === undefined ? requested : 'full', id, job, sessionOptions))
   const reason =
     unprotected === undefined
-      ? 'because there was no full backup to build on'
+      ? abandoned === undefined
+        ? 'because there was no full backup to build on'
+        : `which would depend on ${abandoned}, a backup on an abandoned timeline`
       : `which would depend on ${unprotected}, a backup without a recovery point of this source`
   const warnings = taken.type === requested ? [] : [`a ${taken.type} backup was taken instead of ${requested}, ${reason}`]
   return { taken, isReused: earlier !== undefined, warnings }
@@ -85,10 +89,20 @@ async function takeOrReuseBackup(job: PgbackrestJob, stanza: Stanza) {
  * missing from `known`, Holdfast's list of backups. Holdfast does not protect unknown backups from deletion.
  */
 function findUnprotectedBase(backups: readonly StanzaBackup[], requested: BackupType, known: readonly string[] | undefined) {
-  const base = backups.findLast(({ type }) => requested === 'incremental' || type === 'full')
-  if (requested === 'full' || !known || !base) return undefined
-  return [...base.needs, base.label].find((label) => !known.includes(label))
+  const base = findBase(backups, requested)
+  return known && base && [...base.needs, base.label].find((label) => !known.includes(label))
 }
+
+/** Returns the label of the backup that pgBackRest would build on, if it is abandoned or outside the history of this server. */
+function findAbandonedBase(backups: readonly StanzaBackup[], requested: BackupType, { request, position }: PgbackrestJob) {
+  const base = findBase(backups, requested)
+  if (!base) return undefined
+  const isForeign = position?.systemId === base.systemId && !isInHistory({ timeline: base.timeline, lsn: base.lsnStop }, position)
+  return isForeign || request.abandonedLabels?.includes(base.label) ? base.label : undefined
+}
+
+const findBase = (backups: readonly StanzaBackup[], requested: BackupType) =>
+  requested === 'full' ? undefined : backups.findLast(({ type }) => requested === 'incremental' || type === 'full')
 
 async function awaitIdle(stanza: Stanza, { signal, onProgress }: DriverContext, timeoutMs: number): Promise<void> {
   const isIdle = async () => {

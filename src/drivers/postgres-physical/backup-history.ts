@@ -1,0 +1,37 @@
+/** Locates a physical backup in the history of its cluster, and checks the WAL archive for a server that was promoted in its place. */
+import type { BackupOutput } from '../../core/driver-results.ts'
+import { messageOf } from '../../core/errors.ts'
+import { isInHistory } from '../../core/forked-history.ts'
+import type { TimelinePosition, TimelineSighting } from '../../core/records.ts'
+import { parseSegmentTimeline, type WalArchiveListing } from '../../core/wal-lsns.ts'
+import type { WalArchive } from './engine.ts'
+import type { PhysicalBackup } from './pitr-bases.ts'
+
+/**
+ * Returns the manifest's `position` and `rival` for a finished backup, and a warning if the archive cannot be listed.
+ *
+ * @param start - The position of the server before the backup.
+ */
+export async function describeHistory(archive: WalArchive, { reference, consistency }: BackupOutput, start: TimelinePosition | undefined) {
+  if (!start) return { warnings: [] }
+  const { lsnStop = start.lsn } = (reference ?? consistency['backup']) as PhysicalBackup
+  const position = { ...start, lsn: lsnStop }
+  try {
+    const listing = await archive.archive(position.systemId)
+    position.forks ??= listing.histories[position.timeline]
+    return { position, rival: findRivalTimeline(listing, position), warnings: [] }
+  } catch (error) {
+    return { position, warnings: [`Cannot check the WAL archive for a later timeline: ${messageOf(error)}`] }
+  }
+}
+
+/** Returns the highest timeline with archived WAL, if its number is at least that of `position` and its history lacks that position. */
+function findRivalTimeline({ histories, segments }: WalArchiveListing, position: TimelinePosition): TimelineSighting | undefined {
+  const timeline = segments.reduce((highest, { wal }) => Math.max(highest, parseSegmentTimeline(wal)), 0)
+  const forks = histories[timeline]
+  const start = forks?.at(-1)
+  if (!start || timeline < position.timeline || isInHistory(position, { timeline, forks })) return undefined
+  const times = segments.flatMap(({ wal, storedAt }) => (parseSegmentTimeline(wal) === timeline ? Date.parse(storedAt) : []))
+  const at = new Date(times.reduce((a, b) => Math.max(a, b))).toISOString()
+  return { systemId: position.systemId, timeline, lsn: start.lsn, forks, at, isArchived: true }
+}
