@@ -9,7 +9,7 @@ afterEach(() => void vi.useRealTimers())
 
 const record = (day: number, complete = true) => {
   const createdAt = `2026-01-0${day}T12:00:00Z`
-  return { id: `2026010${day}_120000_all`, set: 'all', createdAt, complete }
+  return { id: `2026010${day}_120000_all`, set: 'all', createdAt, complete, members: [] }
 }
 const [older, newer] = [record(1), record(2)]
 
