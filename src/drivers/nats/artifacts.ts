@@ -8,6 +8,7 @@ import { requireManifestPart } from '../../driver-kit/manifest.ts'
 import type { ConsumerInfo, StreamConfig, StreamInfo, StreamState } from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
 import type { SequenceRange } from './inventory.ts'
+import type { UnreadableObjects } from './object-store.ts'
 
 export type NatsRestoreJob = RestoreJob<NatsSourceConfig>
 
@@ -34,6 +35,8 @@ export interface ConsumersRecord {
   compared?: SequenceRange[]
   /** Subjects that the live stream had before and after its snapshot, and that may have been overwritten in between. */
   subjects?: string[]
+  /** Set for an object store. */
+  unreadableObjects?: UnreadableObjects
 }
 
 /** A stream's entry in `manifest.consistency.streams`. */

@@ -22,8 +22,10 @@ import {
   withLiveServer,
 } from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
+import { UNSTABLE_OBJECT } from './copy-objects.ts'
 import { extendSnapshot } from './extend-snapshot.ts'
 import { buildConsumerFacts, buildStreamFacts, countRemovedMessages, digestStreamContent, digestSubjects } from './inventory.ts'
+import { INCOMPLETE_OBJECT, isObjectStore, listIncompleteObjects } from './object-store.ts'
 import { canSnapshot, EXACT_SNAPSHOTS_VERSION, getSnapshotVersion, MEMORY_STREAMS_ADVICE, openSnapshot } from './snapshot.ts'
 import { JOURNAL_STREAM_PREFIX, selectStreams, sortOriginsFirst } from './stream-selection.ts'
 
@@ -135,6 +137,7 @@ async function backUpStream(job: NatsBackupJob, js: JetStream, before: StreamInf
   for (const consumer of new Set([...offline.keys(), ...listed.offline.keys()])) omissions.add(OFFLINE_REASON, [`${name}/${consumer}`])
   const consumersAfter = new Map(listed.available.map((consumer) => [consumer.name, consumer]))
   const subjects = (state.num_subjects ?? 0) <= MAX_LISTED_SUBJECTS ? await digestSubjects(js, name) : undefined
+  const incomplete = isObjectStore(name) ? await listIncompleteObjects(job, js, name, extension?.lastSeq ?? state.last_seq) : undefined
   const after = await streamInfo(js, name, { deleted_details: (state.num_deleted ?? 0) <= MAX_LISTED_DELETES })
   if (after.created !== created)
     throw errors.sourceUnfit(`the stream ${name} was deleted and recreated during the backup`, { object: name, retryable: true })
@@ -153,6 +156,11 @@ async function backUpStream(job: NatsBackupJob, js: JetStream, before: StreamInf
   // The stream's limits may also remove an older message from the restored copy.
   const required = [...(extension?.subjects ?? [])].filter(([, seq]) => seq >= after.state.first_seq)
   if (required.length > 0) record.subjects = required.map(([subject]) => subject)
+  if (incomplete) {
+    record.unreadableObjects = { names: incomplete, expiredBelow: config.max_age > 0 ? after.state.first_seq : 0 }
+    for (const object of incomplete) omissions.add(INCOMPLETE_OBJECT, [`${name}/${object}`])
+    for (const object of extension?.unstableObjects ?? []) omissions.add(UNSTABLE_OBJECT, [`${name}/${object}`])
+  }
   const artifacts = [
     snapshot,
     await job.sink.storeBytes({ ...part('response'), required: true, bytes: Buffer.from(response) }),

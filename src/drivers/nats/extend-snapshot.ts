@@ -8,7 +8,9 @@ import { Readable } from 'node:stream'
 import type { DriverContext } from '../../core/progress.ts'
 import { forEachConcurrently } from '../../concurrency/parallel.ts'
 import { findMessage, type JetStream, listSubjects, type StoredMessage, streamInfo } from './client.ts'
+import { copyObjects } from './copy-objects.ts'
 import { countRemovedMessages, hasOwnTtl, type SnapshotExtension } from './inventory.ts'
+import { isObjectStore } from './object-store.ts'
 import { appendMessages } from './snapshot-archive.ts'
 import type { StreamSnapshot } from './snapshot.ts'
 
@@ -21,7 +23,13 @@ const CONCURRENCY = 8
  */
 export function extendSnapshot(job: DriverContext, js: JetStream, snapshot: StreamSnapshot, subjectsBefore?: ReadonlySet<string>) {
   const { config, state } = snapshot
-  const extension: SnapshotExtension = { messages: 0, lastSeq: state.last_seq, contiguousSeq: state.last_seq, subjects: new Map() }
+  const extension: SnapshotExtension = {
+    messages: 0,
+    lastSeq: state.last_seq,
+    contiguousSeq: state.last_seq,
+    subjects: new Map(),
+    unstableObjects: [],
+  }
   let requests = 0
   const findNext = (seq: number, subject = '>') => {
     job.onProgress({ phase: `new messages of ${config.name}`, parts: ++requests })
@@ -59,6 +67,16 @@ export function extendSnapshot(job: DriverContext, js: JetStream, snapshot: Stre
       missing.delete(message.subject)
       seq = message.seq
       yield message
+    }
+    if (isObjectStore(config.name)) {
+      const onUnstable = (name: string) => void extension.unstableObjects.push(name)
+      return yield* copyObjects(job, js, {
+        stream: config.name,
+        contiguousSeq: extension.contiguousSeq,
+        missing,
+        subjectsBefore,
+        onUnstable,
+      })
     }
     // The remaining subjects were overwritten again. Reading them by name ends even if the writers are faster than the backup.
     const rest = new Map<number, StoredMessage>()

@@ -30,6 +30,8 @@ export interface SnapshotExtension {
   contiguousSeq: number
   /** Subjects that may have been overwritten during the backup, each with the sequence number of a message in the extended snapshot. */
   subjects: Map<string, number>
+  /** The names of the objects that the extended snapshot may lack, because they were replaced faster than they could be read. */
+  unstableObjects: string[]
 }
 
 interface StreamObservation {

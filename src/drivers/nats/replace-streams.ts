@@ -9,6 +9,7 @@ import { randomBytes } from 'node:crypto'
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { amendError, errors, HoldfastError } from '../../core/errors.ts'
+import { omissionWarnings } from '../../core/omissions.ts'
 import type { ConfirmedJob, InPlaceCommitResult } from '../../driver-kit/driver.ts'
 import { type NatsRestoreJob, readStoredStream, selectStreamsToRestore, type StoredStream } from './artifacts.ts'
 import {
@@ -58,7 +59,8 @@ export async function replaceStreams(
   const names = [...stored.keys()]
   // Restore origins first, so that each follower finds its origin already restored.
   const streams = sortOriginsFirst([...stored.values()].map(({ config }) => config)).flatMap(({ name }) => stored.get(name) ?? [])
-  const result = { database: names.join(', '), notes: describeSideEffects(streams) }
+  const omitted = omissionWarnings(manifest.omissions).map((line) => `from the backup: ${line}`)
+  const result = { database: names.join(', '), notes: [...describeSideEffects(streams), ...omitted] }
 
   let journal = await readJournal(js, job)
   if (journal?.confirm !== confirm) {

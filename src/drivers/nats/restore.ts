@@ -9,6 +9,7 @@ import { type NatsRestoreJob, readStoredStream, selectStreamsToRestore, type Str
 import { isOlder, programVersion } from './client.ts'
 import type { SequenceRange } from './inventory.ts'
 import { listChangedFields, restoreStream, toScratchStreamConfig } from './load-stream.ts'
+import type { UnreadableObjects } from './object-store.ts'
 import { ensureScratch, readScratchUrl, tokenPath, withScratch } from './scratch.ts'
 
 /** Details of a restored stream that verification needs and the manifest lacks. */
@@ -25,6 +26,7 @@ export interface RestoredStream {
   compared?: SequenceRange[]
   /** Subjects that the stream must have. */
   subjects?: string[]
+  unreadableObjects?: UnreadableObjects
 }
 
 /** Returns the path of the JSON file that lists each `RestoredStream` of a scratch instance. */
@@ -51,7 +53,8 @@ export async function restore(job: NatsRestoreJob, maxPayload?: number): Promise
       const onBytes = (bytes: number) => onProgress({ phase, bytes })
       const recreated = await restoreStream(js, { config: isolated, state, file, signal, onBytes }, record)
       await rm(file)
-      restored.push({ name, recreated, changed: listChangedFields(config, isolated), compared: record.compared, subjects: record.subjects })
+      const { compared, subjects, unreadableObjects } = record
+      restored.push({ name, recreated, changed: listChangedFields(config, isolated), compared, subjects, unreadableObjects })
     }
   })
   await writeFile(restoredStreamsPath(dir), JSON.stringify(restored))

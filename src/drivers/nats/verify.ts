@@ -19,6 +19,7 @@ import {
 } from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
 import { configDigest, consumerDigest, digestJson, digestStreamContent, digestSubjects, getFirstSequence } from './inventory.ts'
+import { checkObjects, isObjectStore } from './object-store.ts'
 import { type RestoredStream, restoredStreamsPath } from './restore.ts'
 import { ensureScratch, withScratch } from './scratch.ts'
 
@@ -33,6 +34,8 @@ export async function verify(job: Omit<VerifyJob<NatsSourceConfig>, 'instance'>)
     for (const stream of restored) {
       job.onProgress({ phase: `compare ${stream.name}` })
       checks.push(...(await compareStream(job, js, stream, { depth: job.depth, settleMs: 1_000 })))
+      if (isObjectStore(stream.name) && (await findStream(js, stream.name)))
+        checks.push(await checkObjects(job, js, stream.name, stream.unreadableObjects))
     }
     const expected = new Set(restored.map(({ name }) => name))
     const others = (await listStreams(js)).map((info) => info.config.name).filter((name) => !expected.has(name))

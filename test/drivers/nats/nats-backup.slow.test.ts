@@ -44,8 +44,15 @@ const send = async (subject: string, count: number, more: Record<string, string>
 }
 const state = async (name: string) => (await nats.jsm.streams.info(name)).state
 
-/** Runs a backup. `meanwhile` maps artifact parts to actions that run just before the part is stored, while its snapshot is in progress. */
-async function take(meanwhile: Record<string, () => Promise<unknown>> = {}, by = driver): Promise<Manifest> {
+/**
+ * Runs a backup. `meanwhile` maps artifact parts to actions that run just before the part is stored, while its snapshot is in progress.
+ * The backup waits for `onChunk` after each chunk of a snapshot.
+ */
+async function take(
+  meanwhile: Record<string, () => Promise<unknown>> = {},
+  by = driver,
+  onChunk?: (chunk: Buffer) => Promise<void>,
+): Promise<Manifest> {
   const request = nextRequest()
   const context = contextFor()
   const { versions } = await by.preflight(context)
@@ -55,7 +62,8 @@ async function take(meanwhile: Record<string, () => Promise<unknown>> = {}, by =
     ...sink,
     async storeChunked(part) {
       await meanwhile[part.part]?.()
-      return sink.storeChunked(part)
+      const observe = async (chunk: Buffer) => onChunk?.(chunk).then(() => chunk)
+      return sink.storeChunked(onChunk ? { ...part, stream: part.stream.map(observe) } : part)
     },
   }
   const captured: BackupOutput = await by.backup(context, request, disturbed)
@@ -212,6 +220,79 @@ describe('a subject that is overwritten during the snapshot', () => {
     const manifest = await take({ 'KEYS/snapshot': () => send('KEYS.a', 2, { Reason: 'test' }) })
     expect(manifest.inventory?.['stream KEYS']).toMatchObject({ lastSeq: 3, contentMessages: 1 })
     expect(failures(await restoreAndVerify(manifest))).toEqual([])
+  })
+})
+
+describe('an object store', () => {
+  const NAMES = Array.from({ length: 20 }, (_, number) => `object-${number}`)
+  /** The first object exceeds the server's send window, so the server reads the others only after the backup has consumed it. */
+  async function fill() {
+    const os = await nats.js.views.os('o')
+    await os.putBlob({ name: 'large' }, randomBytes(20e6))
+    for (const name of NAMES) await os.putBlob({ name }, randomBytes(200_000))
+    return os
+  }
+  async function restoreInPlace(manifest: Manifest) {
+    const live = bindInPlace(driver, repository, join(root, manifest.id))
+    await live.stage(manifest)
+    return live.commit(manifest, await live.fingerprint())
+  }
+  const countChunks = async (nuid = '') => (await nats.jsm.streams.info('OBJ_o', { subjects_filter: `$O.o.C.${nuid}` })).state.subjects
+
+  it('has the data of objects that are replaced again while the backup reads their replacement', async () => {
+    const os = await fill()
+    const contents = new Map<string, Buffer>()
+    const replaceAll = async () => {
+      for (const name of NAMES) await os.putBlob({ name }, contents.set(name, randomBytes(200_000)).get(name) as Buffer)
+    }
+    // Replaces the objects once more when the backup has read the first chunk that follows the snapshot.
+    let interruptions = 0
+    const manifest = await take({ 'OBJ_o/snapshot': replaceAll }, driver, async (chunk) => {
+      const isAppended = chunk.includes(contents.get('object-0')?.subarray(0, 64) ?? 'none')
+      if (isAppended && interruptions++ === 0) await replaceAll()
+    })
+    expect(interruptions).toBeGreaterThan(0)
+    expect(manifest.omissions).toEqual([])
+    await restoreInPlace(manifest)
+    for (const name of NAMES) expect(Object.values((await countChunks((await os.info(name))?.nuid)) ?? {}), name).toEqual([2])
+    expect(contents.get('object-19')?.equals((await os.getBlob('object-19')) ?? Buffer.alloc(0))).toBe(true)
+  })
+
+  it('has an object that is renamed during the snapshot, and not one that is deleted', async () => {
+    const os = await fill()
+    const content = Buffer.from((await os.getBlob('object-19')) ?? [])
+    const change = async () => {
+      await os.delete('object-18')
+      // The JavaScript client keeps the old name, so purge it as the Go client does.
+      await os.update('object-19', { name: 'renamed' })
+      await nats.jsm.streams.purge('OBJ_o', { filter: `$O.o.M.${btoa('object-19')}` })
+    }
+    await restoreInPlace(await take({ 'OBJ_o/snapshot': change }))
+    expect(content.equals((await os.getBlob('renamed')) ?? Buffer.alloc(0))).toBe(true)
+    expect(await os.getBlob('object-18')).toBeNull()
+  })
+
+  it('fails the verification if the data of an object does not match its digest', async () => {
+    const os = await nats.js.views.os('o')
+    await os.putBlob({ name: 'empty' }, Buffer.alloc(0))
+    await os.link('link', await os.putBlob({ name: 'intact' }, randomBytes(200_000)))
+    const { nuid } = await os.putBlob({ name: 'damaged' }, Buffer.from('right'))
+    await nats.jsm.streams.purge('OBJ_o', { filter: `$O.o.C.${nuid}` })
+    await nats.js.publish(`$O.o.C.${nuid}`, 'wrong')
+    expect(failures(await restoreAndVerify(await take()))).toMatchObject([
+      { name: 'objects OBJ_o', actual: '1 of 3 objects have missing or wrong data: damaged' },
+    ])
+  })
+
+  it('names an object that lacks chunks on the live server, and restores the others', async () => {
+    const os = await nats.js.views.os('o')
+    await os.putBlob({ name: 'intact' }, randomBytes(200_000))
+    const { nuid } = await os.putBlob({ name: 'truncated' }, randomBytes(200_000))
+    await nats.jsm.streams.purge('OBJ_o', { filter: `$O.o.C.${nuid}`, keep: 1 })
+    const manifest = await take()
+    expect(manifest.omissions).toMatchObject([{ cause: 'unavailable', count: 1, names: ['OBJ_o/truncated'] }])
+    expect((await restoreInPlace(manifest)).notes).toContainEqual(expect.stringContaining('OBJ_o/truncated'))
+    expect(await os.getBlob('intact')).toHaveLength(200_000)
   })
 })
 
