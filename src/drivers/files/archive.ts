@@ -23,6 +23,10 @@ export interface TreeArchiveOptions extends TarOptions {
   isStored?(identity: string): boolean
   /** These files get no identity, because a write to a mapped page that is already dirty changes no timestamp. */
   mappedFiles?: MappedFiles
+  /** Returns true for a file that gets no identity, because a write to it may still be running. */
+  isOpenForWriting?(file: WalkedPath): boolean
+  /** Returns false if a stored member must be read anyway. By default, all are trusted. */
+  isTrusted?(path: BytePath, identity: string): boolean
 }
 
 /** A tar member, or a section of a large member. */
@@ -77,21 +81,32 @@ interface PlannedPath {
   secret?: string
 }
 
-function planPath({ selection, linkTargets, isStored, mappedFiles }: Archive, walked: WalkedPath): PlannedPath {
+function planPath(
+  { selection, linkTargets, isStored, isTrusted, isOpenForWriting, mappedFiles }: Archive,
+  walked: WalkedPath,
+): PlannedPath {
   const { path, stat } = walked
   const entry = entryFromStat(path, stat)
   const isScanned = entry.type === 'file' && selection.isScanned(path)
   // A file that changed after the mappings were listed may have been mapped since.
   const seenAt = Math.min(walked.seenAt, mappedFiles?.listedAt ?? walked.seenAt)
-  const identity = mappedFiles?.inodes.has(stat.ino) && stat.isFile() ? undefined : getIdentity({ path, stat, seenAt }, isScanned)
+  const isBeingWritten = stat.isFile() && (mappedFiles?.inodes.has(stat.ino) || isOpenForWriting?.(walked))
+  const identity = isBeingWritten || mayHaveFixedTimes(walked) ? undefined : getIdentity({ path, stat, seenAt }, isScanned)
   // The creation time tells a recycled inode number from the deleted file that had it.
   const inode = entry.type === 'file' && stat.nlink > 1n ? `${stat.dev}:${stat.ino}:${stat.birthtimeNs}` : undefined
   if (inode !== undefined) {
     if (linkTargets.has(inode)) return { action: 'link', entry, identity, inode, isScanned }
     linkTargets.set(inode, undefined)
   }
-  return { action: identity !== undefined && isStored?.(identity) ? 'reuse' : 'read', entry, identity, inode, isScanned }
+  const isReused = identity !== undefined && isTrusted?.(path, identity) !== false && isStored?.(identity)
+  return { action: isReused ? 'reuse' : 'read', entry, identity, inode, isScanned }
 }
+
+/**
+ * Returns true if the path may come from an image whose replacement cannot be noticed, as through FUSE or below an overlay. Such a file
+ * system has no block device (major number 0), and the change times in an image are whole seconds.
+ */
+const mayHaveFixedTimes = ({ stat }: WalkedPath): boolean => stat.ctimeNs % 1_000_000_000n === 0n && (stat.dev & 0xfff00n) === 0n
 
 /** Upper bounds of the timestamp granularity: of file systems that record fractions of a second, and of all others, such as FAT. */
 const FINE_GRANULARITY_MS = 100

@@ -11,10 +11,12 @@ import type { FilesSourceConfig } from './config.ts'
 import { commitTree, findGitRepository, readGitState } from './git.ts'
 import { openEncryptedWriter, type StreamWriter } from './gpg.ts'
 import { compareMounts } from './mounts.ts'
+import { findOpenFiles } from './open-files.ts'
 import { openFileSelection, reportForeignFiles } from './own-folders.ts'
 import { type BytePath, formatPath, formatPathList, getParent, isWithin, MAX_LISTED_PATHS, toFsPath, toText } from './paths.ts'
 import { createWalkReport, type FileSelection, selectionSettings, type WalkReport } from './selection.ts'
 import { END_OF_ARCHIVE, type TarWarnings } from './tar.ts'
+import { openTimestampTrust } from './timestamp-trust.ts'
 import { countEntry, createTreeCounts, formatIndexLine, IndexDigest } from './tree-index.ts'
 
 type FilesBackupJob = BackupJob<FilesSourceConfig>
@@ -29,13 +31,13 @@ export async function backup(job: FilesBackupJob): Promise<BackupOutput> {
   const time = new Date().toISOString()
   const report = createWalkReport()
   const mounts = await compareMounts(config.root, selection, await job.request.readPrevious?.(), report.omissions)
-  const { artifacts, counts, digest, warnings, unreadFiles } = await storeTree(job, selection, report)
+  const { artifacts, counts, digest, warnings, unreadFiles, timestamps } = await storeTree(job, selection, report)
   const readAll = `To read every file, set sources.${job.source}.trustTimestamps to false`
   const inventory: Inventory = { tree: counts, index: { digest } }
   if (git) inventory['git'] = git
   return {
     artifacts,
-    consistency: { time, root: config.root, selection: selectionSettings(config), ...mounts, unreadFiles, ...(git && { git }) },
+    consistency: { time, root: config.root, selection: selectionSettings(config), ...mounts, unreadFiles, timestamps, ...(git && { git }) },
     inventory,
     counts: { files: counts.files },
     sizeBytes: counts.bytes,
@@ -61,12 +63,16 @@ const PROGRESS_FILES = 2000
 
 /** Uploads the archive and its index at the same time. */
 async function storeTree(job: FilesBackupJob, selection: FileSelection, report: WalkReport) {
-  const { root, include = [], trustTimestamps } = job.config
+  const { root, include = [] } = job.config
   const findOutsideTarget = await openLinkCheck(root)
   const mappedFiles = await listMappedFiles()
+  // A delta reads every file that its full backup stored without an identity, so only a full backup looks for open files.
+  const isOpenForWriting = job.sink.attachment?.write && (await findOpenFiles())
+  const trust = await openTimestampTrust(job)
   job.onProgress({ phase: 'tree', bytes: 0 })
   const tree = openWriter(job, 'tree.tar', 'tree', SEGMENT_BYTES)
   const index = openWriter(job, 'index.jsonl', 'index')
+  const isStored = (identity: string) => tree.has(identity) && index.has(identity)
   const changed = new ChangedFiles()
   const digest = new IndexDigest()
   const counts = createTreeCounts()
@@ -79,11 +85,17 @@ async function storeTree(job: FilesBackupJob, selection: FileSelection, report: 
       signal: job.signal,
       selection,
       mappedFiles,
-      isStored: (identity) => trustTimestamps && tree.has(identity) && index.has(identity),
+      isOpenForWriting,
+      isStored,
+      isTrusted: trust.isTrusted,
       onWarnings: (warnings) => changed.add(warnings),
     })
     for await (const section of sections) {
-      writeSection(tree, index, section)
+      const { entry, identity, header } = section
+      const wasRead = !section.isStored && entry !== undefined && entry.type !== 'hard link' && identity !== undefined
+      // A small file is indexed only by its identity, so its unchanged contents would be stored again unless the member is reused.
+      const isUnchanged = wasRead && trust.recordRead(entry, identity, isStored(identity))
+      writeSection(tree, index, isUnchanged && header ? { ...section, isStored: true } : section)
       await tree.drain()
       if (!section.entry) continue
       await index.drain()
@@ -98,11 +110,12 @@ async function storeTree(job: FilesBackupJob, selection: FileSelection, report: 
     tree.append(END_OF_ARCHIVE)
     const artifacts = (await Promise.all([tree.end(), index.end()])).flat()
     await reportForeignFiles(root, selection, report)
-    const warnings = changed.listWarnings()
+    const { state: timestamps, warnings: missedChanges } = trust.finish()
+    const warnings = [...changed.listWarnings(), ...missedChanges]
     const unmatched = include.filter((pattern) => !report.matched.has(pattern))
     if (unmatched.length > 0) warnings.push(`no file matches these include patterns: ${unmatched.join(', ')}`)
     if (counts.files === 0) warnings.push('there was no file to back up')
-    return { artifacts, counts, digest: digest.hex(), warnings, unreadFiles }
+    return { artifacts, counts, digest: digest.hex(), warnings, unreadFiles, timestamps }
   } catch (error) {
     await Promise.all([tree.abort(error), index.abort(error)])
     throw error

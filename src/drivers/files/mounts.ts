@@ -1,11 +1,13 @@
 /** Tracks the mount points in a source's tree, and moves files across them. */
-import { readdir, realpath, rename, rm } from 'node:fs/promises'
+import { hash } from 'node:crypto'
+import { readdir, readFile, realpath, rename, rm } from 'node:fs/promises'
 import { relative } from 'node:path'
 import type { OmissionCollector, OmissionReason } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
+import { findMount, readMountTable } from '../../filesystem/mounts.ts'
 import { listMountPoints } from '../../driver-kit/directory-swap.ts'
-import { type BytePath, formatPath, fromText, toFsPath, toText } from './paths.ts'
+import { type BytePath, formatPath, fromText, isWithin, toFsPath, toText } from './paths.ts'
 import { type FileSelection, isSelectedByName } from './selection.ts'
 
 /** Lists the mount points in a tree, including bind mounts. The result has `.` if the root itself is one. */
@@ -13,6 +15,25 @@ export async function listMounts(root: string): Promise<BytePath[]> {
   const mounts = new Set(await listMountPoints(root))
   const resolved = mounts.size > 0 ? await realpath(root) : root
   return [...mounts].map((mount) => fromText(relative(resolved, mount) || '.'))
+}
+
+/**
+ * Returns a digest that changes if a file system of the tree is replaced, even by a copy on the same device. Linux gives each medium, such
+ * as the image of a loop device, a new `diskseq`. That number restarts at a reboot, so the digest also changes then.
+ *
+ * @see https://www.kernel.org/doc/Documentation/ABI/stable/sysfs-block
+ */
+export async function identifyFileSystems(root: string): Promise<string> {
+  const [table, resolved] = [await readMountTable(), await realpath(root).catch(() => root)]
+  const own = findMount(table, resolved)
+  const read = (file: string) => readFile(file, 'utf8').catch(() => '')
+  const facts = [await read('/proc/sys/kernel/random/boot_id')]
+  for (const mount of table.filter((other) => other === own || (other.path !== '' && isWithin(other.path, resolved)))) {
+    const disk = `/sys/dev/block/${mount.device}`
+    // A partition has the number of its disk.
+    facts.push(JSON.stringify(mount), (await read(`${disk}/diskseq`)) || (await read(`${disk}/../diskseq`)))
+  }
+  return hash('sha256', facts.join('\0'), 'hex')
 }
 
 /** Returns the mount points that a backup read, or with `missingMounts` the mount points that it expected and did not find. */

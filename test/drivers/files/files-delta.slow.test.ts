@@ -2,12 +2,14 @@
 import { execFileSync } from 'node:child_process'
 import { createHash, randomBytes } from 'node:crypto'
 import type { BigIntStats } from 'node:fs'
-import { chmod, link, mkdir, readFile, rename, rm, stat, symlink, utimes, writeFile } from 'node:fs/promises'
+import { chmod, link, mkdir, open, readFile, rename, rm, stat, symlink, utimes, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { crc32 } from 'node:zlib'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
 import { listStoredObjects, type Manifest } from '../../../src/core/records.ts'
 import { getIdentity } from '../../../src/drivers/files/archive.ts'
 import { SecretScanner } from '../../../src/drivers/files/secrets.ts'
+import { SAMPLE_PERIOD } from '../../../src/drivers/files/timestamp-trust.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../../conformance/driver.ts'
 import { dir, driverOf, put, repository, root, source, useFolder } from '../../support/files/in-place.ts'
@@ -19,25 +21,40 @@ const TAR = execFileSync('sh', ['-c', 'command -v tar'], { encoding: 'utf8' }).t
 
 useFolder()
 
-/** Wraps the real tar, to record the paths that it is asked to read, and to change the tree just before it starts. */
+/**
+ * Wraps the real tar, to record the paths that it is asked to read, and to change the tree just before it starts. If the sed
+ * script `replace` exists, it changes the contents that tar reads, as a write does that leaves the timestamps alone.
+ */
 beforeEach(async () => {
   await mkdir(join(dir, 'bin'))
   const script = `#!/bin/sh
     [ "$1" = --create ] || exec ${TAR} "$@"
     [ ! -e ${dir}/before ] || (cd ${root} && . ${dir}/before)
+    if [ -e ${dir}/replace ]; then tee -a ${dir}/read | ${TAR} "$@" | LC_ALL=C sed -f ${dir}/replace; exit; fi
     tee -a ${dir}/read | ${TAR} "$@"`
   await writeFile(join(dir, 'bin/tar'), script, { mode: 0o755 })
   vi.stubEnv('PATH', `${join(dir, 'bin')}:${process.env['PATH']}`)
 })
 afterEach(() => vi.unstubAllEnvs())
 
-async function take(base?: Manifest, config: object = {}, beforeTar = '') {
+/** Takes a backup. `previous` is the previous full backup for a full backup, and the newest recovery point for a delta. */
+async function take(base?: Manifest, config: object = {}, beforeTar = '', previous?: Manifest) {
   await waitUntilSettled(root)
   await writeFile(join(dir, 'read'), '')
   await writeFile(join(dir, 'before'), beforeTar)
-  const manifest = await takePoint(driverOf(config), repository, { ...nextRequest(), base }).finally(() => rm(join(dir, 'before')))
+  const manifest = await takePoint(driverOf(config), repository, {
+    ...nextRequest(),
+    base,
+    previous,
+    readPrevious: async () => previous,
+  }).finally(() => rm(join(dir, 'before')))
   return { manifest, read: (await readFile(join(dir, 'read'), 'latin1')).split('\0').slice(0, -1) }
 }
+
+/** Takes two full backups, after which a delta trusts the timestamps. */
+const takeConfirmed = async (config: object = {}) => take(undefined, config, '', (await take(undefined, config)).manifest)
+/** Removes the paths that the first delta of a full backup reads as its sample. */
+const withoutSample = (paths: string[]) => paths.filter((path) => crc32(path) % SAMPLE_PERIOD !== 0)
 
 /** Restores and fully verifies a recovery point. Returns the restored folder. */
 async function restore(manifest: Manifest): Promise<string> {
@@ -48,18 +65,18 @@ async function restore(manifest: Manifest): Promise<string> {
 const expectSameTree = async (manifest: Manifest) => expect(await describeTree(await restore(manifest))).toBe(await describeTree(root))
 
 describe('a delta', () => {
-  it('reads no file of an unchanged tree, and records the same inventory', async () => {
+  it('reads only a sample of an unchanged tree, and records the same inventory', async () => {
     await fillTree(root)
-    const { manifest: full } = await take()
+    const { manifest: full } = await takeConfirmed()
     const { manifest, read } = await take(full)
-    expect(read).toEqual([])
+    expect(withoutSample(read)).toEqual([])
     expect(manifest).toMatchObject({ inventory: full.inventory, sizeBytes: full.sizeBytes, parents: [full.id] })
     await expectSameTree(manifest)
   })
 
   it('reads only changed paths, even if their size and modification time are unchanged', async () => {
     await fillTree(root)
-    const { manifest: full } = await take()
+    const { manifest: full } = await takeConfirmed()
     await writeFile(join(root, 'env.example'), 'LEVEL=warn\n')
     await utimes(join(root, 'env.example'), 1, 1_000_000_000.5)
     setAttribute(join(root, 'holes'), 'user.new', 'x')
@@ -69,7 +86,7 @@ describe('a delta', () => {
     await rm(join(root, 'current.yml'))
     await symlink('zero', join(root, 'current.yml'))
     const { manifest, read } = await take(full)
-    expect(read).toEqual(['.', 'current.yml', 'env.example', 'holes', 'logs', 'schemas/v1', 'schemas/v1/new.json', 'zero'])
+    expect(withoutSample(read)).toEqual(['.', 'current.yml', 'env.example', 'holes', 'logs', 'schemas/v1', 'schemas/v1/new.json', 'zero'])
     await expectSameTree(manifest)
   })
 
@@ -91,7 +108,7 @@ describe('a delta', () => {
     await put('new')
     await put('old')
     await put('token', TOKEN)
-    const { manifest: full } = await take(undefined, { exclude: ['new'], secrets: { allow: ['token'] } })
+    const { manifest: full } = await takeConfirmed({ exclude: ['new'], secrets: { allow: ['token'] } })
     const { manifest, read } = await take(full, { exclude: ['old'] })
     expect(read).toEqual(['new', 'token'])
     expect(manifest.omissions).toContainEqual(expect.objectContaining({ cause: 'secret', names: ['token'] }))
@@ -110,6 +127,65 @@ describe('a delta', () => {
     const restored = await restore((await take(full)).manifest)
     expect(await readFile(join(restored, 'a/same-size'), 'utf8')).toBe('1')
     expect(await describeTree(restored)).toBe(await describeTree(root))
+  })
+})
+
+describe('unchanged timestamps', () => {
+  /** Takes a backup that reads `old-bytes` where a file has `new-bytes`. */
+  async function takeOutdated(...args: Parameters<typeof take>) {
+    await writeFile(join(dir, 'replace'), 's/new-bytes/old-bytes/')
+    return (await take(...args).finally(() => rm(join(dir, 'replace')))).manifest
+  }
+
+  it.each([
+    ['small', 0],
+    ['large', 2 * MB],
+  ])('do not hide the end of a write that spanned the full backup, in a %s file', async (_, padding) => {
+    await put('slow', `${'x'.repeat(padding)}new-bytes`)
+    const full = await takeOutdated()
+    const { manifest: first } = await take(full, {}, '', full)
+    await expectSameTree(first)
+    expect(first.warnings).toEqual([expect.stringContaining('although their timestamps are unchanged: slow.')])
+
+    const { manifest: second } = await take(full, {}, '', first)
+    await expectSameTree(second)
+    expect(second.warnings).toEqual([])
+  })
+
+  it('are not trusted for a file that differed between two full backups', async () => {
+    await put('slow', 'new-bytes')
+    await put('other')
+    const full = await takeOutdated(undefined, {}, '', (await take()).manifest)
+    await expectSameTree((await take(full)).manifest)
+  })
+
+  it('are not trusted for a file that was open for writing, even if two backups read the same contents', async () => {
+    await put('slow', 'new-bytes')
+    const file = await open(join(root, 'slow'), 'r+')
+    const full = await takeOutdated().finally(() => file.close())
+    await expectSameTree((await take(full, {}, '', await takeOutdated(full, {}, '', full))).manifest)
+  })
+
+  it('do not hide a later change from the rotating sample', async () => {
+    const names = Array.from({ length: 200 }, (_, number) => `file-${number}`)
+    const sampledThird = names.find((name) => crc32(name) % SAMPLE_PERIOD === 2) ?? ''
+    await put(sampledThird, 'new-bytes')
+    const full = await takeOutdated()
+    const { manifest: second, read } = await take(full, {}, '', await takeOutdated(full, {}, '', full))
+    expect(read).not.toContain(sampledThird)
+    const { manifest: third } = await take(full, {}, '', second)
+    await expectSameTree(third)
+    expect(third.warnings).toEqual([expect.stringContaining(sampledThird)])
+  })
+
+  it('are confirmed by the first delta, which stores nothing again', async () => {
+    for (let number = 0; number < 64; number += 1) await writeFile(join(root, `file-${number}`), randomBytes(3000))
+    const { manifest: full } = await take()
+    const { manifest: first, read } = await take(full, {}, '', full)
+    expect([read.length, first.warnings]).toEqual([65, []])
+    expect(first.storedBytes).toBeLessThan(3000)
+    await expectSameTree(first)
+    expect((await take(full, {}, '', first)).read).toEqual(read.filter((path) => crc32(path) % SAMPLE_PERIOD === 1))
   })
 })
 

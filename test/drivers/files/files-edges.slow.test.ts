@@ -134,6 +134,8 @@ describe('a backup', () => {
     const base = previous?.chunkIndex ? previous : undefined
     return takePoint(driverOf(config), repository, { ...nextRequest(), base, readPrevious: async () => previous })
   }
+  /** Takes two full backups, after which a delta trusts the timestamps. */
+  const takeConfirmed = async () => takePoint(driverOf(), repository, { ...nextRequest(), previous: await takeAfter() })
 
   it('lists the links that lead out of the root, also as a delta', async () => {
     await put('site/a')
@@ -145,7 +147,7 @@ describe('a backup', () => {
   })
 
   it('reads a file again that was changed through a mapping, even if that mapping has ended', async () => {
-    for (const name of ['mapped', 'other']) await put(name)
+    for (const name of ['mapped', 'unmapped']) await put(name)
     const script = `import mmap, os, sys
 memory = mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0)
 memory[0:1] = b'1'
@@ -155,7 +157,7 @@ memory[0:1] = b'2'`
     const writer = spawn('python3', ['-c', script, at('mapped')], { stdio: ['pipe', 'pipe', 'inherit'] })
     onTestFinished(() => void writer.kill())
     await once(writer.stdout, 'data')
-    const full = await takeAfter()
+    const full = await takeConfirmed()
     writer.stdin.end()
     await once(writer, 'exit')
     const delta = await takeAfter(full)
@@ -165,7 +167,7 @@ memory[0:1] = b'2'`
 
   it('reads every file if trustTimestamps is false', async () => {
     await put('a')
-    const full = await takeAfter()
+    const full = await takeConfirmed()
     const deltas = [await takeAfter(full), await takeAfter(full, { trustTimestamps: false })]
     expect(deltas.map(({ consistency }) => consistency['unreadFiles'])).toEqual([1, 0])
   })
