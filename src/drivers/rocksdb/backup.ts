@@ -9,6 +9,7 @@ import { Readable } from 'node:stream'
 import { buffer } from 'node:stream/consumers'
 import { blake3 } from '@napi-rs/blake-hash'
 import { errors, hasErrorCode } from '../../core/errors.ts'
+import { createOmissions } from '../../core/omissions.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { mapOrdered, runAllOrStop } from '../../concurrency/parallel.ts'
 import { readChunks } from '../../concurrency/watchdog.ts'
@@ -19,6 +20,7 @@ import type { Checkpoint } from './checkpoint.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 import { estimateKeyCount, listColumnFamilies } from './ldb.ts'
 import { computeDirectoryDigest, IMMUTABLE_FILE, listStoreFiles, type RocksdbFile, sumFileSizes } from './store-directory.ts'
+import { describeUnloggedWrites, EMPTY_FAMILY } from './unlogged-writes.ts'
 
 type RocksdbBackupJob = BackupJob<RocksdbSourceConfig>
 
@@ -26,16 +28,18 @@ const UNCOMPARED_WARNING = 'the checkpoint was not compared with the source, whi
 
 export async function backup(job: RocksdbBackupJob): Promise<BackupOutput> {
   const { id, snapshot } = job.request
-  const { checkpoint: folder, at, walDir, uid, gid, mode, isRawCopy, isUncompared } = snapshot as Checkpoint
+  const { checkpoint: folder, at, walDir, uid, gid, mode, isRawCopy, isUncompared, dependsOnWal, unloggedWrites } = snapshot as Checkpoint
   const files = await listStoreFiles(folder)
   const totalBytes = sumFileSizes(files)
   const failed = new AbortController()
   const stoppable = { ...job, signal: AbortSignal.any([job.signal, failed.signal]) }
-  const [artifacts, { families, warnings = [] }] = await runAllOrStop(
+  const [artifacts, { families, emptyFamilies = [], warnings = [] }] = await runAllOrStop(
     [() => storeFiles(stoppable, folder, files), () => inspectColumnFamilies(stoppable, folder, isRawCopy)],
     async () => failed.abort(),
   )
   const checksum = computeDirectoryDigest(artifacts.map(({ part, contentBlake3 = '' }) => ({ name: part, blake3: contentBlake3 })))
+  const omissions = createOmissions()
+  if (dependsOnWal) omissions.add(EMPTY_FAMILY, emptyFamilies)
   return {
     artifacts,
     consistency: {
@@ -48,7 +52,12 @@ export async function backup(job: RocksdbBackupJob): Promise<BackupOutput> {
     counts: families && { keys: sumFacts(families, 'column family ', 'estimated keys') },
     sizeBytes: totalBytes,
     fileCount: files.length,
-    warnings: isUncompared && job.config.openCheck === 'ldb' ? [...warnings, UNCOMPARED_WARNING] : warnings,
+    warnings: [
+      ...warnings,
+      ...(isUncompared && job.config.openCheck === 'ldb' ? [UNCOMPARED_WARNING] : []),
+      ...(unloggedWrites ? [describeUnloggedWrites(unloggedWrites)] : []),
+    ],
+    omissions: omissions.list(),
   }
 }
 
@@ -121,9 +130,13 @@ async function inspectColumnFamilies(job: RocksdbBackupJob, folder: string, mayB
   if (job.config.openCheck !== 'ldb') return {}
   try {
     const families: Inventory = {}
-    for (const family of await listColumnFamilies(job, folder))
-      families[`column family ${family}`] = { 'estimated keys': await estimateKeyCount(job, folder, family) }
-    return { families }
+    const emptyFamilies: string[] = []
+    for (const family of await listColumnFamilies(job, folder)) {
+      const keys = await estimateKeyCount(job, folder, family)
+      families[`column family ${family}`] = { 'estimated keys': keys }
+      if (keys === 0) emptyFamilies.push(family)
+    }
+    return { families, emptyFamilies }
   } catch (error) {
     if (!mayBeCorrupt || !hasErrorCode(error, 'INTEGRITY')) throw error
     return { warnings: [`Cannot open the store, so its files were copied without a checkpoint: ${error.message}`] }

@@ -11,6 +11,7 @@ import type { Snapshots } from '../../driver-kit/capabilities.ts'
 import type { RocksdbJob, RocksdbSourceConfig } from './config.ts'
 import { listColumnFamilies, readNumericProperty, runLdb, summarizeOutput } from './ldb.ts'
 import { cloneStoreFiles, findLockHolders, missingDirectoryError, statIfExists } from './store-directory.ts'
+import { findUnloggedWritesSign, refuseManualWalFlush, type UnloggedWritesSign } from './unlogged-writes.ts'
 import { copyOptions, copyWal, requireCurrentWal, separateWalDir } from './wal.ts'
 
 /** Describes a RocksDB checkpoint on disk. The snapshot step of a backup passes this record to the upload step. */
@@ -28,6 +29,9 @@ export type Checkpoint = {
   isRawCopy?: true
   /** True if the check for missing writes was skipped, because the unflushed writes of the live store could not be counted reliably. */
   isUncompared?: true
+  /** True if `ldb` created the checkpoint while a program had the store open, so that it lacks any writes that bypassed the WAL. */
+  dependsOnWal?: true
+  unloggedWrites?: UnloggedWritesSign
 }
 
 /**
@@ -74,12 +78,16 @@ export const snapshots: Snapshots<RocksdbSourceConfig> = {
 /** Matches RocksDB's lock file and info logs. These files belong to the process that opens the store, and are not copied. */
 const RUNTIME_FILES = /^(LOCK|LOG(\.old\..*)?)$/
 
-async function writeCheckpoint(job: RocksdbJob, into: string, kind: PointKind): Promise<Pick<Checkpoint, 'isRawCopy' | 'isUncompared'>> {
+async function writeCheckpoint(job: RocksdbJob, into: string, kind: PointKind): Promise<Partial<Checkpoint>> {
   const { path, checkpoint } = job.config
   try {
-    if (!checkpoint) return await checkpointWithLdb(job, into)
-    await checkpointWithCommand(job, checkpoint.command, into)
-    return {}
+    if (checkpoint) {
+      await checkpointWithCommand(job, checkpoint.command, into)
+      return {}
+    }
+    const isOpen = (await findLockHolders(path)).length > 0
+    const flags = await checkpointWithLdb(job, into)
+    return isOpen ? { ...flags, dependsOnWal: true, unloggedWrites: await findUnloggedWritesSign(job, into) } : flags
   } catch (error) {
     // A safety backup must also work for a corrupt store, so fall back to copying its files, provided that no process has it open.
     if (kind !== 'pre_restore' || job.signal.aborted || (await findLockHolders(path)).length > 0) throw error
@@ -132,6 +140,7 @@ const COMPARISON_ATTEMPTS = 3
  */
 async function checkpointWithLdb(job: RocksdbJob, into: string): Promise<Pick<Checkpoint, 'isUncompared'>> {
   const { path, openCheck, checkpointTimeoutMs: timeoutMs = 60_000 } = job.config
+  await refuseManualWalFlush(path)
   await requireCurrentWal(job)
   let isCompared = false
   let attempts = 0

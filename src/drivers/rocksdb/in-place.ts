@@ -1,11 +1,11 @@
 /** Restores a RocksDB store in place: stages and verifies it next to the live store, then swaps the directories and keeps the old one. */
 import { lstat, readdir, rm } from 'node:fs/promises'
-import { dirname, join } from 'node:path'
+import { dirname } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { run } from '../../process/run.ts'
-import { ifMissing, pathExists } from '../../filesystem/missing-files.ts'
+import { ifMissing } from '../../filesystem/missing-files.ts'
 import type { InPlace } from '../../driver-kit/driver.ts'
 import type { RestoreJob } from '../../driver-kit/job.ts'
 import {
@@ -26,7 +26,7 @@ import type { RocksdbSourceConfig } from './config.ts'
 import { applyOwnership, checkOwner, downloadStore, getRecordedOwnership } from './restore.ts'
 import { findLockHolders, statIfExists } from './store-directory.ts'
 import { checkStore } from './verify.ts'
-import { separateWalDir } from './wal.ts'
+import { describeWalMove, findWalDir, hasOptions } from './wal.ts'
 
 type InPlaceJob = Omit<RestoreJob<RocksdbSourceConfig>, 'dir'>
 
@@ -51,6 +51,9 @@ export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
     await requireFreeSpace(dirname(target.path), job.manifest.sizeBytes, `restore ${path}`)
     // A configured service or dependent application is stopped later, just before the swap.
     if (!service && applications.length === 0) await requireUnused(target)
+    return (await hasOptions(path))
+      ? []
+      : [`${path} has no OPTIONS file. If its program sets wal_dir, that folder must be prepared by hand before the program starts`]
   },
 
   async stage(job) {
@@ -68,20 +71,30 @@ export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
     const target = await toSwapTarget(job)
     const keptAs = await swapDirectory(target, staged, job)
     const journal = openSwapJournal(target.path)
+    // A wal_dir may have been set after the backup. A program that starts would then replay that WAL over the restored store, and delete it.
+    const canStart = keptAs !== undefined && (await hasOptions(keptAs))
     // Without a journal, an earlier attempt has already run the start command.
-    const problem = (await journal.read()) && (await tryStartService({ service }))
+    const problem = canStart && (await journal.read()) ? await tryStartService({ service }) : undefined
     await journal.remove()
     const notes = [
       ...(keptAs ? [`the old store is kept at ${keptAs}. To delete it: rm -r ${quoteShellArg(keptAs)}`] : []),
       ...describeFiles("the site's own files were kept", keptAs ? await listOwnFiles(job, keptAs) : []),
       ...(keptAs ? [] : await checkOwner(job.manifest, path)),
-      ...(service ? [] : [`you can now start the program that uses ${path}`]),
+      ...(service || !canStart ? [] : [`you can now start the program that uses ${path}`]),
     ]
+    if (!canStart) return { database: path, keptAs, notes, warnings: [describeUnknownWalDir(job)] }
     const warnings = problem === undefined ? undefined : [`${path} was restored, but its application failed to start: ${problem}`]
     return { database: path, keptAs, notes, warnings }
   },
 
   rollback: async (job) => rollBackSwap(await toSwapTarget(job)),
+}
+
+function describeUnknownWalDir({ config: { path, service } }: InPlaceJob): string {
+  const start = service
+    ? `The service was not started. Start it with: ${service.start.map(quoteShellArg).join(' ')}`
+    : 'Then start the program'
+  return `${path} was restored, but the old store's OPTIONS file is lost, so Holdfast cannot tell whether its program now sets wal_dir. If it does, ${describeWalMove('that folder', path)}. ${start}`
 }
 
 /** Returns the target of `path` if it is a symbolic link, even if that target is missing. The swap then leaves the link as it is. */
@@ -122,8 +135,7 @@ async function toSwapTarget(job: InPlaceJob): Promise<SwapTarget> {
  * replay the newer files from that directory over the restored data.
  */
 async function refuseSeparateWal({ config: { path }, manifest }: InPlaceJob): Promise<void> {
-  // If the store is lost, only the recovery point knows the setting.
-  const walDir = (await pathExists(join(path, 'CURRENT'))) ? await separateWalDir(path) : manifest.consistency['walDir']
+  const walDir = await findWalDir(path, manifest)
   if (walDir === undefined) return
   throw errors.sourceUnfit(`Cannot restore ${path} in place: the store keeps its WAL in the separate folder ${walDir}`, {
     object: path,

@@ -15,6 +15,7 @@ import { requireFreeSpace } from '../../filesystem/free-space.ts'
 import { syncFileSystem } from '../../driver-kit/scratch-dir.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 import { statIfExists } from './store-directory.ts'
+import { describeWalMove, findWalDir, hasOptions } from './wal.ts'
 
 /** A file in the scratch directory that records the staging path, so that cleanup removes the staging directory too. */
 const STAGING_PATH_FILE = 'staging-path'
@@ -26,13 +27,19 @@ export async function restore(job: RestoreJob<RocksdbSourceConfig>): Promise<Res
   await (into === undefined ? downloadStore(job, path) : restoreInto(job, into))
   const connect = `${job.config.programs.ldb} --db=${quoteShellArg(path)} scan --max_keys=10`
   const kind = into === undefined ? 'scratch' : 'new-instance'
-  const { walDir } = job.manifest.consistency
   const notes = into === undefined ? [] : await checkOwner(job.manifest, into)
-  if (walDir !== undefined)
-    notes.push(
-      `the store kept its WAL in ${walDir}. Before you start a program that sets wal_dir, move the old contents of that folder away, and move ${path}/*.log into it. Otherwise the program loses the newest writes, or replays later ones, without an error`,
-    )
+  notes.push(...(await describeWalDir(job, path)))
   return { target: { kind, dir, connection: path, database: path, connect }, bytes: job.manifest.sizeBytes, notes }
+}
+
+/** Returns a note if the store's program sets `wal_dir`, or may do so. The setting can have changed since the backup. */
+async function describeWalDir({ config, manifest }: RestoreJob<RocksdbSourceConfig>, path: string): Promise<string[]> {
+  const walDir = await findWalDir(config.path, manifest)
+  const advice = `Before you start a program that sets wal_dir, ${describeWalMove('that folder', path)}`
+  if (walDir !== undefined) return [`the store kept its WAL in ${walDir}. ${advice}`]
+  return (await hasOptions(config.path))
+    ? []
+    : [`${config.path} has no OPTIONS file that shows whether wal_dir was set after the backup. ${advice}`]
 }
 
 type Ownership = Pick<Stats, 'uid' | 'gid' | 'mode'>

@@ -2,7 +2,8 @@
 import { readdir, readFile, realpath, rm, writeFile } from 'node:fs/promises'
 import { isAbsolute, join } from 'node:path'
 import { createInterface } from 'node:readline'
-import { errors } from '../../core/errors.ts'
+import { errors, ignoreErrno } from '../../core/errors.ts'
+import type { Manifest } from '../../core/records.ts'
 import { startChain } from '../../process/pipeline.ts'
 import { copyLargeFile } from '../../concurrency/watchdog.ts'
 import { ifMissing } from '../../filesystem/missing-files.ts'
@@ -19,6 +20,9 @@ async function listNewestFirst(folder: string, pattern: RegExp): Promise<string[
   return names.filter((name) => pattern.test(name)).sort((a, b) => number(b) - number(a))
 }
 
+/** Returns the names of the WAL files in `folder`, newest first. */
+export const listWalFiles = (folder: string): Promise<string[]> => listNewestFirst(folder, WAL_FILE)
+
 /** The current OPTIONS file of the database in `folder`, or undefined if it has none. */
 async function readOptions(folder: string): Promise<{ name: string; text: string } | undefined> {
   const [name] = await listNewestFirst(folder, OPTIONS_FILE)
@@ -33,11 +37,26 @@ async function readOptions(folder: string): Promise<{ name: string; text: string
  * Reads a setting, such as `rocksdb_version`, from the current OPTIONS file. Returns undefined if the value is empty or the file is
  * missing.
  */
-export async function readOption(folder: string, name: 'rocksdb_version' | 'wal_dir'): Promise<string | undefined> {
+export async function readOption(
+  folder: string,
+  name: 'rocksdb_version' | 'wal_dir' | 'manual_wal_flush' | 'allow_2pc',
+): Promise<string | undefined> {
   const value = new RegExp(`^[ \\t]*${name}=(.+)$`, 'm').exec((await readOptions(folder))?.text ?? '')?.[1]
   // RocksDB escapes "#", ":" and the backslash with a backslash.
   return value && Buffer.from(value.replace(/\\(.)/g, '$1'), 'latin1').toString()
 }
+
+/** Returns true if `folder` has a readable OPTIONS file, which is the only record of the `wal_dir` that its program uses now. */
+export const hasOptions = async (folder: string): Promise<boolean> =>
+  (await readOption(folder, 'rocksdb_version').catch(ignoreErrno('EACCES', 'ENOTDIR', 'EIO'))) !== undefined
+
+/** Returns the store's separate `wal_dir`, if any: the current setting, or the recovery point's if the OPTIONS file is lost. */
+export const findWalDir = async (path: string, { consistency }: Manifest): Promise<string | undefined> =>
+  (await hasOptions(path)) ? separateWalDir(path) : (consistency['walDir'] as string | undefined)
+
+/** Tells the operator how to prepare `walDir` for the store that was restored to `path`. */
+export const describeWalMove = (walDir: string, path: string): string =>
+  `move the old contents of ${walDir} away, and move ${path}/*.log into it. Otherwise the program loses the newest writes, or replays later ones, without an error`
 
 /** The `wal_dir` of the database, or undefined if it keeps its WAL in its own folder. */
 export async function separateWalDir(path: string): Promise<string | undefined> {

@@ -5,6 +5,7 @@ import type { Manifest } from '../../../src/core/records.ts'
 import { type BoundInPlace, bindInPlace } from '../../support/bound-in-place.ts'
 import type { StagedDirectory } from '../../../src/driver-kit/directory-swap.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
+import { run } from '../../../src/process/run.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
 import { holdOpen, ldb, makeStore, type Store } from '../../support/rocksdb.ts'
 
@@ -294,6 +295,18 @@ describe('a RocksDB restore in place with service commands', () => {
     await own.rollback(manifest)
     expect(await listSiblings()).toEqual(['log'])
     expect(await said()).toBe('stop\nstart')
+  })
+
+  it.each([
+    ['the store is lost', () => rm(store.path, { recursive: true })],
+    ['the store is empty', () => rm(store.path, { recursive: true }).then(() => mkdir(store.path))],
+    ['the OPTIONS files are lost', () => run({ program: 'find', args: [store.path, '-name', 'OPTIONS-*', '-delete'] })],
+  ])('does not start the service if %s, because it may have a wal_dir by now', async (_, lose) => {
+    await lose()
+    const { warnings } = await restore({ stop: says('stop'), start: says('start') })
+    expect(await said()).toBe('stop')
+    expect(warnings).toEqual([expect.stringMatching(/sets wal_dir.* The service was not started. Start it with: sh -c/)])
+    expect(await store.contents()).toBe(before)
   })
 
   it('warns and does not roll back if the start command fails after the commit', async () => {

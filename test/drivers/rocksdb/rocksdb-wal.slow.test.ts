@@ -8,9 +8,11 @@ import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, onTes
 import { findProgram, lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { rocksdbSource } from '../../../src/drivers/rocksdb/config.ts'
 import { driver as rocksdbDriver } from '../../../src/drivers/rocksdb/driver.ts'
+import { refuseManualWalFlush } from '../../../src/drivers/rocksdb/unlogged-writes.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
 import { run } from '../../../src/process/run.ts'
 import { until } from '../../../src/concurrency/wait.ts'
+import { bindInPlace } from '../../support/bound-in-place.ts'
 import { contextFor, failures, nextRequest, openRepository, openTestSource, type Repository, takePoint } from '../../conformance/driver.ts'
 
 describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with %s', (name) => {
@@ -111,6 +113,79 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with 
     path = into
     await setOption('wal_dir', walDir)
     expect(await ldb(into, 'get', 'b')).toBe('2\n')
+  })
+
+  it('points out a wal_dir that was set after the backup, also if the store is lost', async () => {
+    const manifest = await takePoint(driver(), repository, nextRequest())
+    const walDir = join(dir, 'wal')
+    await mkdir(walDir)
+    await setOption('wal_dir', walDir)
+    await ldb(path, 'delete', 'a')
+    const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
+    const restoreInto = async (into: string) =>
+      (await driver().restore(contextFor(), manifest, source, { dir: `${into}-scratch`, options: { into } })).notes
+    expect.soft(await restoreInto(join(dir, 'first'))).toEqual([expect.stringContaining(`its WAL in ${walDir}`)])
+
+    await rm(path, { recursive: true })
+    expect.soft(await restoreInto(join(dir, 'second'))).toEqual([expect.stringContaining('whether wal_dir was set after the backup')])
+    const live = bindInPlace(driver(), source, join(dir, 'in-place'))
+    const { notes, warnings } = await live.commit(manifest, await live.fingerprint(), (await live.stage(manifest)).staged)
+    expect(notes?.join()).not.toContain('you can now start')
+    expect(warnings).toEqual([expect.stringContaining(`move ${path}/*.log into it`)])
+  })
+
+  /** Keeps a new store open through RocksDB's C API. `writes` has `logged` or `unlogged` for each put; the latter go to the family `cache`. */
+  async function openWithWrites(writes: string[]): Promise<void> {
+    const library = /librocksdb\S* => (\S+)/.exec((await run({ program: 'ldd', args: [findProgram('ldb')] })).stdout)?.[1] ?? ''
+    const script = `import sys
+from ctypes import *
+library, path, *writes = sys.argv[1:]
+def call(name, *args):
+    function = getattr(CDLL(library), 'rocksdb_' + name)
+    function.restype = c_void_p
+    return c_void_p(function(*args))
+error, options, one = byref(c_char_p()), call('options_create'), c_size_t(1)
+call('options_set_create_if_missing', options, 1)
+db = call('open', options, path.encode(), error)
+cache = call('create_column_family', db, options, b'cache', error)
+for write in writes:
+    how = call('writeoptions_create')
+    call('writeoptions_disable_WAL', how, int(write == 'unlogged'))
+    if write == 'unlogged': call('put_cf', db, how, cache, b'k', one, b'v', one, error)
+    else: call('put', db, how, b'k', one, b'v', one, error)
+print(flush=True)
+sys.stdin.read()`
+    path = join(dir, 'open')
+    const writer = spawn('python3', ['-c', script, library, path, ...writes], { stdio: ['pipe', 'pipe', 'inherit'] })
+    const exited = once(writer, 'exit')
+    onTestFinished(async () => void (writer.kill('SIGKILL') && (await exited)))
+    await once(writer.stdout, 'data')
+  }
+
+  it.each([
+    { sign: 'its WAL is empty', writes: ['unlogged'] },
+    { sign: 'the WAL skips sequence numbers', writes: ['logged', 'unlogged', 'logged'] },
+  ])('warns about writes that are only in memory: $sign', async ({ sign, writes }) => {
+    await openWithWrites(writes)
+    const { manifest } = await backUpAndRestore()
+    expect(manifest.warnings).toEqual([expect.stringContaining(sign)])
+    expect(manifest.omissions).toMatchObject([{ names: expect.arrayContaining(['cache']) }])
+  })
+
+  it('is refused if manual_wal_flush keeps writes only in memory', async () => {
+    path = join(dir, 'only-options')
+    await mkdir(path)
+    await writeFile(join(path, 'OPTIONS-000001'), '[DBOptions]\n  manual_wal_flush=true\n')
+    await expect(refuseManualWalFlush(path)).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      message: expect.stringContaining('only in memory'),
+    })
+  })
+
+  it('names a column family whose writes are only in memory, even if the WAL shows no sign of them', async () => {
+    await openWithWrites(['logged', 'logged', 'unlogged'])
+    const { manifest } = await backUpAndRestore()
+    expect(manifest).toMatchObject({ warnings: [], omissions: [{ cause: 'unsupported', names: ['cache'] }] })
   })
 
   it.each(['no WAL file', 'only outdated WAL files'])('is refused if the worker sees %s in wal_dir', async (found) => {
