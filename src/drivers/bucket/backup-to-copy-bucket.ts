@@ -30,7 +30,7 @@ import {
 } from './object-index.ts'
 import { getObjectTags, hashChunks, headObject, openObject } from './read-object.ts'
 import { createKeyFilter, recordingSelection } from './selection.ts'
-import { copyObject, deleteObject, putObject, type WrittenObject } from './write-object.ts'
+import { canCopyServerSide, copyObject, deleteObject, putObject, type WrittenObject } from './write-object.ts'
 
 /** The state of one object key in the source bucket (`listed`), in the base recovery point (`base`) and in the `copyTo` bucket (`copy`). */
 type KeyState = { listed: ListedObject; base: VersionedEntry; copy: ListedVersion }
@@ -113,7 +113,8 @@ async function syncObject(sync: BucketSync, { key, listed, base, copy }: JoinedR
   }
   const info = await headObject(from, key)
   if (info && copy && (await isAlreadyCopied(to, info, copy))) return { ...info, at: { version: copy.version, etag: copy.etag } }
-  const entry = info && (isSameStore(from, to) ? await copyServerSide(sync, info) : await copyThroughWorker(sync, key))
+  const entry =
+    info && (isSameStore(from, to) && canCopyServerSide(to, info) ? await copyServerSide(sync, info) : await copyThroughWorker(sync, key))
   if (entry) sync.copiedBytes += entry.size
   else sync.omissions.add(VANISHED, [key])
   return entry

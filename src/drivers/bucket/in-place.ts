@@ -5,7 +5,6 @@
 import { createReadStream } from 'node:fs'
 import { appendFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { isDeepStrictEqual } from 'node:util'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import { forEachConcurrently } from '../../concurrency/parallel.ts'
@@ -17,7 +16,7 @@ import { filterItems, parseLines } from '../../driver-kit/sorted-index.ts'
 import { OBJECT_GRANTS } from './backup.ts'
 import { type BucketClient, getS3ErrorName, getVersioningStatus, isSameStore, withBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
-import { getRecordedCopyBucket, requireStoredVersions, requireVersionedEntries } from './copy-bucket.ts'
+import { getRecordedCopyBucket, readVersion, requireStoredVersions, requireVersionedEntries } from './copy-bucket.ts'
 import { checkDestination, identifyDestination, notEmptyError, requireValidKeyLength, resolveDestination } from './restore-destination.ts'
 import { listObjects } from './listing.ts'
 import {
@@ -28,12 +27,14 @@ import {
   type ObjectIndexEntry,
   readIndexFile,
   streamIndex,
+  type VersionedEntry,
   writeIndexFile,
 } from './object-index.ts'
 import { headObject } from './read-object.ts'
 import { extractObjects, forEachObject } from './extract-objects.ts'
+import { createAttributeReport, isAlreadyRestored } from './restored-attributes.ts'
 import { createKeyFilter, createRequestedKeys, createRestoreFilter, recordedSelection } from './selection.ts'
-import { copyObject, deleteObject, putObject } from './write-object.ts'
+import { canCopyServerSide, copyObject, deleteObject, putObject, withStorageFallback } from './write-object.ts'
 
 type InPlaceJob = RestoreJob<BucketSourceConfig>
 type KeyState = { entry: ObjectIndexEntry; listed: ListedObject }
@@ -131,24 +132,48 @@ async function applyRestore(job: InPlaceJob, bucket: BucketClient, applyOnce: Ap
   await writeIndexFile(getIndexPath(job.dir), streamIndex(job))
   const surplusFile = join(job.dir, 'surplus')
   await writeFile(surplusFile, '')
+  const attributes = createAttributeReport()
+  async function needsWrite(entry: ObjectIndexEntry, listed?: ListedObject): Promise<boolean> {
+    const live = listed?.size === entry.size ? await headLiveObject(bucket, entry.key) : undefined
+    if (!live || !(await isAlreadyRestored(job, bucket, entry, live))) return true
+    attributes.compare(entry, live)
+    return false
+  }
+  // A store may accept a setting and ignore it, so read it back.
+  async function checkWritten(entry: ObjectIndexEntry): Promise<void> {
+    const live = entry.storage || entry.isLocked ? await headObject(bucket, entry.key) : undefined
+    if (live) attributes.compare(entry, live)
+  }
   async function* entriesToWrite() {
     for await (const { key, entry, listed } of joinIndexWithListing(job, bucket)) {
       if (mode === 'empty' && listed && listed.size !== entry?.size) throw notEmptyError(bucket, key)
       if (!entry) await appendFile(surplusFile, `${JSON.stringify(key)}\n`)
-      else if (!listed || !(await isAlreadyRestored(bucket, entry, listed))) yield entry
+      else if (await needsWrite(entry, listed)) yield entry
     }
   }
   const apply = async () => {
-    await writeObjects(job, bucket, entriesToWrite())
+    await writeObjects(job, bucket, entriesToWrite(), checkWritten)
     if (mode === 'replace') await deleteSurplus(bucket, surplusFile)
   }
-  const warnings = await applyOnce(apply, () => requireRestored(job, bucket, mode === 'replace'))
+  const differences = await applyOnce(apply, () => requireRestored(job, bucket, mode === 'replace'))
+  const warnings = [...(differences ?? []), ...attributes.listWarnings()]
 
   const withoutVersions = job.options.into === undefined ? 'are only in the safety backup' : 'are lost'
   const outcome = (await getVersioningStatus(bucket)) === 'Enabled' ? 'are kept in the bucket as older versions' : withoutVersions
   const grants = omissionLines(job.manifest.omissions?.filter(({ names }) => names.includes(OBJECT_GRANTS)))
-  return { database: bucket.name, notes: [`objects that were replaced or deleted ${outcome}`, ...grants], warnings }
+  return {
+    database: bucket.name,
+    notes: [`objects that were replaced or deleted ${outcome}`, ...grants, ...attributes.listNotes()],
+    warnings: warnings.length > 0 ? warnings : undefined,
+  }
 }
+
+/** Returns undefined if the object is missing or unreadable, such as one that was overwritten with a customer key. A write replaces it. */
+const headLiveObject = (bucket: BucketClient, key: string) =>
+  headObject(bucket, key).catch((error: unknown) => {
+    if (error instanceof HoldfastError && !error.retryable && getS3ErrorName(error) !== undefined) return undefined
+    throw error
+  })
 
 /**
  * Joins the backup's index with a listing of the live bucket, by object key. Each row has the backed-up object (`entry`), the live object
@@ -163,25 +188,28 @@ function joinIndexWithListing(job: InPlaceJob, bucket: BucketClient) {
   return filterItems(rows, ({ key, entry }) => isSelected(key) && (entry !== undefined || wasSelected(key)))
 }
 
-/** Returns true if a live object already matches its index entry in size, ETag, headers and metadata, and in tags if tags are backed up. */
-async function isAlreadyRestored(bucket: BucketClient, entry: ObjectIndexEntry, { size, etag }: ListedObject): Promise<boolean> {
-  if (entry.size !== size || entry.etag !== etag) return false
-  const { headers, metadata, tags } = entry
-  const current = await headObject(bucket, entry.key)
-  return isDeepStrictEqual([headers, metadata, tags], [current?.headers, current?.metadata, bucket.config.tags ? current?.tags : tags])
-}
-
 /**
  * Writes backed-up objects to the bucket `to`. If the backup is itself a bucket (the `copyTo` setting) on the same S3 service, the objects
  * are copied on the server instead of being downloaded and uploaded.
  */
-function writeObjects(job: InPlaceJob, to: BucketClient, entries: AsyncIterable<ObjectIndexEntry>): Promise<void> {
+function writeObjects(
+  job: InPlaceJob,
+  to: BucketClient,
+  entries: AsyncIterable<ObjectIndexEntry>,
+  onWritten: (entry: ObjectIndexEntry) => Promise<void>,
+): Promise<void> {
   const copyBucket = getRecordedCopyBucket(job)
-  if (!copyBucket || !isSameStore(copyBucket, to)) return extractObjects(job, entries, (entry, body) => putObject(to, entry, body))
+  if (!copyBucket || !isSameStore(copyBucket, to))
+    return extractObjects(job, entries, (entry, body) => putObject(to, entry, body, entry.storage).then(() => onWritten(entry)))
   const versions = requireVersionedEntries(job.manifest, entries)
-  return withBucket(job, copyBucket, (from) =>
-    forEachObject(job, versions, (entry) => copyObject(from, to, entry, { version: entry.at.version }), Number.POSITIVE_INFINITY),
-  )
+  return withBucket(job, copyBucket, (from) => {
+    const copy = async (entry: VersionedEntry) => {
+      if (!canCopyServerSide(to, entry)) await putObject(to, entry, await readVersion(from, entry), entry.storage)
+      else await withStorageFallback(entry.storage, (storage) => copyObject(from, to, entry, { version: entry.at.version }, storage))
+      await onWritten(entry)
+    }
+    return forEachObject(job, versions, copy, Number.POSITIVE_INFINITY)
+  })
 }
 
 /** Deletes the keys that `file` lists as JSON strings. */

@@ -2,6 +2,7 @@
 import { createReadStream, createWriteStream } from 'node:fs'
 import { join } from 'node:path'
 import { pipeline } from 'node:stream/promises'
+import type { PutObjectCommandInput } from '@aws-sdk/client-s3'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { blake3Hex } from '../../repository/catalog/signing.ts'
@@ -28,7 +29,14 @@ export interface BucketObjectInfo extends ListedObject {
   headers: Record<string, string>
   metadata: Record<string, string>
   tags: Record<string, string>
+  /** Absent for an unencrypted object of the class STANDARD. */
+  storage?: StorageSettings
+  /** True if the object had a legal hold, or a retention period that had not ended, when it was read. */
+  isLocked?: true
 }
+
+/** The encryption and storage class of an object, under the names that S3 uses in requests and responses. */
+export type StorageSettings = Pick<PutObjectCommandInput, 'ServerSideEncryption' | 'SSEKMSKeyId' | 'BucketKeyEnabled' | 'StorageClass'>
 
 /** The index entry of an object whose data is stored in the repository. */
 export interface StreamEntry extends BucketObjectInfo {

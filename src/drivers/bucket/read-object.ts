@@ -71,6 +71,13 @@ function toObjectInfo(key: string, response: HeadObjectCommandOutput): BucketObj
   const { ContentLength = 0, ETag, VersionId, LastModified, Metadata = {}, ExpiresString } = response
   const headers = Object.fromEntries(HEADERS.flatMap((name) => (response[name] ? [[name, response[name]]] : [])))
   if (ExpiresString) headers['Expires'] = ExpiresString
+  const { ServerSideEncryption, SSEKMSKeyId, BucketKeyEnabled, StorageClass, ObjectLockRetainUntilDate, ObjectLockLegalHoldStatus } =
+    response
+  const storage = {
+    ...(ServerSideEncryption && { ServerSideEncryption, SSEKMSKeyId, BucketKeyEnabled }),
+    ...(StorageClass && StorageClass !== 'STANDARD' && { StorageClass }),
+  }
+  const isLocked = ObjectLockLegalHoldStatus === 'ON' || Number(ObjectLockRetainUntilDate) > Date.now()
   return {
     key,
     size: ContentLength,
@@ -80,6 +87,8 @@ function toObjectInfo(key: string, response: HeadObjectCommandOutput): BucketObj
     headers,
     metadata: Metadata,
     tags: {},
+    ...(Object.keys(storage).length > 0 && { storage }),
+    ...(isLocked && { isLocked }),
   }
 }
 

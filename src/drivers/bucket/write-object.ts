@@ -8,11 +8,12 @@ import {
   PutObjectCommand,
   UploadPartCommand,
 } from '@aws-sdk/client-s3'
+import { HoldfastError } from '../../core/errors.ts'
 import { parseSizeBytes } from '../../core/format.ts'
 import { copyInParts, formatCopySource, MAX_S3_PARTS, type MultipartOptions, runMultipartUpload } from '../../repository/stores/s3-copy.ts'
 import { computeCrc32 } from '../../repository/stores/store.ts'
-import { type BucketClient, unquoteEtag } from './client.ts'
-import type { BucketObjectInfo } from './object-index.ts'
+import { type BucketClient, getS3ErrorName, isSeaweedFs, unquoteEtag } from './client.ts'
+import type { BucketObjectInfo, StorageSettings } from './object-index.ts'
 import { getObjectTags } from './read-object.ts'
 import { verbatimExpires } from './verbatim-headers.ts'
 
@@ -24,17 +25,54 @@ export interface WrittenObject {
 
 const toWrittenObject = ({ ETag, VersionId }: { ETag?: string; VersionId?: string }) => ({ etag: unquoteEtag(ETag), version: VersionId })
 
-/** Uploads `body` with the key and the attributes of `info`. */
-export async function putObject(bucket: BucketClient, info: BucketObjectInfo, body: AsyncIterable<Buffer>): Promise<WrittenObject> {
+/**
+ * Calls `write` with `storage`. If the store rejects the request, for example because the KMS key is lost, tries it with fewer settings and
+ * finally with the bucket's defaults, because the data matters more. The caller must check which settings the object has.
+ *
+ * @param canRepeat - Returns false once `write` has consumed data that it cannot read again.
+ */
+export async function withStorageFallback<T>(
+  storage: StorageSettings | undefined,
+  write: (storage?: StorageSettings) => Promise<T>,
+  canRepeat = () => true,
+): Promise<T> {
+  const { StorageClass, ...encryption } = storage ?? {}
+  const hasBoth = StorageClass && encryption.ServerSideEncryption
+  for (const settings of storage ? [storage, ...(hasBoth ? [encryption, { StorageClass }] : [])] : []) {
+    try {
+      return await write(settings)
+    } catch (error) {
+      const isRejected = error instanceof HoldfastError && !error.retryable && getS3ErrorName(error) !== undefined
+      if (!isRejected || !canRepeat()) throw error
+    }
+  }
+  return write()
+}
+
+/**
+ * Uploads `body` with the key, headers, metadata and tags of `info`.
+ *
+ * @param storage - By default, the bucket chooses the encryption and the storage class. See {@link withStorageFallback}.
+ */
+export async function putObject(
+  bucket: BucketClient,
+  info: BucketObjectInfo,
+  body: AsyncIterable<Buffer>,
+  storage?: StorageSettings,
+): Promise<WrittenObject> {
   const request = toRequest(bucket, info)
   const withChecksum = (Body: Buffer) => ({ Body, ContentLength: Body.length, ChecksumCRC32: computeCrc32(Body) })
   const partBytes = parseSizeBytes(bucket.config.partSize)
-  if (info.size <= partBytes)
-    return toWrittenObject(
-      await bucket.send('write', request.Key, new PutObjectCommand({ ...request, ...withChecksum(await buffer(body)) })),
-    )
+  if (info.size <= partBytes) {
+    const data = withChecksum(await buffer(body))
+    const put = (settings?: StorageSettings) =>
+      bucket.send('write', request.Key, new PutObjectCommand({ ...request, ...settings, ...data }))
+    return toWrittenObject(await withStorageFallback(storage, put))
+  }
 
-  const response = await runMultipartUpload(toMultipartOptions(bucket, { ...request, ChecksumAlgorithm: 'CRC32' }), async (upload) => {
+  let hasStarted = false
+  const uploadParts: Parameters<typeof runMultipartUpload>[1] = async (upload) => {
+    hasStarted = true
     const parts: CompletedPart[] = []
     for await (const bytes of splitIntoParts(body, Math.max(partBytes, Math.ceil(info.size / MAX_S3_PARTS)))) {
       const part = { ...upload, ...withChecksum(bytes), PartNumber: parts.length + 1 }
@@ -42,8 +80,10 @@ export async function putObject(bucket: BucketClient, info: BucketObjectInfo, bo
       parts.push({ ETag, ChecksumCRC32: part.ChecksumCRC32, PartNumber: part.PartNumber })
     }
     return parts
-  })
-  return toWrittenObject(response)
+  }
+  const put = (settings?: StorageSettings) =>
+    runMultipartUpload(toMultipartOptions(bucket, { ...request, ...settings, ChecksumAlgorithm: 'CRC32' }), uploadParts)
+  return toWrittenObject(await withStorageFallback(storage, put, () => !hasStarted))
 }
 
 function toRequest({ name, keyPrefix }: BucketClient, { key, headers: { Expires, ...headers }, metadata, tags }: BucketObjectInfo) {
@@ -77,17 +117,26 @@ async function* splitIntoParts(body: AsyncIterable<Buffer>, bytes: number): Asyn
 }
 
 /**
+ * Returns false if an object must pass through the worker although both buckets are in one store. A multipart copy in SeaweedFS 4.18 stores
+ * wrong data without an error if the original is encrypted, and never encrypts the copy.
+ */
+export const canCopyServerSide = (to: BucketClient, { size }: BucketObjectInfo): boolean =>
+  !isSeaweedFs(to) || size <= parseSizeBytes(to.config.copyPartSize)
+
+/**
  * Copies an object version on the server side, so the data does not pass through this worker. The credentials of the destination `to` must
  * allow access to both buckets.
  *
  * @param original - The version to copy. If `etag` is set, the copy fails unless the object has this ETag, which detects an overwrite in a
  *   bucket without versioning.
+ * @param storage - By default, the destination chooses the encryption and the storage class.
  */
 export async function copyObject(
   from: BucketClient,
   to: BucketClient,
   info: BucketObjectInfo,
   original: { version: string | undefined; etag?: string },
+  storage?: StorageSettings,
 ): Promise<WrittenObject> {
   const source = {
     CopySource: formatCopySource(from.name, from.keyPrefix + info.key, original.version),
@@ -97,11 +146,11 @@ export async function copyObject(
   if (info.size > partBytes) {
     // A multipart copy does not copy the tags, so they are read if `info` lacks them.
     const tags = to.config.tags ? info.tags : ((await getObjectTags(from, info.key, original.version)) ?? {})
-    const upload = toMultipartOptions(to, toRequest(to, { ...info, tags }))
+    const upload = toMultipartOptions(to, { ...toRequest(to, { ...info, tags }), ...storage })
     return toWrittenObject(await copyInParts({ ...upload, source, size: info.size, partBytes }))
   }
   // `CopyObject` copies the tags by default.
-  const request = { ...toRequest(to, { ...info, tags: {} }), ...source }
+  const request = { ...toRequest(to, { ...info, tags: {} }), ...storage, ...source }
   const command = new CopyObjectCommand({ ...request, MetadataDirective: 'REPLACE' })
   const { CopyObjectResult, VersionId } = await to.send('copy', request.Key, command)
   return toWrittenObject({ ETag: CopyObjectResult?.ETag, VersionId })
