@@ -36,9 +36,9 @@ export const COLUMN_NAMES = listMatches(/\b([a-z][a-z0-9_]*)\b/g)
 /** The words that qualify a column, or that follow a table, a subquery or a function as its alias. */
 export const TABLE_NAMES = listMatches(/\b([a-z][a-z0-9_]*)\.[a-z*" ]|[)$] +(?:as )?([a-z][a-z0-9_]*)(?: \(|\s*`|,)/g)
 
-/** Returns column definitions for CREATE TABLE: one `int2` for each of `names`, except for the `existing` ones. */
-export const defineColumns = (names: readonly string[], existing: readonly string[] = []): string =>
+/** Returns column definitions for CREATE TABLE: one for each of `names`, except for the `existing` ones. */
+export const defineColumns = (names: readonly string[], existing: readonly string[] = [], type = 'int2 default 0'): string =>
   names
     .filter((name) => !existing.includes(name))
-    .map((name) => `"${name}" int2 default 0`)
+    .map((name) => `"${name}" ${type}`)
     .join(', ')

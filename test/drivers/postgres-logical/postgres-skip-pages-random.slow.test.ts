@@ -33,7 +33,7 @@ const fill = (table: string, from = 1, to = ROWS) => `insert into ${table} (id, 
 const SCHEMA = `create role reader login in role pg_read_all_data; create type state as enum ('open', 'paid');
   create table roomy (id int, state state, note text, at timestamptz default now(), ratio float8 default random()) with (fillfactor = 60);
   create table packed (like roomy including defaults); create table child () inherits (packed);
-  create table run (like roomy including defaults, ${defineColumns(COLUMN_NAMES, ['id', 'state', 'note', 'at', 'ratio'])});
+  create table run (like roomy including defaults, ${defineColumns(COLUMN_NAMES, ['id', 'state', 'note', 'at', 'ratio'], 'int2')});
   create table parted (like roomy including defaults) partition by range (id);
   create table parted_low partition of parted for values from (minvalue) to (${ROWS / 2}) with (fillfactor = 80);
   create table parted_high partition of parted default;
