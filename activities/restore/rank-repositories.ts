@@ -4,7 +4,7 @@ import { usesPgbackrest } from '../../src/config/schema.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { isDamaged } from '../../src/core/verification-failures.ts'
 import { isFallbackPoint } from '../../src/core/replication-policy.ts'
-import { findNewestPoint } from '../../src/core/select-point.ts'
+import { findNewestPoint, newestFirst } from '../../src/core/select-point.ts'
 import { withRepositoryTimeout } from '../../src/storage/select-readable-replica.ts'
 import { getSourceConfig, type Services } from '../runtime/services.ts'
 import { markForks } from '../../src/core/forked-history.ts'
@@ -19,8 +19,12 @@ interface RankRequest {
   avoidsDamage?: boolean
 }
 
-/** Creates functions that read the recovery points of a source. Each repository is listed at most once. */
-export function createPointLister(services: Services, source: string) {
+/**
+ * Creates functions that read the recovery points of a source. Each repository is listed at most once.
+ *
+ * @param host - The database host, if the activity runs there. The WAL archives then count as evidence of a fork too.
+ */
+export function createPointLister(services: Services, source: string, host?: string) {
   const repositories = listSourceRepositories(getSourceConfig(services.config, source))
   const listings = new Map<string, Promise<PointSummary[]>>()
   const scan = async (repository: string) =>
@@ -30,12 +34,28 @@ export function createPointLister(services: Services, source: string) {
     listings.set(repository, listing)
     return listing
   }
+
+  /** Returns the recovery points of a repository. The last one also names the newest timeline in that repository's WAL archive. */
+  async function readEvidence(repository: string): Promise<PointSummary[]> {
+    const points = await listPoints(repository)
+    const last = points.filter(({ position }) => position).sort(newestFirst)[0]
+    if (host === undefined || !last?.position) return points
+    // A promoted standby archives WAL long before its first backup. The old primary's backups cannot know of that if it was cut off.
+    const { pointInTime } = await services.repositoryDriver(source, host, repository)
+    const request = Promise.resolve(pointInTime?.findNewestTimeline?.(last.position.systemId))
+    const sighting = await withRepositoryTimeout(request, repository).catch(() => undefined)
+    return sighting ? [...points, { ...last, sightings: [sighting] }] : points
+  }
+  let evidence: Promise<PointSummary[][]> | undefined
+
   return {
     listPoints,
     /** Marks forks with the evidence of all readable repositories. After a failover, each primary may have written to its own. */
     async markAcrossRepositories(points: PointSummary[]): Promise<PointSummary[]> {
       if (repositories.length === 1 || !points.some(({ position }) => position)) return points
-      return markForks(points, (await Promise.all(repositories.map((name) => listPoints(name).catch(() => [])))).flat())
+      // The search for a recovery point reports a repository that cannot be read.
+      evidence ??= Promise.all(repositories.map((name) => readEvidence(name).catch(() => [])))
+      return markForks(points, (await evidence).flat())
     },
   }
 }
@@ -50,7 +70,7 @@ export function createPointLister(services: Services, source: string) {
 export function createRepositoryRanker(
   services: Services,
   { source, host, replaysWal, avoidsDamage }: RankRequest,
-  { listPoints, markAcrossRepositories } = createPointLister(services, source),
+  { listPoints, markAcrossRepositories } = createPointLister(services, source, host),
 ) {
   const configured = getSourceConfig(services.config, source)
   const listOwnPoints = () => listPoints(configured.repository)

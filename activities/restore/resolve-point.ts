@@ -39,7 +39,7 @@ export function createPointSelectionActivities(services: Services) {
   return {
     async resolvePoint(query: PointQuery): Promise<ResolvedPoint> {
       const { source, host, recoveryPoint, usable = false, repository, readable = false, replaysWal = false } = query
-      const lister = createPointLister(services, source)
+      const lister = createPointLister(services, source, host)
       return searchRepositories(services, {
         source,
         repository,

@@ -18,6 +18,7 @@ const DATA_LOSS_GUARDS = [
   'drivers/postgres-logical/postgres-skip-pages',
   'drivers/postgres-logical/postgres-standby-age',
   'drivers/postgres-logical/postgres-user-code',
+  'drivers/postgres-logical/postgres-user-names',
   'e2e/skip-damaged',
   'e2e/total-loss',
   'workflows/backup-cases',

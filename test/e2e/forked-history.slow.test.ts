@@ -1,14 +1,15 @@
 /** Tests the choice of a recovery point after the history of real servers has forked, through the command line and the real workflows. */
-import { appendFile, mkdir } from 'node:fs/promises'
+import { appendFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { SampleSource } from '../../scripts/sources/sample.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
-import { type Cluster, createCluster, createPostgresDir, formatPostgresSettings, openCluster } from '../../scripts/toolbox/postgres.ts'
+import { type Cluster, createCluster, formatPostgresSettings } from '../../scripts/toolbox/postgres.ts'
 import { until } from '../../src/concurrency/wait.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { queryColumn } from '../../src/postgres/client.ts'
 import { holdfast } from '../support/cli.ts'
+import { copyCluster } from '../support/copy-cluster.ts'
 import { createPhysicalSource, type PhysicalSource } from '../support/physical.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 
@@ -31,18 +32,6 @@ const openDump = (name: string, getConnection: () => string) => async () =>
 async function listMarks(source: string): Promise<Record<string, string>> {
   const { points } = JSON.parse((await cli('point', 'list', source, '--json')).stdout) as { points: PointSummary[] }
   return Object.fromEntries(points.map(({ id, fork }) => [id, fork?.state ?? 'current']))
-}
-
-/** Copies a running cluster into a stopped standby that has no primary to follow. */
-async function copyCluster(original: Cluster, dir: string, copyPort: number): Promise<Cluster> {
-  await mkdir(dir, { mode: 0o755 })
-  const cluster = openCluster({ dir, address: original.address, port: copyPort })
-  await createPostgresDir(cluster.socketDir, 0o755)
-  await original.basebackupTo(cluster.dataDir)
-  const settings = { port: String(copyPort), unix_socket_directories: cluster.socketDir }
-  await appendFile(join(cluster.dataDir, 'postgresql.auto.conf'), formatPostgresSettings(settings))
-  await appendFile(join(cluster.dataDir, 'standby.signal'), '')
-  return cluster
 }
 
 async function promote(cluster: Cluster): Promise<void> {

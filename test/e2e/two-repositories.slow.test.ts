@@ -1,13 +1,13 @@
 /** Sources with a repository in each of two regions: real workers, PostgreSQL, pgBackRest and folder repositories. */
-import { mkdir, mkdtemp, readFile, rename, rm, writeFile } from 'node:fs/promises'
+import { appendFile, mkdir, mkdtemp, readFile, rename, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterAll, beforeAll, expect, it } from 'vitest'
+import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import { fetchTargetFingerprint } from '../../scripts/sources/restore-scenario.ts'
 import type { SampleSource } from '../../scripts/sources/sample.ts'
 import { archiveCommand, createStanza, writePgbackrestConfig } from '../../scripts/toolbox/pgbackrest.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
-import { type Cluster, createCluster, postgresCommand } from '../../scripts/toolbox/postgres.ts'
+import { type Cluster, createCluster, formatPostgresSettings, postgresCommand } from '../../scripts/toolbox/postgres.ts'
 import type { BackupResult } from '../../src/contract/results.ts'
 import { openStanza } from '../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { queryValue } from '../../src/postgres/client.ts'
@@ -15,6 +15,7 @@ import { run } from '../../src/process/run.ts'
 import { until } from '../../src/concurrency/wait.ts'
 import { SETS_PREFIX } from '../../src/repository/catalog/layout.ts'
 import { answer, holdfast } from '../support/cli.ts'
+import { copyCluster } from '../support/copy-cluster.ts'
 import { callService, pgService } from '../support/pg-service.ts'
 import { dropTemplates } from '../support/physical.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
@@ -228,4 +229,26 @@ it('restores in place from west while both repositories of east are lost, after 
   const report = await withoutEast(() => withoutFolder(join(root, '..', 'hot'), restore))
   expect(report).toMatchObject({ repository: 'dr', safetyBackup: (await listIds('west')).at(-1) })
   expect(await queryValue(cluster.connection(), NAMES)).toBe(before)
+})
+
+it('does not restore the old primary by default if it was cut off from a new primary that has no backup yet', async () => {
+  await backUp({})
+  const promoted = await copyCluster(cluster, join(root, 'promoted'), await freePort())
+  onTestFinished(() => promoted.destroy())
+  const toWest = `pgbackrest --config=${configs.west} --stanza=shop --pg1-path=${promoted.dataDir} archive-push %p`
+  await appendFile(join(promoted.dataDir, 'postgresql.auto.conf'), formatPostgresSettings({ archive_command: toWest }))
+  await cluster.query(`alter system set archive_command = '${archiveCommand(configs.east, 'shop')}'`)
+  await cluster.query('select pg_reload_conf()')
+  await promoted.start()
+  await promoted.query('select pg_promote()')
+  await promoted.query(`insert into orders values ('west')`)
+  const wal = await queryValue(promoted.connection(), 'select pg_walfile_name(pg_switch_wal())')
+  await until(() => openStanza({ pgbackrestConfig: configs.west, stanza: 'shop' }).hasWal(wal), { timeoutMs: 120_000, label: wal })
+
+  await cluster.query(`insert into orders values ('discarded')`)
+  const abandoned = await backUp({ repository: 'hot' })
+  const restored = await stack.run('restore', { source: 'shop', recoveryPoint: 'latest', requestedBy: 'ana' })
+  expect(await readAndDiscard(restored)).not.toContain('discarded')
+  expect(restored.id).not.toBe(abandoned.id)
+  expect(restored.warnings).toContainEqual(expect.stringContaining(`${abandoned.id} is newer, but was not used`))
 })

@@ -26,12 +26,18 @@ export async function describeHistory(archive: WalArchive, { reference, consiste
 }
 
 /** Returns the highest timeline with archived WAL, if its number is at least that of `position` and its history lacks that position. */
-function findRivalTimeline({ histories, segments }: WalArchiveListing, position: TimelinePosition): TimelineSighting | undefined {
+function findRivalTimeline(listing: WalArchiveListing, position: TimelinePosition): TimelineSighting | undefined {
+  const newest = findNewestTimeline(listing, position.systemId)
+  return newest && newest.timeline >= position.timeline && !isInHistory(position, newest) ? newest : undefined
+}
+
+/** Returns the highest timeline with archived WAL. Returns undefined if it has no history file, like timeline 1. */
+export function findNewestTimeline({ histories, segments }: WalArchiveListing, systemId: string): TimelineSighting | undefined {
   const timeline = segments.reduce((highest, { wal }) => Math.max(highest, parseSegmentTimeline(wal)), 0)
   const forks = histories[timeline]
   const start = forks?.at(-1)
-  if (!start || timeline < position.timeline || isInHistory(position, { timeline, forks })) return undefined
+  if (!start) return undefined
   const times = segments.flatMap(({ wal, storedAt }) => (parseSegmentTimeline(wal) === timeline ? Date.parse(storedAt) : []))
   const at = new Date(times.reduce((a, b) => Math.max(a, b))).toISOString()
-  return { systemId: position.systemId, timeline, lsn: start.lsn, forks, at, isArchived: true }
+  return { systemId, timeline, lsn: start.lsn, forks, at, isArchived: true }
 }

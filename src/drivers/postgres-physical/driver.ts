@@ -19,7 +19,7 @@ import { checkpointAfterPromotion } from './backup-end-barrier.ts'
 import { restore } from './restore.ts'
 import { verify } from './verify.ts'
 import { readTimelinePosition } from '../../postgres/timeline-position.ts'
-import { describeHistory } from './backup-history.ts'
+import { describeHistory, findNewestTimeline } from './backup-history.ts'
 
 const SERVER_PROGRAMS = ['postgres', 'pg_ctl', 'pg_amcheck', 'pg_controldata', 'pg_checksums', 'pg_waldump']
 
@@ -64,6 +64,7 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
     inPlaceHint,
     pointInTime: {
       switchWal: (source) => switchWalAndAwaitArchive({ ...source, ...createSilentContext() }, engine.openArchive(source)),
+      findNewestTimeline: async (source, systemId) => findNewestTimeline(await engine.openArchive(source).archive(systemId), systemId),
       ...engine.pointInTime,
     },
   }
