@@ -324,7 +324,7 @@ async function requireNoGreaterLoss({ input, options, host, shown }: RestoreJob,
 
 /** Returns the restore options of the input, or undefined if none is set. */
 function collectRestoreOptions(input: RestoreInput): RestoreInputOptions | undefined {
-  const { parts, tables, mode, time, sequence, endOfLog, skipDamaged, roles, createRoles, destination: server } = input
+  const { parts, tables, mode, time, sequence, endOfLog, skipDamaged, roles, createRoles, skipUnrestorable, destination: server } = input
   const options = {
     parts,
     tables,
@@ -337,6 +337,7 @@ function collectRestoreOptions(input: RestoreInput): RestoreInputOptions | undef
     server,
     roles,
     createRoles,
+    skipUnrestorable,
   }
   return Object.values(options).some((value) => value !== undefined) ? options : undefined
 }

@@ -26,7 +26,7 @@ export function describeRestorePreview({ manifest, options, safetyBackup, target
   const { id, createdAt, omissions = [] } = manifest
   const age = formatTimeSpan(createdAt)
   // The target and the limits describe the others.
-  const { server: _server, roles: _roles, createRoles: _createRoles, ...chosen } = options
+  const { server: _server, roles: _roles, createRoles: _createRoles, skipUnrestorable: _skipUnrestorable, ...chosen } = options
   const choices = Object.entries(chosen).flatMap(([name, value]) => (value === undefined ? [] : `${name}: ${[value].flat().join(', ')}`))
   // The safety backup contains the source, which is not the destination if `into` is set.
   const isBackedUp = safetyBackup && options.into === undefined

@@ -149,6 +149,10 @@ export const WORKFLOWS = {
             .optional()
             .describe('with server or in place: the role that replaces each role of the source; * stands for all that cannot be kept'),
           createRoles: z.literal(true).optional().describe('with server: create the roles of the source that the server lacks'),
+          skipUnrestorable: z
+            .literal(true)
+            .optional()
+            .describe('with server or in place: go on without the objects that the PostgreSQL server rejects, and list them'),
           mode: z.enum(['empty', 'replace', 'upsert']).optional().describe('how to handle existing data'),
           time: time.optional().describe('also replay the WAL up to this time, if the driver supports it'),
           endOfLog: z.literal(true).optional().describe('also replay all archived WAL, if the driver supports it'),
@@ -493,5 +497,5 @@ export type CopyBackInput = Omit<ParsedInput<'copyBack'>, 'review' | keyof typeo
 /** The restore options that are passed to the driver: which parts, the destination, the mode and the replay target. */
 export type RestoreInputOptions = Pick<
   ParsedInput<'restore'>,
-  'parts' | 'tables' | 'into' | 'mode' | 'time' | 'sequence' | 'endOfLog' | 'skipDamaged' | 'roles' | 'createRoles'
+  'parts' | 'tables' | 'into' | 'mode' | 'time' | 'sequence' | 'endOfLog' | 'skipDamaged' | 'roles' | 'createRoles' | 'skipUnrestorable'
 > & { server?: ServerDestination }

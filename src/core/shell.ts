@@ -22,6 +22,7 @@ export interface InPlaceCommandOptions {
   server?: string
   roles?: Record<string, string>
   createRoles?: boolean
+  skipUnrestorable?: boolean
   mode?: string
   time?: string
   sequence?: number
@@ -55,6 +56,7 @@ export function formatInPlaceCommand(request: InPlaceCommandOptions): string {
   )
   if (request.endOfLog) words.push('--end-of-log')
   if (request.createRoles) words.push('--create-roles')
+  if (request.skipUnrestorable) words.push('--skip-unrestorable')
   if (!safetyBackup) words.push('--no-safety-backup')
   return ['holdfast restore', source, recoveryPoint, ...(request.server ? [] : ['--in-place']), ...words].join(' ')
 }

@@ -169,6 +169,8 @@ export interface DriverRestoreOptions {
   roles?: Record<string, string>
   /** If true, a restore to a server creates the roles of the source that the server lacks. */
   createRoles?: boolean
+  /** If true, a restore into a PostgreSQL server goes on without the objects that the server rejects, and lists them. */
+  skipUnrestorable?: boolean
 }
 
 /** The position at which a point-in-time recovery stops. */

@@ -48,6 +48,7 @@ interface RestoreCommandOptions {
   server?: string
   role?: string[]
   createRoles?: true
+  skipUnrestorable?: true
   sqlFile?: string
   inPlace?: true
   confirm?: string
@@ -91,6 +92,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--server <name>', 'an entry of servers; with --offline, a connection string')
     .option('--role <old=new>', "give a role's objects to another role, also in place; repeatable", collectRepeated)
     .option('--create-roles', 'create the roles of the source that the server lacks')
+    .option('--skip-unrestorable', 'go on without the objects that the server rejects, also in place; list them')
     .option('--sql-file <file>', 'with --offline: run this file in the copy before it gets its name')
     .optionsGroup('Restore in place:')
     .option('--in-place', 'replace the live database, after a preview, a confirmation and a safety backup')
@@ -129,6 +131,7 @@ const REQUIRED_FLAGS = {
   '--server': ['--into'],
   '--role': ['--server', '--in-place'],
   '--create-roles': ['--server'],
+  '--skip-unrestorable': ['--server', '--in-place'],
   '--sql-file': ['--server'],
   '--format': ['--offline'],
   '--identity': ['--offline'],
@@ -200,10 +203,11 @@ function getRecoveryTarget({ time, lsn, xid, restorePoint: name, sequence, endOf
   return given.length > 0 ? (Object.fromEntries(given) as Partial<typeof target>) : undefined
 }
 
-const getServerOptions = ({ server, role, createRoles }: RestoreCommandOptions) => ({
+const getServerOptions = ({ server, role, createRoles, skipUnrestorable }: RestoreCommandOptions) => ({
   server,
   roles: role && parseNameValuePairs(role, '--role', 'app=staging_app'),
   createRoles,
+  skipUnrestorable,
 })
 
 /** Returns the workflow that performs the restore, and its input. */

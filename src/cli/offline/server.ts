@@ -18,6 +18,7 @@ export interface OfflineServerOptions {
   server: string
   roles?: Record<string, string>
   createRoles?: boolean
+  skipUnrestorable?: boolean
   sqlFile?: string
   /** If true, the database takes the place of the source, and keeps its roles and jobs. By default, it is a copy. */
   isSource?: boolean
@@ -40,6 +41,7 @@ export async function restoreToServer(
     server,
     roles,
     createRoles,
+    skipUnrestorable,
     sqlFile,
     into,
     signal,
@@ -63,7 +65,7 @@ export async function restoreToServer(
     isSource: request.isSource ?? false,
     script: sqlFile && resolve(sqlFile),
   }
-  const options = { server: destination, roles, createRoles }
+  const options = { server: destination, roles, createRoles, skipUnrestorable }
   const job = { context: { signal, onProgress }, manifest, artifacts, options, dir: join(tmpdir(), `holdfast-offline-${randomUUID()}`) }
 
   const { target, limits = [] } = await inPlace.preview(job)
