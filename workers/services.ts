@@ -87,10 +87,15 @@ export function openServices(config: Config, client?: Client): Omit<WiredService
         throw error
       },
     )
+  let present: Pick<WiredServices, 'catalog' | 'close'> | undefined
   return {
     config,
     store,
-    async catalog(repository) {
+    async catalog(repository, options) {
+      if (options?.isPresent && config.present) {
+        present ??= openServices(config.present)
+        return present.catalog(repository)
+      }
       const key = await signingKey()
       const verifier = createVerifier(config.signing.publicKeys)
       return createCatalog({ store: await store(repository), ...key, ...identify(repository), verifier, cache: caches.get(repository) })
@@ -103,6 +108,7 @@ export function openServices(config: Config, client?: Client): Omit<WiredService
     scratchRoot: (source) => source.scratchDir ?? tmpdir(),
     async close() {
       for (const open of stores.values()) (await open).close()
+      await present?.close()
     },
   }
 }

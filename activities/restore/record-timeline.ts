@@ -52,7 +52,8 @@ async function storeSighting(services: Services, source: string, sighting: Timel
     // Retention keeps the newest recovery point of the current history until a backup on the new timeline has replaced it.
     const { id } = findNewestPoint(markForks(points, [{ ...last, sightings: [sighting] }])) ?? last
     const hold = { source, id, held: false, actor: 'holdfast', reason: 'restore in place', at: sighting.at, sighting }
-    await withRepositoryTimeout((await services.catalog(repository)).addHold({ format: 'holdfast/v1', type: 'hold', ...hold }), repository)
+    const catalog = await services.catalog(repository, { isPresent: true })
+    await withRepositoryTimeout(catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...hold }), repository)
   }
   const results = await Promise.allSettled(listSourceRepositories(getSourceConfig(services.config, source)).map(store))
   if (results.every((result) => result.status === 'rejected')) throw results[0]?.reason

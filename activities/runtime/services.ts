@@ -27,7 +27,8 @@ export interface Services {
   config: Config
   client: Client
   store(repository: string): Promise<Store>
-  catalog(repository: string): Promise<Catalog>
+  /** With `isPresent`, a run that reads the repositories as of an earlier time gets the present, writable catalog. */
+  catalog(repository: string, options?: { isPresent: boolean }): Promise<Catalog>
   /**
    * Opens the driver of a source. In a failover group, the driver uses the site on `host`, or else the current primary. With `restore`, it
    * uses the privileged login for restores. `repository` selects the pgBackRest repository, by default the source's own.
