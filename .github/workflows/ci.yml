@@ -41,6 +41,23 @@ jobs:
       - if: github.event_name == 'schedule'
         run: npm run test:all -- --shard ${{ matrix.shard }}/3
 
+  # Backs up and restores the databases of real applications. See docs/applications.md.
+  applications:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      image: node:20-bookworm
+      options: --init --privileged --volume /tmp --shm-size 1g
+    steps:
+      # Ubuntu restricts the user namespaces that the sandbox needs.
+      - run: echo 0 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
+      - uses: actions/checkout@v7.0.1
+        with: { persist-credentials: false }
+      - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3
+        with: { init-shell: none }
+      - run: npm run applications
+
   # The other suites test the Qdrant driver against a stand-in.
   qdrant:
     runs-on: ubuntu-24.04
