@@ -15,6 +15,7 @@ import { startSource } from './source.ts'
 import { startBenchStack } from './stack.ts'
 import { benchStatus } from './status.ts'
 import { benchTables } from './tables.ts'
+import { benchTenants } from './tenants.ts'
 
 export interface BenchGroup {
   parts: readonly string[]
@@ -35,6 +36,7 @@ export const GROUPS: readonly BenchGroup[] = [
     },
   },
   { parts: ['server'], run: async (bench) => benchServerRestore(bench, await startSource(bench)) },
+  { parts: ['tenants'], run: benchTenants },
   { parts: RESTIC_PARTS, run: benchRestic },
   { parts: ['tables'], run: benchTables },
   {

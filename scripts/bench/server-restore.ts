@@ -1,31 +1,46 @@
-/** Times a restore to a running server, including the comparison with the backup, against `pg_restore -j2` from a local file. */
+/** Times a restore to a running server, including the comparison with the backup, against `pg_restore -j2` from a local file and ANALYZE. */
 import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
 import { createCluster, POSTGRES_BIN } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'
 import { connectionArgs } from './logical.ts'
+import { DATABASE } from './names.ts'
 import { formatBusyCores, measureInRounds } from './rounds.ts'
 import { buildComparisonRow } from './rows.ts'
 import { type BenchSource, openLogicalSource } from './source.ts'
 
 const COPY = 'copy'
 
-export async function benchServerRestore(bench: Bench, source: BenchSource): Promise<void> {
+/** The database of `source.logical`, and the labels of its result. */
+interface RestoredDatabase {
+  name: string
+  database: string
+  /** The owner of the objects, unless it is the superuser. */
+  role?: string
+  /** The highest acceptable ratio of the times. */
+  goal: number
+}
+
+const ORDERS: RestoredDatabase = { name: 'restore to a server', database: DATABASE, goal: 1.25 }
+
+export async function benchServerRestore(bench: Bench, source: BenchSource, { name, database, role, goal } = ORDERS): Promise<void> {
   const { signal } = bench
   bench.say('taking a logical backup and a plain dump to restore')
   const manifest = await source.take(source.logical)
   const file = join(bench.dir, 'plain.dump')
-  await run({ program: join(POSTGRES_BIN, 'pg_dump'), args: ['-Fc', '-Z0', '-f', file, ...connectionArgs(source)] }, { signal })
+  await run({ program: join(POSTGRES_BIN, 'pg_dump'), args: ['-Fc', '-Z0', '-f', file, ...connectionArgs(source, database)] }, { signal })
   // Unlike a scratch instance, a server that others use is durable.
   const settings = { fsync: 'on', full_page_writes: 'on', synchronous_commit: 'on', shared_buffers: '128MB', max_wal_size: '4GB' }
   const cluster = await createCluster({ dir: join(bench.dir, 'server'), settings: { ...settings, maintenance_work_mem: '128MB' } })
   bench.cleanup.add(() => cluster.destroy())
+  if (role) await cluster.query(`create role ${role}`)
   const after = async () => void (await cluster.query(`drop database ${COPY}`))
 
   const restorePlainly = async () => {
     await cluster.query(`create database ${COPY}`)
     const args = ['-j2', '--exit-on-error', ...connectionArgs({ ...source, cluster }, COPY), file]
     await run({ program: join(POSTGRES_BIN, 'pg_restore'), args }, { signal })
+    await cluster.query('analyze', COPY)
   }
   const { inPlace } = openLogicalSource(cluster.connection(), { connection: 'given', repository: 'hot' })
   if (!inPlace) throw new Error('the driver cannot restore to a server')
@@ -44,6 +59,6 @@ export async function benchServerRestore(bench: Bench, source: BenchSource): Pro
     bench,
   )
   const limit = `${formatBusyCores(samples, 'restore', bench.cores)}; Holdfast also downloads, decrypts, and reads all rows again to compare them`
-  const labels = { name: 'restore to a server', against: 'pg_restore -j2 from a local file', limit }
-  bench.add(buildComparisonRow(labels, samples.seconds['restore'] ?? [], samples.seconds['bare'] ?? [], { factor: 1.25 }))
+  const labels = { name, against: 'pg_restore -j2 from a local file, and ANALYZE', limit }
+  bench.add(buildComparisonRow(labels, samples.seconds['restore'] ?? [], samples.seconds['bare'] ?? [], { factor: goal }))
 }
