@@ -47,6 +47,8 @@ const QUICKSTART_DEBIAN = {
 /** Maps Debian packages to the programs used from them, for tests of other source types, SSH repositories, the web page and metrics. */
 const ENGINES_DEBIAN = {
   [`${POSTGRES_PACKAGE}-cron`]: ['pg_cron.so'],
+  // Lets a role without superuser rights create chosen extensions, as some providers do.
+  [`${POSTGRES_PACKAGE}-pgextwlist`]: ['pgextwlist.so'],
   'redis-server': ['redis-server'],
   'redis-tools': ['redis-cli', 'redis-check-rdb', 'redis-check-aof'],
   'rocksdb-tools': ['ldb', 'sst_dump', 'db_bench'],

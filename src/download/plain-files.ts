@@ -8,7 +8,7 @@ import { listRecordedExtensions } from '../postgres/extensions.ts'
 import { readSegments } from '../repository/delta/segments.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { Progress } from '../core/progress.ts'
-import { createArchiveFile, findSplitArchive } from '../drivers/postgres-logical/dump/split-archive.ts'
+import { createArchiveFile, findSplitArchive, readContents } from '../drivers/postgres-logical/dump/split-archive.ts'
 import { prepareSqlScript, type SqlScript } from './sql-script.ts'
 import { getFormat } from '../drivers/registry.ts'
 
@@ -33,7 +33,7 @@ export async function restoreFiles(manifest: Manifest, source: ArtifactSource, {
   } else if (pieces) {
     const file = join(into, 'database')
     onProgress({ phase: 'download database' })
-    const download = await createArchiveFile(pieces, source, file)
+    const download = await createArchiveFile(pieces, await readContents(pieces, source), source, file)
     await download()
     files.push(file)
   }

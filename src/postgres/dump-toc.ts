@@ -153,12 +153,12 @@ function createCursor(bytes: Buffer, from: number) {
     at: from,
     /**
      * Moves the cursor past the field of a TOC entry that stores the file offset of the entry's data. If `at` is defined, also writes `at`
-     * into the field and marks the offset as valid (pg_dump's `K_OFFSET_POS_SET`, 2).
+     * into the field and marks the offset as valid.
      */
     dataOffset(at: number | undefined): void {
       const start = cursor.skip(1 + OFFSET_BYTES)
       if (at === undefined) return
-      bytes[start] = 2
+      bytes[start] = OFFSET_IS_SET
       bytes.writeBigUInt64LE(BigInt(at), start + 1)
     },
     /** Advances by `length` bytes and returns the previous position. */
@@ -224,6 +224,8 @@ function readEntry(cursor: Cursor, { minor }: ArchiveHeader, patch: PatchSql, fi
 }
 
 const OFFSET_BYTES = 8
+/** pg_dump's `K_OFFSET_POS_SET`. */
+const OFFSET_IS_SET = 2
 
 /**
  * Adds the TABLE DATA entries of several archives to the table of contents of the first, which must define their tables. The entries get
@@ -262,6 +264,44 @@ export function isolateEntries(contents: Buffer, ids: readonly number[]): Map<nu
   const { header, entries } = splitToc(contents)
   const wanted = new Set(ids)
   return new Map(entries.filter(({ id }) => wanted.has(id)).map(({ id, bytes }) => [id, Buffer.concat([header, encodeNumber(1), bytes])]))
+}
+
+/** Returns the entries of a complete table of contents. */
+export const parseContents = (contents: Buffer): TocEntry[] => {
+  const parser = createTocParser(() => {})
+  parser.take(contents)
+  return parser.entries
+}
+
+/**
+ * Returns a table of contents in which `rewrite` has replaced the CREATE, DROP and COPY statements. The offsets of the data move by the
+ * difference in length.
+ *
+ * @param rewrite - Receives and returns one character per byte, as in latin1.
+ */
+export function rewriteContents(contents: Buffer, rewrite: (sql: string) => string): Buffer {
+  const { header, entries } = splitToc(contents)
+  const rewritten = entries.map(({ bytes }) => {
+    const cursor = createCursor(bytes, 2 * NUMBER_BYTES)
+    for (const _ of ['catalog', 'oid', 'name', 'kind']) cursor.text()
+    cursor.number()
+    const parts = [bytes.subarray(0, cursor.at)]
+    for (const _ of ['create', 'drop', 'copy']) {
+      const start = cursor.at
+      cursor.text()
+      const before = bytes.toString('latin1', start + NUMBER_BYTES, cursor.at)
+      const after = rewrite(before)
+      parts.push(...(after === before ? [bytes.subarray(start, cursor.at)] : [encodeNumber(after.length), Buffer.from(after, 'latin1')]))
+    }
+    return Buffer.concat([...parts, bytes.subarray(cursor.at)])
+  })
+
+  const growth = rewritten.reduce((sum, { length }) => sum + length, header.length + NUMBER_BYTES - contents.length)
+  for (const bytes of rewritten) {
+    const at = bytes.length - OFFSET_BYTES
+    if (bytes[at - 1] === OFFSET_IS_SET) bytes.writeBigUInt64LE(bytes.readBigUInt64LE(at) + BigInt(growth), at)
+  }
+  return Buffer.concat([header, encodeNumber(entries.length), ...rewritten])
 }
 
 /** Splits a complete table of contents into the header, without the number of entries, and the entries with their encoded bytes. */
@@ -310,13 +350,24 @@ export async function patchArchiveFile(path: string, patch: PatchSql): Promise<r
   }
 }
 
-/** Reads the table of contents from the start of an archive, and ends the stream there. Returns no entries for an unsupported format. */
-export async function readLeadingToc(archive: AsyncIterable<Buffer>): Promise<TocEntry[]> {
+/** Reads the header and table of contents from the start of an archive, and ends the stream. Returns undefined for an unsupported format. */
+export async function readLeadingContents(archive: AsyncIterable<Buffer>): Promise<Buffer | undefined> {
   const parser = createTocParser(() => {})
+  const heads: Buffer[] = []
   try {
-    for await (const chunk of archive) if (parser.take(chunk).rest) return parser.entries
+    for await (const chunk of archive) {
+      const { head, rest } = parser.take(chunk)
+      heads.push(head)
+      if (rest) return Buffer.concat(heads)
+    }
   } catch (error) {
     if (!(error instanceof UnknownArchiveError)) throw error
   }
-  return []
+  return undefined
+}
+
+/** Like `readLeadingContents`, but returns the entries. Returns none for an unsupported format. */
+export async function readLeadingToc(archive: AsyncIterable<Buffer>): Promise<TocEntry[]> {
+  const contents = await readLeadingContents(archive)
+  return contents ? parseContents(contents) : []
 }

@@ -4,6 +4,15 @@ import { quoteIdentifier, unquoteIdentifier } from './sql.ts'
 /** The role that replaces a role of the source. Roles without an entry keep their names. */
 export type RoleMap = ReadonlyMap<string, string>
 
+/** What happens to the roles of the source in one restore. */
+export interface RoleMapping {
+  roles: RoleMap
+  /** The roles whose privileges and policies are left out. */
+  dropped: ReadonlySet<string>
+  /** For each role of the source, the roles that replace its members. They may not be its members on the new server. */
+  members: ReadonlyMap<string, readonly string[]>
+}
+
 const QUOTED = `(?:"[^"]*")+|(?:'[^']*')+`
 /** pg_dump quotes every name that has an upper case letter, so an unquoted word in upper case is a keyword. */
 const ROLE = '(?:"[^"]*")+|[a-z_][a-z0-9_]*'
@@ -14,17 +23,46 @@ const PART_WITH_ROLES = new RegExp(
   's',
 )
 
-/** Calls `replace` for each role that the SQL names as an owner, grantor, grantee or subject of a policy, and returns the changed SQL. */
-export const replaceRoles = (sql: string, replace: (role: string) => string | undefined): string =>
-  sql.replace(PART_WITH_ROLES, (part) =>
-    part.replace(ROLE_LIST, (text, keyword?: string, list = '') => {
-      const replaceOne = (name: string) => {
-        const role = replace(unquoteIdentifier(name))
-        return role === undefined ? name : quoteIdentifier(role)
-      }
-      return keyword ? `${keyword} ${list.replace(new RegExp(ROLE, 'g'), replaceOne)}` : text
-    }),
-  )
+/**
+ * Calls `replace` for each role that a statement names as an owner, grantor, grantee or subject of a policy, and returns the changed SQL.
+ * Returns an empty string if a list of roles becomes empty.
+ *
+ * @param replace - Returns the roles that take the place of a role, or undefined to keep it.
+ */
+export function replaceRoles(sql: string, replace: (role: string) => string | readonly string[] | undefined): string {
+  let isVoid = false
+  const replaceList = (text: string, keyword?: string, list = '') => {
+    if (!keyword) return text
+    const names = list.match(new RegExp(ROLE, 'g')) ?? []
+    const roles = names.flatMap((name) => {
+      const replacement = replace(unquoteIdentifier(name))
+      return replacement === undefined ? name : [replacement].flat().map(quoteIdentifier)
+    })
+    isVoid ||= roles.length === 0
+    return `${keyword} ${[...new Set(roles)].join(', ')}`
+  }
+  const replaced = sql.replace(PART_WITH_ROLES, (part) => part.replace(ROLE_LIST, replaceList))
+  return isVoid ? '' : replaced
+}
+
+const IS_RESTRICTIVE = new RegExp(`^CREATE POLICY (?:${QUOTED}|[^("'])* AS RESTRICTIVE `)
+
+/**
+ * Applies a mapping to one statement, and returns an empty string if the statement is only about dropped roles. A restrictive policy keeps
+ * applying to the members of its roles, because they would otherwise gain rows.
+ *
+ * @param statement - One character per byte, as in latin1. The result has the same form.
+ */
+export function mapRoles(statement: string, { roles, dropped, members }: RoleMapping): string {
+  const isRestrictive = IS_RESTRICTIVE.test(statement)
+  return replaceRoles(statement, (encoded) => {
+    const role = Buffer.from(encoded, 'latin1').toString()
+    const added = (isRestrictive && members.get(role)) || []
+    if (!dropped.has(role) && !roles.has(role) && added.length === 0) return undefined
+    const own = dropped.has(role) ? [] : [roles.get(role) ?? role]
+    return [...own, ...added].map((name) => Buffer.from(name).toString('latin1'))
+  })
+}
 
 /** Returns the roles that `replaceRoles` finds. */
 export function listRoles(sql: string): string[] {

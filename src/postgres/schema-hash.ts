@@ -1,4 +1,4 @@
-/** Computes a hash of a database's DDL that is stable across a dump and restore. */
+/** Computes a hash of a database's DDL, to compare it with a physical copy. */
 import { hash } from 'node:crypto'
 import { join } from 'node:path'
 import { errors } from '../core/errors.ts'
@@ -29,14 +29,11 @@ export async function hashSchema({ connection, binDir, snapshot, lockWaitMs = 60
   return hash('sha256', normaliseSchema(ddl.toString('utf8')))
 }
 
-/**
- * Normalizes a schema dump so that equal databases produce equal text. Removes comments, session settings, the random `\restrict` key and
- * array casts, and sorts the objects.
- */
+/** Removes the comments, session settings and the random `\restrict` key from a schema dump, and sorts its objects. */
 function normaliseSchema(ddl: string): string {
   const statements = ddl.split(/^--\n-- (?:Name|Data for Name): .*\n--$/m)
   return statements
-    .map((statement) => statement.split('\n').filter(isDefinitionLine).map(normaliseArrayCasts).join('\n'))
+    .map((statement) => statement.split('\n').filter(isDefinitionLine).join('\n'))
     .filter((text) => text !== '')
     .sort()
     .join('\n;\n')
@@ -44,14 +41,4 @@ function normaliseSchema(ddl: string): string {
 
 function isDefinitionLine(line: string): boolean {
   return line.trim() !== '' && !/^(--|SET |SELECT pg_catalog\.set_config\('search_path'|\\)/.test(line)
-}
-
-const CAST = /::("[^"]+"|[a-z_]\w*)(\."[^"]+"|\.\w+)?( varying| precision)?(\(\d+(,\d+)?\))?( with(out)? time zone)?(\[\])*/g
-
-/**
- * Removes casts and parentheses from a DDL line that contains `ARRAY[`. After a restore, PostgreSQL prints `(ARRAY['a'::varchar])::text[]`
- * as `ARRAY[('a'::varchar)::text]`.
- */
-export function normaliseArrayCasts(line: string): string {
-  return line.includes('ARRAY[') ? line.replace(CAST, '').replace(/[()]/g, '') : line
 }

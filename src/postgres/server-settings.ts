@@ -45,7 +45,16 @@ export interface DatabaseProperties {
   /** Null for the default privileges. `role` is null for PUBLIC. */
   grants: { role: string | null; privilege: string; isGrantable: boolean }[] | null
   /** The values of ALTER DATABASE … SET, for which `role` is null, and of ALTER ROLE … IN DATABASE … SET. */
-  settings: { role: string | null; name: string; value: string }[]
+  settings: DatabaseSetting[]
+  /** The values of ALTER ROLE … SET, which apply in all databases. */
+  roleSettings?: DatabaseSetting[]
+}
+
+/** A default for the sessions of a role, or of all roles if `role` is null. */
+export interface DatabaseSetting {
+  role: string | null
+  name: string
+  value: string
 }
 
 const PART = 'settings'

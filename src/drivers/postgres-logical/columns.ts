@@ -4,8 +4,8 @@ import type { VerificationCheck } from '../../core/records.ts'
 import { type Client, queryColumn, queryRows } from '../../postgres/client.ts'
 import { digestSettingsSql } from '../../postgres/content-digests.ts'
 import { collectReachable, FIRST_USER_OID } from '../../postgres/dependencies.ts'
-import { normaliseArrayCasts } from '../../postgres/schema-hash.ts'
 import { CATALOG_SETTINGS } from '../../postgres/session-settings.ts'
+import { matchQuoting, unquoteKeywords } from '../../postgres/sql-text.ts'
 import { equalCheck } from '../../driver-kit/checks.ts'
 
 /** All names are quoted for SQL. */
@@ -41,17 +41,28 @@ export async function readColumns(client: Client, tables?: readonly number[]): P
   return columns
 }
 
+/** Returns a function that lists the columns from which a column inherits. */
+function createParentLookup(columns: readonly Column[]): (column: Column) => Column[] {
+  const byName = new Map(columns.map((column) => [`${column.table}.${column.name}`, column]))
+  return ({ parents, name }) => parents.flatMap((table) => byName.get(`${table}.${name}`) ?? [])
+}
+
 /**
- * Returns two digests per table: one of names and types, which is the same in all major versions, and one of the rest. The text is not
- * recorded, because a default can be a secret.
+ * Returns two digests per table: one of names and types, which is the same in all major versions, and one of the rest. A restore can change
+ * the text of an expression, so the digest only has whether there is one, and whether a generated column shares it with its parents.
  */
 export function digestColumns(columns: readonly Column[]): Record<string, string[]> {
+  const listParents = createParentLookup(columns)
   const digest = (value: unknown) => hash('sha256', JSON.stringify(value)).slice(0, 16)
-  // pg_dump writes DEFAULT NULL for a column that does not have its parent's default.
-  const normalise = (sql: string | null) => (sql === null || /^NULL(?:::|$)/.test(sql) ? '' : normaliseArrayCasts(sql))
+  const describeExpression = (column: Column) => {
+    const { expression, generated } = column
+    if (generated) return listParents(column).map((parent) => parent.expression === expression)
+    // pg_dump writes DEFAULT NULL for a column that does not have its parent's default.
+    return expression !== null && !/^NULL(?:::|$)/.test(expression)
+  }
   const digestTable = (own: Column[]) => [
-    digest(own.map(({ name, type, generated }) => [name, type, generated])),
-    digest(own.map(({ expression, isNotNull, options }) => [normalise(expression), isNotNull, options])),
+    digest(own.map(({ name, type, generated }) => [unquoteKeywords(name), unquoteKeywords(type), generated])),
+    digest(own.map((column) => [describeExpression(column), column.isNotNull, column.options])),
   ]
   return Object.fromEntries(
     Array.from(
@@ -63,7 +74,7 @@ export function digestColumns(columns: readonly Column[]): Record<string, string
 
 /** Compares the digests of the source with a restored database. Other checks report a missing table. */
 export function compareColumns(expected: Record<string, string[]>, columns: readonly Column[], isSameVersion: boolean): VerificationCheck {
-  const differing = Object.entries(digestColumns(columns))
+  const differing = Object.entries(matchQuoting(digestColumns(columns), expected))
     .filter(([table, digests]) => expected[table]?.slice(0, isSameVersion ? 2 : 1).some((digest, at) => digest !== digests[at]))
     .map(([table]) => table)
   const same = 'as in the source'
@@ -78,8 +89,7 @@ export const CORRECTIONS_PART = 'corrections'
  * generation expression of its parent, even if it had dropped or replaced them.
  */
 export function buildCorrections(columns: readonly Column[]): string {
-  const byName = new Map(columns.map((column) => [`${column.table}.${column.name}`, column]))
-  const listParents = ({ parents, name }: Column) => parents.flatMap((table) => byName.get(`${table}.${name}`) ?? [])
+  const listParents = createParentLookup(columns)
   const findRestoredExpression = (column: Column): string | null => {
     const parents = listParents(column)
     const isDumped = column.isLocal && parents.some(({ expression }) => expression !== column.expression)

@@ -31,6 +31,8 @@ export interface RecordedDatabase {
   /** The superuser that initdb created, which owns the system objects. */
   bootstrapRole: string
   roles: string[]
+  /** The roles that own an object. Recorded only for an imported dump, which may have no table of contents. */
+  owners?: string[]
 }
 
 /** The properties of a live database, its server and the session's role. */

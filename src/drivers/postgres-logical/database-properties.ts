@@ -4,10 +4,12 @@
  */
 import pg from 'pg'
 import { type Client, queryRow } from '../../postgres/client.ts'
-import type { RoleMap } from '../../postgres/role-mapping.ts'
-import { type DatabaseProperties, splitLibraryList } from '../../postgres/server-settings.ts'
+import { type DatabaseProperties, type DatabaseSetting, splitLibraryList } from '../../postgres/server-settings.ts'
 import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
 import { type LoadJob, type LoadTarget, withLoadSession } from './load/load-job.ts'
+
+const selectSettingsSql = (condition: string): string => `array(select json_build_object('role', pg_get_userbyid(nullif(setrole, 0)),
+  'name', split_part(item, '=', 1), 'value', substr(item, strpos(item, '=') + 1)) from pg_db_role_setting, unnest(setconfig) item where ${condition})`
 
 /** Reads the properties of the current database. Needs only the CONNECT privilege. */
 export const readDatabaseProperties = (on: Client | string): Promise<DatabaseProperties> =>
@@ -16,57 +18,66 @@ export const readDatabaseProperties = (on: Client | string): Promise<DatabasePro
     `select pg_get_userbyid(datdba) as owner, datconnlimit as "connectionLimit", datistemplate as "isTemplate", shobj_description(d.oid, 'pg_database') as comment,
        case when datacl is not null then array(select json_build_object('role', pg_get_userbyid(nullif(grantee, 0)), 'privilege', privilege_type, 'isGrantable', is_grantable)
          from unnest(datacl) item, aclexplode(array[item])) end as grants,
-       array(select json_build_object('role', pg_get_userbyid(nullif(setrole, 0)), 'name', split_part(item, '=', 1), 'value', substr(item, strpos(item, '=') + 1))
-         from pg_db_role_setting, unnest(setconfig) item where setdatabase = d.oid) as settings
+       ${selectSettingsSql('setdatabase = d.oid')} as settings, ${selectSettingsSql('setdatabase = 0 and setrole <> 0')} as "roleSettings"
      from pg_database d where datname = current_database()`,
   )
-
-/**
- * Returns the properties with other roles. A role that can only stand for the database's owner is replaced with `login` as that owner, and
- * gets no settings.
- */
-export function mapDatabaseRoles(properties: DatabaseProperties, roles: RoleMap, login: string): DatabaseProperties {
-  const map = <T extends { role: string | null }>(item: T): T => ({ ...item, role: item.role && (roles.get(item.role) ?? item.role) })
-  const isBuiltIn = ({ role }: { role: string | null }) => role === 'pg_database_owner'
-  const mapped = roles.get(properties.owner) ?? properties.owner
-  const owner = isBuiltIn({ role: mapped }) ? login : mapped
-  // The settings of a role can restrict it, as with a read-only default, so they do not pass to a role that replaces several.
-  const isShared = (role: string | null) => role !== null && [...roles].some(([from, to]) => from !== role && to === roles.get(role))
-  return {
-    ...properties,
-    owner,
-    grants: properties.grants?.map(map).map((grant) => (isBuiltIn(grant) ? { ...grant, role: owner } : grant)) ?? null,
-    settings: properties.settings
-      .filter(({ role }) => !isShared(role))
-      .map(map)
-      .filter((setting) => !isBuiltIn(setting)),
-  }
-}
 
 /** Matches the list settings, whose elements are stored with quotes. */
 const LIST_SETTING = /^(?:search_path|temp_tablespaces|\w+_preload_libraries)$/
 
-/** Applies the settings to the database of `target`. Returns a warning for each setting that the server rejects, without its value. */
-export function applyDatabaseSettings(target: LoadTarget, settings: DatabaseProperties['settings']): Promise<string[]> {
-  const database = `database ${quoteIdentifier(target.database)}`
+/** Returns the statement that makes a setting the default in a database. `values` is SQL. */
+function formatSettingSql({ role, name }: DatabaseSetting, database: string, values: string): string {
+  const scope = `${role === null ? '' : `role ${quoteIdentifier(role)} in `}database ${quoteIdentifier(database)}`
+  return `alter ${scope} set ${quoteIdentifier(name)} to ${values}`
+}
+
+const formatValues = ({ name, value }: DatabaseSetting): string =>
+  (LIST_SETTING.test(name) ? splitLibraryList(value) : [value]).map(quoteLiteral).join(', ') || `''`
+
+/** Makes a setting the default in a database, and throws the server's error if that fails. Needs a transaction. */
+export async function applySetting(client: Client, database: string, setting: DatabaseSetting): Promise<void> {
+  const sql = formatSettingSql(setting, database, formatValues(setting))
+  await client.query(`savepoint setting; ${sql}`).catch(async (error: { code?: string }) => {
+    if (error.code !== '42501' || setting.role === null) throw error
+    // A member without the admin option may not alter a role, but may act as it, and every role may change its own settings.
+    await client.query(`rollback to setting; set local role ${quoteIdentifier(setting.role)}; ${sql}`)
+  })
+}
+
+/** Describes a setting that the login may not set, with the statement that sets it. The value of a custom parameter can be a secret. */
+export function describeRejectedSetting(setting: DatabaseSetting, database: string, verb: 'lacks' | 'will lack', reason?: string): string {
+  const { role, name } = setting
+  const isSecret = name.includes('.')
+  const repair = formatSettingSql(setting, database, isSecret ? "'…'" : formatValues(setting))
+  const cause = reason ?? `the login may not ${role === null ? 'set it' : 'set it for that role'}`
+  const hint = isSecret ? '. To get its value, read the file "settings" after: holdfast restore --offline' : ''
+  return `the restored database ${verb} the setting ${name}${role === null ? '' : ` of the role ${role}`}, because ${cause}. After the restore, a superuser can run: ${repair}${hint}`
+}
+
+/**
+ * Applies the settings to the database of `target`. Returns a warning for each setting that the server rejects.
+ *
+ * @param finalName - The name of the database in the warnings.
+ */
+export function applyDatabaseSettings(target: LoadTarget, settings: readonly DatabaseSetting[], finalName: string): Promise<string[]> {
   return withLoadSession({ ...target, login: undefined }, async (client) => {
     const warnings: string[] = []
-    for (const { role, name, value } of settings) {
-      const values = (LIST_SETTING.test(name) ? splitLibraryList(value) : [value]).map(quoteLiteral).join(', ') || `''`
-      const scope = role === null ? database : `role ${quoteIdentifier(role)} in ${database}`
-      await client.query(`alter ${scope} set ${quoteIdentifier(name)} to ${values}`).catch((error: unknown) => {
+    for (const setting of settings) {
+      await client.query('begin')
+      await applySetting(client, target.database, setting).catch((error: unknown) => {
         if (!(error instanceof pg.DatabaseError)) throw error
-        warnings.push(
-          `the restored database lacks the setting ${name}${role === null ? '' : ` of the role ${role}`}, because ${error.code === '42501' ? `the login may not ${role === null ? 'set it' : 'alter that role'}` : `this server rejects it (SQLSTATE ${error.code})`}. To get its value, read the file "settings" after: holdfast restore --offline`,
-        )
+        const reason = error.code === '42501' ? undefined : `this server rejects it (SQLSTATE ${error.code})`
+        warnings.push(describeRejectedSetting(setting, finalName, 'lacks', reason))
       })
+      // After an error, this rolls the transaction back.
+      await client.query('commit')
     }
     return warnings
   })
 }
 
 /** Applies all properties to a database that PUBLIC cannot connect to yet. Returns the warnings about its settings. */
-export async function applyDatabaseProperties(target: LoadJob, properties: DatabaseProperties): Promise<string[]> {
+export async function applyDatabaseProperties(target: LoadJob, properties: DatabaseProperties, finalName: string): Promise<string[]> {
   const { connectionLimit, isTemplate, comment, grants } = properties
   const [database, owner] = [`database ${quoteIdentifier(target.database)}`, quoteIdentifier(properties.owner)]
   const statements = [
@@ -84,5 +95,5 @@ export async function applyDatabaseProperties(target: LoadJob, properties: Datab
     ),
   ]
   await withLoadSession({ ...target, login: undefined }, (client) => client.query(statements.join(';')))
-  return applyDatabaseSettings(target, properties.settings)
+  return applyDatabaseSettings(target, properties.settings, finalName)
 }

@@ -7,7 +7,8 @@ import { unquoteIdentifier } from '../../postgres/sql.ts'
 import { startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
 import { nodeCommand } from '../../process/compile-cache.ts'
-import { type DumpStats, hashEntries } from './dump/measure-archive.ts'
+import { hashDefinitions, listDefinitions } from './definitions/list-definitions.ts'
+import type { DumpStats } from './dump/measure-archive.ts'
 
 /** Identifies the digest method in the manifest. Digests from different methods cannot be compared. */
 const DIGEST_METHOD = 'copy-1'
@@ -16,9 +17,9 @@ const PROGRAM = fileURLToPath(new URL('./measure-program.ts', import.meta.url))
 
 const measureCommand = (mode: 'archive' | 'rows'): Command => nodeCommand(PROGRAM, [mode])
 
-/** Runs a dump, discards its output and returns its content statistics. */
-export const measureDump = async (dump: Command, signal: AbortSignal, unrestorable?: readonly string[]): Promise<DatabaseContent> =>
-  toDatabaseContent(await runForJson<DumpStats>([dump, measureCommand('archive')], signal), unrestorable)
+/** Runs a dump, discards its output and returns its statistics. */
+export const measureDump = (dump: Command, signal: AbortSignal): Promise<DumpStats> =>
+  runForJson<DumpStats>([dump, measureCommand('archive')], signal)
 
 /** Returns the row count and digest of a command's COPY output. */
 export const measureRows = (copy: Command, signal: AbortSignal) =>
@@ -59,6 +60,6 @@ export function toDatabaseContent(stats: DumpStats, unrestorable: readonly strin
       }),
     ),
     largeObjects,
-    schema: hashEntries(entries.filter((entry) => !skipped.has(describeEntry(entry)))),
+    schema: hashDefinitions(listDefinitions(entries.filter((entry) => !skipped.has(describeEntry(entry))))),
   }
 }

@@ -126,11 +126,11 @@ function fileChangedError(file: string): HoldfastError {
  * an SQL script, the current properties of the source database are used.
  */
 async function resolveDatabaseProperties({ connection }: ImportJob, { database, script }: InspectedDump): Promise<RecordedDatabase> {
-  const { bytes, roles, owner } = script
+  const { bytes, roles, owners, owner } = script
   const named = database === undefined ? undefined : parseCreateDatabase(database, script.createDatabase ?? '')
   const known = named ?? toRecordedDatabase(await readDatabaseInfo(connection))
   const allRoles = new Set([...roles, owner ?? known.owner])
-  return { ...known, owner: owner ?? known.owner, bytes, roles: [...allRoles].filter((role) => role !== '').sort() }
+  return { ...known, owner: owner ?? known.owner, bytes, owners, roles: [...allRoles].filter((role) => role !== '').sort() }
 }
 
 function parseCreateDatabase(database: string, statement: string): RecordedDatabase {

@@ -10,7 +10,6 @@ import type { Manifest } from '../../core/records.ts'
 import { queryValue, withClient } from '../../postgres/client.ts'
 import { withDatabase } from '../../postgres/conninfo.ts'
 import { estimateLoss } from '../../postgres/estimate-loss.ts'
-import { readSystemId } from '../../postgres/login-rights.ts'
 import { parseMajorVersion } from '../../postgres/programs.ts'
 import { requireServerSpace } from '../../postgres/server-space.ts'
 import { appendIdentifierSuffix, quoteIdentifier } from '../../postgres/sql.ts'
@@ -21,19 +20,15 @@ import { requireFreeSpace } from '../../filesystem/free-space.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import { findLoadBinDir, readRecordedSource } from './database-info.ts'
 import { describeReplicationEffects, describeStoppedSubscriptions, dropDatabase, dropSlots, swapDatabaseNames } from './database-swap.ts'
+import { dropReprintDatabase } from './definitions/reprint.ts'
 import { requirePreloadedLibraries } from './live-settings.ts'
 import { listOmittedExtensions, runExtensionSteps } from './load/extension-steps.ts'
 import { listIncompleteObjects } from './load/materialized-views.ts'
+import { readEntries } from './load/plan-load.ts'
 import { readCopyScript } from './load/prepare-copy.ts'
 import { type DatabaseTarget, describeForeignSessions, findDatabaseOid, identifyDatabase, locateTarget } from './restore-target.ts'
-import {
-  describeOmittedData,
-  formatNewInstanceHint,
-  LIVE_PROPERTIES,
-  prepareStaging,
-  stageDatabase,
-  stagingReplacedError,
-} from './stage-database.ts'
+import { formatNewInstanceHint } from './require-complete.ts'
+import { describeOmittedData, LIVE_PROPERTIES, prepareStaging, stageDatabase, stagingReplacedError } from './stage-database.ts'
 
 type CheckJob = Omit<ConfirmedJob<LogicalSourceConfig>, 'dir'>
 
@@ -43,7 +38,7 @@ type CheckJob = Omit<ConfirmedJob<LogicalSourceConfig>, 'dir'>
  * and the rights of the owners.
  */
 export const databaseInPlace = {
-  restoreOptions: ['server', 'roles', 'createRoles'],
+  restoreOptions: ['server', 'roles', 'createRoles', 'skipUnrestorable'],
   identify: ({ connection }, options) => identifyDatabase({ connection, options }),
   check: checkTarget,
   diff: async (job) => estimateLoss({ ...job, isDump: true, connection: withDatabase(job.connection, (await locateTarget(job)).live) }),
@@ -52,6 +47,7 @@ export const databaseInPlace = {
   async rollback(job) {
     const { server, staging, role } = await locateTarget(job)
     await dropDatabase(server, staging)
+    await dropReprintDatabase({ connection: server, database: staging })
     await dropLogin(server, role)
   },
 } satisfies InPlace<LogicalSourceConfig, string>
@@ -70,15 +66,14 @@ async function checkTarget(job: CheckJob): Promise<string[]> {
       next: `choose a server of version ${from} or newer`,
     })
   await withClient(connection, {}, async (client) => {
-    await requirePreloadedLibraries(client, job)
+    if (!job.options.skipUnrestorable) await requirePreloadedLibraries(client, job)
     if (rights.isSuperuser) await requireServerSpace(client, bytes)
   })
   await findLoadBinDir(job)
   if (server?.script !== undefined) await readCopyScript(server.script)
   await requireFreeSpace(config.scratchDir ?? tmpdir(), manifest.sizeBytes, 'download the dump to the worker')
   const sessions = await describeForeignSessions(target.server, target.live)
-  const isRelated =
-    target.isCopy && (exists || target.live === name) && (await readSystemId(connection)) === (manifest.consistency.systemId ?? '')
+  const isRelated = target.isCopy && (exists || target.live === name) && !plan.isOtherServer
   // Check the confirmation last. Its error prints the command to run, which must not then fail another check.
   await requireConfirmedReplacement(job, target)
   return [
@@ -149,7 +144,9 @@ async function commitStagingDatabase(job: ConfirmedJob<LogicalSourceConfig>, oid
     })
   }
   job.onProgress({ phase: 'clean up' })
-  const warnings = (await listIncompleteObjects(connection)).filter((problem) => !previousProblems.includes(problem))
+  // Without a live database to compare with, only what the restore has made incomplete is worth a warning.
+  const backup = job.options.server || !keptAs ? await readEntries(job) : []
+  const warnings = (await listIncompleteObjects(connection, backup)).filter((problem) => !previousProblems.includes(problem))
   warnings.push(...(await startJobs()))
   const notes = keptAs
     ? [

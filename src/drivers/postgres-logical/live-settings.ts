@@ -8,6 +8,7 @@ import { isBehindPooler } from '../../postgres/poolers.ts'
 import { listRequiredLibraries, type RecordedSettings, splitLibraryList, toLibraryName } from '../../postgres/server-settings.ts'
 import { quoteLiteral } from '../../postgres/sql.ts'
 import type { RestoreJob } from '../../driver-kit/job.ts'
+import { SKIP_HINT } from './load/load-job.ts'
 
 type LiveJob = Pick<RestoreJob<unknown>, 'connection' | 'manifest'>
 
@@ -29,7 +30,7 @@ export async function requirePreloadedLibraries(client: Client, { connection, ma
     `Cannot restore to ${object}: the backup's database needs ${missing.join(', ')} in shared_preload_libraries, which is "${loaded.join(', ')}" on this server`,
     {
       object,
-      next: `install the library if it is missing, run "alter system set shared_preload_libraries = ${needed}", and restart the server`,
+      next: `install the library if it is missing, run "alter system set shared_preload_libraries = ${needed}", and restart the server; or ${SKIP_HINT}`,
     },
   )
 }

@@ -1,15 +1,13 @@
 /** Restores a logical recovery point to a new, isolated PostgreSQL instance. */
-import { mkdir, readFile } from 'node:fs/promises'
+import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import { formatConnection, queryRows, queryValue, withClient } from '../../postgres/client.ts'
-import { databaseArgument } from '../../postgres/conninfo.ts'
 import { describeEntry } from '../../postgres/dump-toc.ts'
 import { initScratchCluster, makeScratchFolder, scratchSocketDir, startInstance } from '../../postgres/isolated-instance.ts'
 import { configureScratchInstance, type ScratchSetup } from '../../postgres/scratch-settings.ts'
 import type { ServerSettings } from '../../postgres/server-settings.ts'
-import { longRunningEnvironment } from '../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
 import { run } from '../../process/run.ts'
 import { SCRATCH_USER } from '../../process/launch.ts'
@@ -18,9 +16,10 @@ import { requireFreeSpace } from '../../filesystem/free-space.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import { findRestoreBinDir, readRecordedSource } from './database-info.ts'
 import { NOT_RESTORED } from './dump/find-omissions.ts'
+import { analyzeTables } from './load/analyze.ts'
 import { estimateDumpFraction } from './load/load-archive.ts'
 import type { LoadJob } from './load/load-job.ts'
-import { loadDatabase, loadRoles } from './load/roles-and-database.ts'
+import { loadDatabase, loadRoles, restoreSearchPath } from './load/roles-and-database.ts'
 
 /**
  * The `max_wal_size` of a restored instance, in MB. The value is small so that WAL files are recycled, because they share the disk with the
@@ -40,6 +39,9 @@ export const LOAD_SETTINGS = {
   wal_init_zero: 'off',
   checkpoint_warning: '0',
 }
+/** The file in the folder of an instance that has the table of contents of its dump. A verification reads the definitions from it. */
+export const CONTENTS_FILE = 'contents'
+
 const CONNECTIONS = 30
 const SCRATCH_SETTINGS = { ...LOAD_SETTINGS, checkpoint_timeout: '30min', max_connections: String(CONNECTIONS), lc_messages: 'C' }
 
@@ -77,6 +79,10 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   const providerOnly = new Set(readRecordedSource(manifest).providerOnly)
   load.shouldSkip = (entry) => providerOnly.has(describeEntry(entry))
   load.indexMemory = setup.settings['maintenance_work_mem']
+  let contents: Buffer | undefined
+  load.onContents = (stored) => {
+    contents = stored
+  }
   await setCustomParameters(connection, setup.remaining)
   await mkdir(load.dir, { mode: 0o700 })
   job.onProgress({ phase: 'roles' })
@@ -85,10 +91,11 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   // A verification reports only warnings, and a setting that was not recorded may be their cause.
   if (warnings.some((warning) => MISSING_SETTING.test(warning))) warnings.push(...setup.notes.splice(0))
   await run({ program: 'rm', args: ['-rf', '--', load.dir] })
+  if (contents) await writeFile(join(dir, CONTENTS_FILE), contents, { flag: 'wx', mode: 0o600 })
 
   const target: RestoredInstance = { kind: 'scratch', dir, connection: formatConnection({ ...server, dbname: database }), database }
-  job.onProgress({ phase: 'analyze' })
-  if (!tables) warnings.push(...(await analyze(load, target)))
+  // A sample of 3,000 rows per table is enough for checks, and takes a tenth of the time of the default.
+  if (!tables) warnings.push(...(await analyzeTables(load, 'set default_statistics_target = 10')))
   const bytes = await queryValue<number>(target.connection, 'select pg_database_size(current_database())::float8')
   const notes = omissionLines(manifest.omissions?.filter(({ cause, reason }) => cause === 'unavailable' || reason.startsWith(NOT_RESTORED)))
   notes.push(...setup.notes)
@@ -131,31 +138,6 @@ async function setCustomParameters(connection: string, settings: ServerSettings)
       await client.query('select set_config($1, $2, false)', [name, value])
       await client.query(`alter role all set ${name.split('.').map(quoteIdentifier).join('.')} from current`)
     })
-}
-
-/**
- * Sets the `search_path` of the restored database to the value recorded at backup time. SQL scripts and dumps of selected tables do not
- * contain this setting. Statements that fail during the load are retried, and may need the setting to resolve unqualified names.
- */
-async function restoreSearchPath({ connection, manifest }: LoadJob): Promise<void> {
-  const { name, searchPath } = readRecordedSource(manifest).database
-  if (!searchPath) return
-  await withClient(connection, {}, async (client) => {
-    await client.query(`select set_config('search_path', $1, false)`, [searchPath])
-    await client.query(`alter database ${quoteIdentifier(name)} set search_path from current`)
-  })
-}
-
-/** Runs ANALYZE, because checks can be very slow without planner statistics. Returns a failure as a warning. */
-async function analyze({ binDir, jobs, signal }: LoadJob, { connection, database }: RestoredInstance): Promise<string[]> {
-  const args = ['--analyze-only', '--quiet', '--no-password', `--jobs=${jobs}`, `--dbname=${databaseArgument(database)}`]
-  const session = await withClient(connection, {}, (client) => longRunningEnvironment(client, connection))
-  // A sample of 3,000 rows per table is enough for checks, and takes a tenth of the time of the default.
-  const env = { ...session, PGOPTIONS: `${session['PGOPTIONS']} -c default_statistics_target=10` }
-  const { stderr } = await run({ program: join(binDir, 'vacuumdb'), args, env }, { signal, accept: [0, 1] })
-  // ANALYZE can fail if an index function needs the database's search path, which is not safe to use as a superuser.
-  const slow = /^vacuumdb: error: .*$/m.exec(stderr)?.[0]
-  return slow ? [`queries on the restored database may be slow, because it has no statistics: ${slow}`] : []
 }
 
 /** Starts the temporary PostgreSQL server whose data directory is `<dir>/data`, unless it is already running. */

@@ -4,21 +4,24 @@ import { join } from 'node:path'
 import { errors, hasErrorCode, type HoldfastError } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { omittedNames } from '../../core/omissions.ts'
-import type { Manifest, VerificationCheck } from '../../core/records.ts'
+import type { Manifest } from '../../core/records.ts'
 import { queryColumn, queryValue } from '../../postgres/client.ts'
 import { formatConnection, parseConnection, withDatabase } from '../../postgres/conninfo.ts'
-import { describeEntry, type TocEntry } from '../../postgres/dump-toc.ts'
+import type { TocEntry } from '../../postgres/dump-toc.ts'
 import { type LoginRights, readLoginRights } from '../../postgres/login-rights.ts'
 import { isBehindPooler } from '../../postgres/poolers.ts'
+import { readProgramVersion, readServerVersion } from '../../postgres/programs.ts'
 import { readRecordedSettings } from '../../postgres/server-settings.ts'
 import { createLogin, requireLoginAllowed, useOwnLogin } from '../../postgres/temporary-login.ts'
 import type { StageResult } from '../../driver-kit/driver.ts'
 import type { RestoreJob } from '../../driver-kit/job.ts'
 import type { LogicalSourceConfig } from './config.ts'
-import { findLoadBinDir } from './database-info.ts'
-import { applyDatabaseProperties, applyDatabaseSettings, mapDatabaseRoles, readDatabaseProperties } from './database-properties.ts'
+import { findLoadBinDir, readRecordedSource } from './database-info.ts'
+import { applyDatabaseProperties, applyDatabaseSettings, readDatabaseProperties } from './database-properties.ts'
 import { copyTablespace, dropDatabase } from './database-swap.ts'
+import { checkHandedOverDefinitions, checkLoadedDefinitions, listMissingObjects } from './definitions/check-staged.ts'
 import { selectSessionSettings } from './live-settings.ts'
+import { analyzeTables } from './load/analyze.ts'
 import { listOmittedExtensions } from './load/extension-steps.ts'
 import { listExtensionData } from './load/load-archive.ts'
 import type { LoadJob, LoadLogin } from './load/load-job.ts'
@@ -27,9 +30,11 @@ import { type LoadPlan, planLoad } from './load/plan-load.ts'
 import { pauseJobs, runCopyScript } from './load/prepare-copy.ts'
 import { MISSING_WARNING, NOT_VALID_WARNING } from './load/retry-failed.ts'
 import { describeMissingPasswords, loadDatabase, loadRoles } from './load/roles-and-database.ts'
-import { handOver } from './load/unprivileged-load.ts'
+import { describeValuesAhead } from './load/transaction-ids.ts'
+import { handOver, replaceMissingPolicies } from './load/unprivileged-load.ts'
+import { requireComplete } from './require-complete.ts'
 import { type DatabaseTarget, findDatabaseOid, locateTarget, requireReplaceable, type TargetJob } from './restore-target.ts'
-import { checkContent, checkDefinitions, checkExtensionsWork } from './verify.ts'
+import { checkContent, checkExtensionsWork, isSameMajorVersion } from './verify.ts'
 
 export const LIVE_PROPERTIES = 'the restored database has the owner, privileges and settings of the database that it replaces'
 
@@ -84,9 +89,10 @@ export async function stageDatabase(
   const { target, rights, recorded, exists, plan, ownLoginReason, ...source } = await prepareStaging(job)
   const { server, live, staging, role, isCopy } = target
   const settings = await selectSessionSettings(job, recorded)
-  const properties = mapDatabaseRoles(source.properties, plan.roles, rights.user)
+  const { properties } = plan
   const skipped = new Set([...plan.leftOut].map(({ id }) => id))
   const omitted = listOmittedExtensions(manifest)
+  let contents: Buffer | undefined
   const load: LoadJob = {
     ...job,
     binDir: await findLoadBinDir(job),
@@ -96,6 +102,10 @@ export async function stageDatabase(
     database: staging,
     dir: join(job.dir, 'dump'),
     jobs: config.jobs,
+    canSimplify: job.options.skipUnrestorable,
+    onContents: (stored) => {
+      contents = stored
+    },
     onPrepared: (warnings) => requireComplete(job, plan, warnings, []),
     shouldSkip: (entry) => skipped.has(entry.id) || omitted.some(({ hasEntry }) => hasEntry(entry)),
   }
@@ -105,7 +115,7 @@ export async function stageDatabase(
     await copyTablespace(server, live, staging)
     // Retried statements and materialized views need the search path. Other settings could break the load, so they are applied afterwards.
     const searchPaths = properties.settings.filter(({ name }) => name === 'search_path')
-    await applyDatabaseSettings(load, searchPaths)
+    await applyDatabaseSettings(load, searchPaths, live)
   }
   await rm(load.dir, { recursive: true, force: true })
   await mkdir(load.dir, { mode: 0o700 })
@@ -113,17 +123,17 @@ export async function stageDatabase(
     await dropDatabase(server, staging)
     const warnings = [...plan.warnings, ...settings.warnings, ...(await loadRoles(load, { names: plan.newRoles, isCopy }))]
     const session = ownLoginReason ? useOwnLogin(load.connection, rights.user) : await createLogin(load.connection, role)
-    const remaining = { prepare: [], handOver: [], eventTriggers: [], views: [] }
-    const login = { ...session, ...remaining, roles: plan.roles, isImported: manifest.imported !== undefined }
+    const remaining = { prepare: [], handOver: [], eventTriggers: [], views: [], restrictivePolicies: new Set<string>() }
+    const login = { ...session, ...remaining, mapping: plan.mapping, isImported: manifest.imported !== undefined }
     load.login = login
     const loadWarnings = await loadDatabase(load, onCreated)
-    const owner = plan.roles.get(source.properties.owner) ?? properties.owner
-    const checked = await checkAndHandOver({ job, load: { ...load, login }, plan, owner, loadWarnings, isCopy })
+    const owner = plan.mapping.roles.get(source.properties.owner) ?? properties.owner
+    const checked = await checkAndHandOver({ job, load: { ...load, login }, plan, owner, loadWarnings, isCopy, contents })
     warnings.push(...checked.warnings)
     const notes = [...checked.notes, ...plan.notes, ...(await describeMissingPasswords(load, plan.newRoles))]
     // A copy is expected to differ from production in its settings.
     const differences = isCopy ? notes : warnings
-    differences.push(...(await applyDatabaseProperties(load, properties)))
+    differences.push(...(await applyDatabaseProperties(load, properties, live)))
     if (!recorded.database && !manifest.imported && exists)
       warnings.push(`${LIVE_PROPERTIES}, because those of the backup are not available`)
     const connection = withDatabase(load.connection, staging)
@@ -161,74 +171,72 @@ interface LoadedDatabase {
   owner: string
   loadWarnings: string[]
   isCopy: boolean
+  /** The header and table of contents of the archive. Undefined for an SQL script. */
+  contents: Buffer | undefined
 }
 
 /**
- * Compares the rows while the login can read them all, prepares a copy, assigns the owners, and then compares the definitions.
+ * Compares the rows and definitions while the login owns all objects, prepares a copy, collects statistics, and assigns the owners.
  *
  * @throws VERIFY_FAILED if the database differs from the backup in a way that the plan does not explain.
  */
-async function checkAndHandOver({ job, load, plan, owner, loadWarnings, isCopy }: LoadedDatabase) {
+async function checkAndHandOver(loaded: LoadedDatabase) {
+  const { job, load, plan, owner, loadWarnings, isCopy, contents } = loaded
   const { manifest } = job
   const script = job.options.server?.script
-  const check = { ...job, binDir: load.binDir, connection: withDatabase(load.connection, load.database), depth: 'full' } as const
-  const notes: string[] = []
-  const warnings = await withoutForcedPolicies(load, async () => {
-    const probed = await checkExtensionsWork({ ...job, connection: withDatabase(load.login.connection, load.database) })
-    const compared = (await checkContent(check)).filter(({ name }) => !name.startsWith('definitions'))
-    const tolerated = requireComplete(job, plan, loadWarnings, [...compared, ...probed])
-    const tables = compared.filter(({ name, ok }) => ok && name.startsWith('table ')).length
-    if (job.options.server && manifest.content) notes.push(`the rows of ${plural(tables, 'table')} match the backup`)
-    if (isCopy) notes.push(...(await pauseJobs(load)))
-    if (script === undefined) return tolerated
-    notes.push(`${script} ran after that comparison`)
-    return [...tolerated, ...(await runCopyScript(load, script))]
+  const { warnings, notes } = await withoutForcedPolicies(load, async () => {
+    const result = await compareWithBackup(loaded)
+    if (isCopy) result.notes.push(...(await pauseJobs(load)))
+    if (script !== undefined) {
+      result.notes.push(`${script} ran after that comparison`)
+      result.warnings.push(...(await runCopyScript(load, script)))
+    }
+    // Statistics contain values, so they are collected after the script has masked them.
+    result.warnings.push(...(await analyzeTables(load)))
+    if (plan.isOtherServer) result.warnings.push(...(await describeValuesAhead(load)))
+    return result
   })
-  const handedOver = await handOver(load, owner, { allowsDropped: script !== undefined })
+
+  load.login.handOver.unshift(...plan.firstGrants.map((statement) => ({ statement })))
+  const hasLosses = loadWarnings.some((text) => MISSING_WARNING.test(text))
+  const handedOver = await handOver(load, owner, { allowsDropped: script !== undefined || (hasLosses && job.options.skipUnrestorable) })
   await load.login.drop()
   warnings.push(...requireComplete(job, plan, handedOver.missing, []), ...handedOver.warnings)
 
-  // All definitions share one hash, so any known difference rules out a comparison.
-  const isChanged = plan.roles.size > 0 || plan.leftOut.size > 0 || script !== undefined || handedOver.isChanged
-  const isIncomplete = [...loadWarnings, ...handedOver.missing].some((text) => MISSING_WARNING.test(text) || NOT_VALID_WARNING.test(text))
-  const definitions = isChanged || isIncomplete ? undefined : await checkDefinitions(check)
-  if (definitions) requireComplete(job, plan, [], [definitions])
-  else if (job.options.server)
-    notes.push('the columns were compared, but not the other definitions, because the version, roles or objects differ')
+  // The server merges and orders privileges by role, and each major version has its own, so only an unchanged set can be compared.
+  const { roles, dropped } = plan.mapping
+  const isChanged = roles.size + dropped.size > 0 || script !== undefined || handedOver.isChanged
+  const isIncomplete = hasLosses || handedOver.missing.some((text) => MISSING_WARNING.test(text))
+  const versions = [await readServerVersion(load.connection), await readProgramVersion(join(load.binDir, 'pg_dump'), load.signal)]
+  const isSameVersion = ['postgresql', 'pg_dump'].every((name, at) => isSameMajorVersion(manifest.versions[name], versions[at] ?? ''))
+  if (contents && manifest.content && isSameVersion && !isChanged && !isIncomplete)
+    requireComplete(job, plan, [], [await checkHandedOverDefinitions({ load, plan, contents })])
   return { warnings, notes }
 }
 
-/** Throws VERIFY_FAILED for each failed check or missing object that the plan does not allow. Returns the warnings about the allowed ones. */
-function requireComplete({ manifest }: TargetJob, plan: LoadPlan, loadWarnings: readonly string[], checks: readonly VerificationCheck[]) {
-  const omitted = listOmittedExtensions(manifest)
-  const optional = [...plan.optional]
-  const isAllowed = (warning: string) =>
-    warning.startsWith('also ') ? optional.length > 0 : optional.some((entry) => warning.startsWith(`missing: ${describeEntry(entry)}: `))
-  const missing = loadWarnings.filter((warning) => MISSING_WARNING.test(warning))
-  const optionalNames = new Set(optional.map(({ schema, name }) => `${schema}.${name}`))
-  const isExpected = ({ name, actual }: VerificationCheck) =>
-    omitted.some(({ hasCheck }) => hasCheck(name)) || (actual === 'missing' && optionalNames.has(name.replace(/^\w+ |"/g, '')))
-  const { expected = [], failed = [] } = Object.groupBy(
-    checks.filter(({ ok }) => !ok),
-    (check) => (isExpected(check) ? 'expected' : 'failed'),
-  )
-  if (failed.length === 0 && missing.every(isAllowed)) {
-    const lost = expected.filter(({ name }) => !omitted.some(({ hasCheck }) => hasCheck(name))).map(({ name }) => name)
-    // The plan has named the extensions that are left out, and the server has rejected only statements about their members.
-    const refused = missing.filter((warning) => !/^also | does not exist; /.test(warning))
-    return [...refused, ...(lost.length > 0 ? [`left out with their extension: ${lost.join(', ')}`] : [])]
-  }
-  const object = `${manifest.source}/${manifest.id}`
-  const differences = failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
-  const problems = [...loadWarnings.filter((warning) => !isAllowed(warning) || failed.length > 0), ...differences]
-  throw errors.verifyFailed(`Cannot restore ${object}: it is incomplete on this server: ${problems.slice(0, 5).join('; ')}`, {
-    object,
-    next: `fix these problems, or ${formatNewInstanceHint(manifest)}`,
-  })
-}
+/** Compares the rows and definitions of the loaded database with the backup, and makes sure that no table has lost its row security. */
+async function compareWithBackup({ job, load, plan, loadWarnings, contents }: LoadedDatabase) {
+  const connection = withDatabase(load.connection, load.database)
+  const probed = await checkExtensionsWork({ ...job, connection: withDatabase(load.login.connection, load.database) })
+  const { checks, entries } = await checkContent({ ...job, binDir: load.binDir, connection, depth: 'full' })
+  const warnings = requireComplete(job, plan, loadWarnings, [...checks, ...probed])
+  const notes: string[] = []
+  const tables = checks.filter(({ name, ok }) => ok && name.startsWith('table ')).length
+  if (job.options.server && job.manifest.content) notes.push(`the rows of ${plural(tables, 'table')} match the backup`)
 
-export const formatNewInstanceHint = ({ source, id }: Manifest): string =>
-  `restore to a new instance, and copy back what you need: holdfast restore ${source} ${id}`
+  const hasLosses = loadWarnings.some((text) => MISSING_WARNING.test(text))
+  if (contents && entries) {
+    const staged = { load, plan, contents }
+    // A reduced table, or a constraint that became NOT VALID, is a known difference in the text.
+    if ((hasLosses && job.options.skipUnrestorable) || loadWarnings.some((text) => NOT_VALID_WARNING.test(text))) {
+      const missing = job.options.skipUnrestorable ? await listMissingObjects(staged, entries) : []
+      if (missing.length > 0) warnings.push(`the restored database lacks these objects: ${missing.join(', ')}`)
+    } else requireComplete(job, plan, [], [await checkLoadedDefinitions(staged, entries)])
+  }
+  if (hasLosses || plan.leftOut.size > 0 || readRecordedSource(job.manifest).unrestorable)
+    warnings.push(...(await replaceMissingPolicies(load)))
+  return { warnings, notes }
+}
 
 /** Describes the data that the backup unexpectedly lacks. Role passwords are left out, because existing roles keep theirs. */
 export const describeOmittedData = ({ omissions = [] }: Manifest): string[] =>

@@ -1,16 +1,19 @@
 /** Verifies a restored logical backup against the content statistics in its manifest. */
+import { createReadStream } from 'node:fs'
 import { join } from 'node:path'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { DatabaseContent, VerificationCheck } from '../../core/records.ts'
 import { compareContent, runAmcheck, runUserChecks } from '../../postgres/verification-checks.ts'
-import { queryValue } from '../../postgres/client.ts'
+import { queryValue, withDatabase } from '../../postgres/client.ts'
 import { measureContent } from '../../postgres/content-digests.ts'
+import { describeEntry, parseContents, readLeadingContents, type TocEntry } from '../../postgres/dump-toc.ts'
 import { probeExtensions } from '../../postgres/extension-checks.ts'
 import { listRecordedExtensions } from '../../postgres/extensions.ts'
 import { findRunningInstance } from '../../postgres/isolated-instance.ts'
-import { parseMajorVersion, readProgramVersion } from '../../postgres/programs.ts'
+import { parseMajorVersion } from '../../postgres/programs.ts'
 import { withReaders } from '../../postgres/snapshot-readers.ts'
+import { unquoteKeywords } from '../../postgres/sql-text.ts'
 import { listUsedSettings } from '../../postgres/table-selection.ts'
 import { runAllOrStop } from '../../concurrency/parallel.ts'
 import type { VerifyJob } from '../../driver-kit/job.ts'
@@ -18,17 +21,20 @@ import { equalCheck, runCheck } from '../../driver-kit/checks.ts'
 import { compareColumns, readColumns } from './columns.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import { findRestoreBinDir, readDatabaseInfo, readRecordedSource } from './database-info.ts'
-import { measureDump } from './dump-stats.ts'
-import { restoredArchiveCommand } from './dump/pg-dump.ts'
-import { measureRestored } from './dump/measure-restored.ts'
+import { diffDefinitions, hashDefinitions, listDefinitions, toDefinitionsCheck } from './definitions/list-definitions.ts'
+import { removePrintingDifferences } from './definitions/reprint.ts'
+import { matchNames, measureRestored } from './dump/measure-restored.ts'
 import { acceptRepairedRows } from './load/extension-steps.ts'
-import { startScratchInstance } from './restore.ts'
+import type { LoadJob } from './load/load-job.ts'
+import { CONTENTS_FILE, startScratchInstance } from './restore.ts'
 
 /** A restored database to compare with its manifest. */
 interface ContentCheck extends Pick<VerifyJob<LogicalSourceConfig>, 'config' | 'connection' | 'manifest' | 'depth'>, DriverContext {
   binDir: string
   snapshot?: string
 }
+
+type ScratchDatabase = Pick<VerifyJob<LogicalSourceConfig>, 'instance'>
 
 /**
  * Verifies a restored database, after restarting its server if necessary. At depth `restore`, compares row counts with the manifest. At
@@ -42,7 +48,9 @@ export async function verifyDatabase(job: VerifyJob<LogicalSourceConfig>): Promi
   if (!started.ok) return [started]
   const check = { ...job, binDir, connection: job.instance.connection }
   const [compared, amcheck] =
-    job.depth === 'full' ? await compareWithAmcheck(check) : [await checkContent(check).catch(reportAsUnreadable(job.signal)), undefined]
+    job.depth === 'full'
+      ? await compareWithAmcheck(check)
+      : [await checkScratchContent(check).catch(reportAsUnreadable(job.signal)), undefined]
   const extensions = await checkExtensionsWork(check).catch(reportAsUnreadable(job.signal, async () => amcheck?.ok === false))
   const userChecks = await runUserChecks(check.connection, job.checks, job.signal)
   return [started, ...compared, ...extensions, ...userChecks, ...(amcheck ? [amcheck] : [])]
@@ -60,13 +68,14 @@ const reportAsUnreadable =
   }
 
 /** Compares the restored database with the backup's manifest, while pg_amcheck checks the database for corruption. */
-async function compareWithAmcheck(check: ContentCheck): Promise<readonly [VerificationCheck[], VerificationCheck]> {
+async function compareWithAmcheck(check: ContentCheck & ScratchDatabase): Promise<readonly [VerificationCheck[], VerificationCheck]> {
   const failed = new AbortController()
   const signal = AbortSignal.any([check.signal, failed.signal])
   // Take the snapshot before pg_amcheck installs the amcheck extension, or the comparison would report the extension as a difference.
   return withReaders(check.connection, { signal }, ({ snapshot }) => {
     const amcheck = runAmcheck({ ...check, signal })
-    const compare = () => checkContent({ ...check, signal, snapshot }).catch(reportAsUnreadable(signal, async () => !(await amcheck).ok))
+    const compare = () =>
+      checkScratchContent({ ...check, signal, snapshot }).catch(reportAsUnreadable(signal, async () => !(await amcheck).ok))
     return runAllOrStop([compare, () => amcheck], async () => failed.abort())
   })
 }
@@ -91,14 +100,24 @@ export const checkExtensionsWork = ({ connection, manifest, signal }: Pick<Conte
     required: manifest.imported ? listRecordedExtensions(manifest).map(({ name }) => name) : [],
   })
 
-/** Compares row counts with the manifest, and at depth `full` also digests and definitions. */
-export async function checkContent(check: ContentCheck): Promise<VerificationCheck[]> {
-  const { manifest, connection, signal, snapshot } = check
+/** Compares row counts with the manifest, and at depth `full` also digests, columns and definitions. */
+async function checkScratchContent(check: ContentCheck & ScratchDatabase): Promise<VerificationCheck[]> {
+  const { checks, entries } = await checkContent(check)
+  return entries ? [...checks, await checkDefinitions(check, entries)] : checks
+}
+
+/** Compares row counts with the manifest. At depth `full`, also compares digests and columns, and returns the `entries` of a new dump. */
+export async function checkContent(check: ContentCheck): Promise<{ checks: VerificationCheck[]; entries?: readonly TocEntry[] }> {
+  const { manifest } = check
   const expected = manifest.content
-  if (!expected && manifest.imported) return [await checkReadable(check)]
-  if (!expected) return [{ name: 'content', ok: false, expected: 'recorded in the manifest', actual: 'not recorded' }]
+  if (!expected && manifest.imported) return { checks: [await checkReadable(check)] }
+  if (!expected) return { checks: [{ name: 'content', ok: false, expected: 'recorded in the manifest', actual: 'not recorded' }] }
   check.onProgress({ phase: 'compare' })
-  if (check.depth === 'full') return acceptRepairedRows(manifest, await compareDumps(check, expected))
+  return check.depth === 'full' ? compareDumps(check, expected) : { checks: await compareCounts(check, expected) }
+}
+
+async function compareCounts({ connection, signal, snapshot, onProgress }: ContentCheck, expected: DatabaseContent) {
+  const measured = new Set(Object.keys(expected.tables).map(unquoteKeywords))
   const actual = await withReaders(connection, { count: 2, signal, snapshot }, ({ clients }) =>
     measureContent(clients, {
       backupKind: 'logical',
@@ -106,52 +125,62 @@ export async function checkContent(check: ContentCheck): Promise<VerificationChe
       signal,
       // Skip relations that the backup did not measure, such as materialized views or the unlogged tables of a standby.
       tables: ({ name, kind, unlogged, isExtensionMember }) =>
-        expected.tables[name] !== undefined || (kind === 'table' && !unlogged && !isExtensionMember),
-      onTable: () => check.onProgress({ phase: 'compare' }),
+        measured.has(unquoteKeywords(name)) || (kind === 'table' && !unlogged && !isExtensionMember),
+      onTable: () => onProgress({ phase: 'compare' }),
     }),
   )
-  return compareContent(expected, omitUnlistedEmptyTables(expected, actual), { sequences: 'equal', depth: 'counts' })
+  return compareContent(expected, omitUnlistedEmptyTables(expected, matchNames(actual, expected)), { sequences: 'equal', depth: 'counts' })
 }
 
-/** Dumps the restored database in the same way as the source and compares the statistics. */
-async function compareDumps(check: ContentCheck, expected: DatabaseContent): Promise<VerificationCheck[]> {
+/** Dumps the restored database in the same way as the source and compares the statistics, apart from the definitions. */
+async function compareDumps(check: ContentCheck, expected: DatabaseContent) {
   const { manifest, signal } = check
+  const source = readRecordedSource(manifest)
   const options = { ...check, info: await readDatabaseInfo(check.connection), applicationName: 'holdfast verify' }
-  const actual = await measureRestored(options, readRecordedSource(manifest), expected)
-  const other = await findOtherVersion(check, options.info.version)
-  if (other) actual.schema = ''
-  const checks = compareContent(expected, omitUnlistedEmptyTables(expected, actual), { sequences: 'equal' })
-  const { columns } = readRecordedSource(manifest)
-  if (columns) {
+  const { content, entries } = await measureRestored(options, source, expected)
+  const checks = compareContent(expected, omitUnlistedEmptyTables(expected, { ...content, schema: '' }), { sequences: 'equal' })
+  if (source.columns) {
     const restored = await withReaders(check.connection, { signal }, ({ clients: [client] }) => readColumns(client))
-    checks.push(compareColumns(columns, restored, !other))
+    checks.push(compareColumns(source.columns, restored, isSameMajorVersion(manifest.versions['postgresql'], options.info.version)))
   }
-  if (!other) return checks
-  // Major versions print some definitions differently, so their schema hashes are not comparable.
-  const [name, version] = other
-  const recordedVersion = `printed by ${name} ${manifest.versions[name]}`
-  return [...checks, { name: 'definitions (not compared)', ok: true, expected: recordedVersion, actual: `printed by ${name} ${version}` }]
+  return { checks: acceptRepairedRows(manifest, checks), entries }
 }
 
-/** Compares the definitions with the manifest, without reading rows. Returns undefined if they are not comparable. */
-export async function checkDefinitions(check: ContentCheck): Promise<VerificationCheck | undefined> {
-  const { manifest, signal } = check
-  const options = { ...check, info: await readDatabaseInfo(check.connection), applicationName: 'holdfast verify' }
-  if (!manifest.content?.schema || (await findOtherVersion(check, options.info.version))) return undefined
-  const { selection, unrestorable = [], providerOnly = [] } = readRecordedSource(manifest)
-  const dump = restoredArchiveCommand(options, selection)
-  const { schema } = await measureDump({ ...dump, args: [...dump.args, '--schema-only'] }, signal, [...unrestorable, ...providerOnly])
-  return equalCheck('definitions', manifest.content.schema, schema)
-}
-
-/** Returns the name and version of the server or of pg_dump, if its major version differs from the backup's. */
-async function findOtherVersion({ manifest, binDir, signal }: ContentCheck, postgresql: string) {
-  const printed = { postgresql, pg_dump: await readProgramVersion(join(binDir, 'pg_dump'), signal) }
-  return Object.entries(printed).find(([name, version]) => !isSameMajorVersion(manifest.versions[name], version))
-}
-
-const isSameMajorVersion = (recorded: string | undefined, current: string): boolean =>
+/** Returns true if a version has the major version that a manifest records, or the manifest records none. */
+export const isSameMajorVersion = (recorded: string | undefined, current: string): boolean =>
   recorded === undefined || parseMajorVersion(recorded) === parseMajorVersion(current)
+
+/** Compares the entries of a restored instance with the backup's, object by object. */
+async function checkDefinitions(check: ContentCheck & ScratchDatabase, found: readonly TocEntry[]): Promise<VerificationCheck> {
+  const { manifest, instance } = check
+  const { unrestorable = [], providerOnly = [], database } = readRecordedSource(manifest)
+  const skipped = new Set([...unrestorable, ...providerOnly])
+  const select = (entries: readonly TocEntry[]) => entries.filter((entry) => !skipped.has(describeEntry(entry)))
+  const recordedHash = manifest.content?.schema ?? ''
+  const actual = listDefinitions(select(found))
+  if (hashDefinitions(actual) === recordedHash) return toDefinitionsCheck([])
+
+  // Restored code can write to the folder of its instance, so the file must match the manifest.
+  const contents = await readLeadingContents(createReadStream(join(instance.dir, CONTENTS_FILE))).catch(ignoreErrno('ENOENT'))
+  const entries = select(contents ? parseContents(contents) : [])
+  const expected = listDefinitions(entries)
+  if (!contents || hashDefinitions(expected) !== recordedHash) return equalCheck('definitions', recordedHash, hashDefinitions(actual))
+
+  const load: LoadJob = {
+    ...check,
+    artifacts: NO_ARTIFACTS,
+    connection: withDatabase(check.connection, 'template1'),
+    database: database.name,
+    dir: instance.dir,
+    jobs: 1,
+    isSuperuser: true,
+    isIsolated: true,
+  }
+  return toDefinitionsCheck(await removePrintingDifferences(load, { contents, entries }, diffDefinitions(expected, actual)))
+}
+
+const refuseArtifact = () => Promise.reject(new Error('a load of definitions reads no artifact'))
+const NO_ARTIFACTS = { feed: refuseArtifact, toFile: refuseArtifact, read: refuseArtifact }
 
 /**
  * Returns `actual` without the empty tables that the manifest does not list. Such tables were dumped without data, for example unlogged

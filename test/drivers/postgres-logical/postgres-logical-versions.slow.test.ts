@@ -71,7 +71,7 @@ async function expectRoundTrip(driver: ReturnType<typeof driverOf>): Promise<num
   const verificationChecks = await restoreAndVerify(driver, manifest)
   expect(failures(verificationChecks)).toEqual([])
   // Definitions are compared only within one version, because other versions print them differently.
-  expect(verificationChecks.map(({ name }) => name)).not.toContain('definitions (not compared)')
+  expect(verificationChecks.map(({ name }) => name)).toContain('definitions')
   return Number.parseInt(manifest.versions['pg_dump'] ?? '', 10)
 }
 
@@ -135,11 +135,11 @@ it.skipIf(!lookUpProgram('postgres-17'))('a restore in place preserves the pg_da
   }
 })
 
-it.skipIf(!lookUpProgram('postgres-18'))('a PostgreSQL 15 backup passes verification on 18, without comparing definitions', async () => {
+it.skipIf(!lookUpProgram('postgres-18'))('a PostgreSQL 15 backup passes verification on 18, including its definitions', async () => {
   const manifest = await takePoint(driverOf(POSTGRES_BIN, older), repository, nextRequest())
   const checks = await restoreAndVerify(driverOf(postgresBin(18), older), manifest)
   expect(failures(checks)).toEqual([])
-  expect(checks.map(({ name }) => name)).toContain('definitions (not compared)')
+  expect(checks.map(({ name }) => name)).toContain('definitions')
 })
 
 it.skipIf(!lookUpProgram('postgres-18'))('a dump made by newer client programs can be restored in place on an older server', async () => {

@@ -110,15 +110,19 @@ describe.each([
       'only a superuser can create the publication everything, so it is left out',
       'only a superuser can create the event trigger on_ddl, so it is left out',
     ])
-    expect(limits).toEqual(expect.arrayContaining(warnings))
+    const risks = warnings.map((warning) => warning.replace(', so it', ', unless the server allows it. Otherwise it'))
+    expect(limits).toEqual(expect.arrayContaining(risks))
     expect(await cluster.query('table t', 'privileged')).toEqual([{ id: 1 }])
   })
 
-  it('refuses a backup whose table needs such an object', async () => {
+  it('refuses a backup whose table needs such an object, once the server has rejected it', async () => {
     await createOwnDatabase('typed', 'create extension earthdistance cascade; set role app; create table places (at earth)')
-    await expect(restoreAs('admin', 'typed').preview(await backUp('typed'))).rejects.toThrow(
-      'nothing was loaded: only a superuser can create the extension earthdistance (needed by table public.places',
+    const [steps, manifest] = [restoreAs('admin', 'typed'), await backUp('typed')]
+    expect((await steps.preview(manifest)).limits).toContainEqual(
+      expect.stringMatching(/^only a superuser can create the extension earthdistance \(needed by table public\.places.*the restore fails/),
     )
+    await expect(runInPlace(steps, manifest)).rejects.toThrow('missing: extension earthdistance: permission denied')
+    expect((await listDatabases()).join()).not.toContain('typed_restore')
   })
 
   it('names the sessions that it may not end, and disconnects nobody because of them', async () => {

@@ -3,11 +3,11 @@ import { globToRegExp } from '../../../core/format.ts'
 import { excludedBy, type OmissionCollector, type OmissionReason } from '../../../core/omissions.ts'
 import { type Client, queryColumn, queryRows, queryValue } from '../../../postgres/client.ts'
 import { CATALOGS, collectReachable, FIRST_USER_OID, isInCatalog, type ObjectKey, toObjectKey } from '../../../postgres/dependencies.ts'
-import { describeEntry } from '../../../postgres/dump-toc.ts'
+import { describeEntry, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { listUsedSettings } from '../../../postgres/table-selection.ts'
 import type { LogicalSourceConfig } from '../config.ts'
 import { findExtensionOmissions, listExtensionObjects } from './extension-omissions.ts'
-import type { DumpStats, ListedEntry } from './measure-archive.ts'
+import type { DumpStats } from './measure-archive.ts'
 import { findProviderEntries, findProviderExtensions } from './provider-extensions.ts'
 import { isSelected, type ResolvedSelection, type SourceRelation } from './resolve-selection.ts'
 
@@ -92,8 +92,8 @@ export async function recordDumpOmissions(omissions: OmissionCollector, snapshot
   return { skipped: listEntryNames(unrestorable), providerOnly: listEntryNames(providerOnly), skippedExtensions }
 }
 
-const listEntryNames = (entries: readonly ListedEntry[]): string[] => [...new Set(entries.map(describeEntry))]
-const listObjectNames = (entries: readonly ListedEntry[]) => listEntryNames(entries.filter(({ kind }) => kind !== 'MATERIALIZED VIEW DATA'))
+const listEntryNames = (entries: readonly TocEntry[]): string[] => [...new Set(entries.map(describeEntry))]
+const listObjectNames = (entries: readonly TocEntry[]) => listEntryNames(entries.filter(({ kind }) => kind !== 'MATERIALIZED VIEW DATA'))
 
 /** The beginning of the omission reason for the entries that a restore skips. */
 export const NOT_RESTORED = 'in the dump, but not restored'
@@ -150,16 +150,12 @@ const HIDDEN_USER_MAPPINGS_SQL = `select format('user mapping for %s on server %
  * Returns the entries that depend on an object that the selection leaves out, or on its rows. Never returns a table, so that the loss of
  * selected rows always fails a verification.
  */
-function findUnrestorableEntries(
-  entries: readonly ListedEntry[],
-  selection: ResolvedSelection,
-  dumped: ReadonlySet<ObjectKey>,
-): ListedEntry[] {
+function findUnrestorableEntries(entries: readonly TocEntry[], selection: ResolvedSelection, dumped: ReadonlySet<ObjectKey>): TocEntry[] {
   const { graph } = selection
   if (!graph) return []
   const emptied = new Set(selection.emptied.map(({ key }) => key))
   const candidates = entries.filter(({ kind }) => kind !== 'TABLE' && kind !== 'TABLE DATA' && kind !== 'EXTENSION')
-  const lacksDependency = ({ catalog = 0, oid, kind }: ListedEntry) =>
+  const lacksDependency = ({ catalog = 0, oid, kind }: TocEntry) =>
     graph.needs.get(toObjectKey(catalog, oid))?.some(({ key, isAttached }) => {
       // A restore creates the schemas of a dump of selected tables.
       if (!dumped.has(key)) return !isInCatalog(key, CATALOGS.schema)

@@ -1,5 +1,4 @@
-/** Measures a pg_dump archive in one pass: row counts and digests per table, large objects, sequences and a hash of the definitions. */
-import { hash } from 'node:crypto'
+/** Measures a pg_dump archive in one pass: row counts and digests per table, large objects and sequences. */
 import { readSync } from 'node:fs'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors } from '../../../core/errors.ts'
@@ -12,14 +11,10 @@ import {
   type TocEntry,
 } from '../../../postgres/dump-toc.ts'
 import { RowDigest } from '../../../postgres/row-digest.ts'
-import { normaliseArrayCasts } from '../../../postgres/schema-hash.ts'
 import { blankAttverOptions } from '../../../postgres/sql.ts'
 
-/** An entry of the table of contents. `digests` replaces its SQL, and is empty unless the entry counts toward the schema hash. */
-export type ListedEntry = Pick<TocEntry, 'id' | 'catalog' | 'oid' | 'kind' | 'schema' | 'name' | 'needs'> & { digests: string[] }
-
 export interface DumpStats {
-  entries: ListedEntry[]
+  entries: readonly TocEntry[]
   /** The last value and `is_called` flag of each sequence, keyed by SQL name. */
   sequences: Record<string, { last: string; called: boolean }>
   /** The increment of each sequence, keyed by SQL name. Increments are read from the definitions in the dump, not from its data. */
@@ -268,13 +263,8 @@ export function* readChunksSync(descriptor: number, buffer: Buffer): Generator<B
 }
 
 function measureSchema(entries: readonly TocEntry[]) {
-  const listed = entries.map((entry): ListedEntry => {
-    const { id, catalog, oid, kind, schema, name, needs } = entry
-    const digests = isDefinition(entry) ? splitCheckConstraints(entry).map(hashDefinition) : []
-    return { id, catalog, oid, kind, schema, name, needs, digests }
-  })
   return {
-    entries: listed,
+    entries,
     sequences: parseSequenceValues(entries),
     increments: parseSequenceIncrements(entries),
     inheritingTables: entries.flatMap(({ kind, sql }) => (kind === 'TABLE' && INHERITING_TABLE.exec(sql)?.[1]) || []),
@@ -287,78 +277,8 @@ function measureSchema(entries: readonly TocEntry[]) {
   }
 }
 
-type Definition = Pick<TocEntry, 'kind' | 'schema' | 'name' | 'owner' | 'sql'>
-
-/**
- * The entries that pg_dump writes even for the objects of an extension. Their owner is not hashed, because such an object belongs to the role
- * that restores the dump. Any other object has its own entry with its owner.
- */
-const KINDS_WITHOUT_OWNER = new Set(['ACL', 'POLICY', 'ROW SECURITY', 'SECURITY LABEL'])
-
-function hashDefinition({ kind, schema, name, owner, sql }: Definition): string {
-  const definition = normaliseDefinition(sql, kind === 'TABLE' && INHERITING_TABLE.test(sql))
-  return hashStrings([kind, schema, name, KINDS_WITHOUT_OWNER.has(kind) ? '' : owner, definition])
-}
-
-/** Returns the schema hash of the entries. */
-export const hashEntries = (entries: readonly ListedEntry[]): string => hashStrings(entries.flatMap(({ digests }) => digests).sort())
-
-const CHECK_INSIDE = /,\n {4}(CONSTRAINT (?:"(?:[^"]|"")+"|\S+) CHECK [\s\S]*?)(?=,\n {4}CONSTRAINT |\n\))/g
-const CHECK_ADDED = /^ALTER TABLE (.+)\n {4}ADD (CONSTRAINT [\s\S]*) NOT VALID;\n$/
-
-/**
- * Splits a table definition into the table and its CHECK constraints, so that the schema hash does not depend on where pg_dump prints a
- * constraint. pg_dump prints valid constraints inside CREATE TABLE, and NOT VALID constraints as separate statements. A restore makes a
- * constraint NOT VALID if existing rows violate it.
- */
-function splitCheckConstraints(definition: Definition): Definition[] {
-  const { kind, sql } = definition
-  const check = ([table = '', text = '']: (string | undefined)[]) => ({ ...definition, kind: 'CHECK', name: table, sql: text })
-  const added = kind === 'CHECK CONSTRAINT' && CHECK_ADDED.exec(sql)
-  if (added) return [check(added.slice(1))]
-  const table = kind === 'TABLE' && /^CREATE (?:UNLOGGED )?TABLE (.+) \($/m.exec(sql)?.[1]
-  if (!table) return [definition]
-  const inside = [...sql.matchAll(CHECK_INSIDE)].map(([, text]) => check([table, text]))
-  return [{ ...definition, sql: sql.replace(CHECK_INSIDE, '') }, ...inside]
-}
-
-const hashStrings = (parts: readonly string[]): string => hash('sha256', JSON.stringify(parts))
-
-const NON_DEFINITION_KINDS = new Set([
-  'ENCODING',
-  'STDSTRINGS',
-  'SEARCHPATH',
-  'TABLE DATA',
-  'SEQUENCE SET',
-  'MATERIALIZED VIEW DATA',
-  'STATISTICS DATA',
-  'BLOB',
-  'BLOBS',
-  'BLOB METADATA',
-])
-
-/**
- * Returns true if an archive entry counts toward the schema hash. The database itself does not count, because a restore may use another
- * name. Large objects count as data.
- */
-function isDefinition({ kind, name }: TocEntry): boolean {
-  return (
-    !NON_DEFINITION_KINDS.has(kind) &&
-    !/^DATABASE( PROPERTIES)?$/.test(kind) &&
-    !(METADATA_KINDS.has(kind) && /^(DATABASE|LARGE OBJECTS?) /.test(name))
-  )
-}
-const METADATA_KINDS = new Set(['ACL', 'COMMENT', 'SECURITY LABEL'])
-
 const INHERITING_TABLE = /^CREATE (?:UNLOGGED )?TABLE (.+) \($[\s\S]*^INHERITS \(/m
 const ATTACH_PARTITION = /^ALTER TABLE ONLY ((?:"[^"]*"|[^\s"])+) ATTACH PARTITION ((?:"[^"]*"|[^\s"])+) /
-
-function normaliseDefinition(sql: string, anyOrder: boolean): string {
-  // A foreign key that existing rows violate is restored as NOT VALID.
-  const lines = sql.split('\n').map((line) => normaliseArrayCasts(line.trimEnd()).replace(/( FOREIGN KEY .*) NOT VALID;$/, '$1;'))
-  const normalised = anyOrder ? lines.map((line) => line.replace(/,$/, '')).sort() : lines.filter((line) => line !== '')
-  return normalised.join('\n')
-}
 
 function parseSequenceValues(entries: readonly TocEntry[]): DumpStats['sequences'] {
   const found = entries.flatMap(({ kind, sql }): [string, DumpStats['sequences'][string]][] => {

@@ -18,6 +18,8 @@ export interface ScriptSummary {
   owner?: string
   /** Roles that the script refers to in ownership, privileges, policies or user mappings. */
   roles: string[]
+  /** Those of the roles that own an object. */
+  owners: string[]
   /** Names of the created extensions. */
   extensions: string[]
   tables: number
@@ -67,12 +69,18 @@ async function* readLinePrefixes(
   if (bytes > 0) yield { line: Buffer.concat(pieces), bytes }
 }
 
-type ScriptFacts = Omit<ScriptSummary, 'roles' | 'tableNames' | 'missingSchemas'>
-type ScriptNames = Record<'roles' | 'tables' | 'createdSchemas' | 'usedSchemas', Set<string>>
+type ScriptFacts = Omit<ScriptSummary, 'roles' | 'owners' | 'tableNames' | 'missingSchemas'>
+type ScriptNames = Record<'roles' | 'owners' | 'tables' | 'createdSchemas' | 'usedSchemas', Set<string>>
 
 export async function summarizeScript(stream: AsyncIterable<Buffer>): Promise<ScriptSummary> {
   const script: ScriptFacts = { bytes: 0, begins: false, complete: false, cluster: false, extensions: [], tables: 0, dataStatements: 0 }
-  const seen: ScriptNames = { roles: new Set(), tables: new Set(), createdSchemas: new Set(['public', '']), usedSchemas: new Set() }
+  const seen: ScriptNames = {
+    roles: new Set(),
+    owners: new Set(),
+    tables: new Set(),
+    createdSchemas: new Set(['public', '']),
+    usedSchemas: new Set(),
+  }
   let rows = false
   for await (const { line, bytes } of readLinePrefixes(stream)) {
     script.bytes += bytes
@@ -86,7 +94,7 @@ export async function summarizeScript(stream: AsyncIterable<Buffer>): Promise<Sc
     recordNames(seen, text)
   }
   const missingSchemas = [...seen.usedSchemas].filter((name) => !seen.createdSchemas.has(name)).sort()
-  return { ...script, roles: [...seen.roles].sort(), tableNames: seen.tables, missingSchemas }
+  return { ...script, roles: [...seen.roles].sort(), owners: [...seen.owners].sort(), tableNames: seen.tables, missingSchemas }
 }
 
 function recordLine(script: ScriptFacts, line: string): void {
@@ -113,8 +121,9 @@ const NAME = '"(?:[^"]|"")+"|[^\\s";,.()]+'
 const TABLE = new RegExp(`^CREATE (?:UNLOGGED )?TABLE (?:IF NOT EXISTS )?(?:(${NAME})\\.)?(${NAME}) `)
 const EXTENSION = new RegExp(`^CREATE EXTENSION IF NOT EXISTS (${NAME}) `)
 const SCHEMA = new RegExp(`^CREATE SCHEMA (?:IF NOT EXISTS )?(${NAME});$`)
+const OWNER = new RegExp(`^ALTER .* OWNER TO (${NAME});$`)
 const ROLES = [
-  new RegExp(`^ALTER .* OWNER TO (${NAME});$`),
+  OWNER,
   new RegExp(`^(?:ALTER DEFAULT PRIVILEGES .* )?GRANT .* TO (${NAME})(?: WITH GRANT OPTION)?;$`),
   new RegExp(`^REVOKE .* FROM (${NAME});$`),
   new RegExp(`^ALTER DEFAULT PRIVILEGES FOR ROLE (${NAME}) `),
@@ -132,6 +141,8 @@ function recordNames(seen: ScriptNames, line: string): void {
     seen.usedSchemas.add(schema)
     seen.tables.add(`${schema}.${name}`)
   }
+  const owner = OWNER.exec(line)?.[1]
+  if (owner) seen.owners.add(unquoteIdentifier(owner))
   for (const pattern of ROLES)
     for (const [name] of (pattern.exec(line)?.[1] ?? '').matchAll(new RegExp(NAME, 'g')))
       if (!NO_ROLES.includes(name) && !name.startsWith('pg_')) seen.roles.add(unquoteIdentifier(name))

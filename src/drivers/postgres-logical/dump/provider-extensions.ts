@@ -8,7 +8,7 @@ import { listMissingExtensions } from '../../../postgres/collations-and-extensio
 import { CATALOGS, collectReachable, type ObjectKey, readDependencyGraph, toObjectKey } from '../../../postgres/dependencies.ts'
 import { detectProvider, type Provider } from '../../../postgres/providers.ts'
 import type { LogicalSourceConfig } from '../config.ts'
-import type { ListedEntry } from './measure-archive.ts'
+import type { TocEntry } from '../../../postgres/dump-toc.ts'
 
 /** The extensions of a database that a restore on the worker skips. */
 export interface ProviderExtensions {
@@ -73,10 +73,10 @@ export async function findProviderExtensions(
 const toPlainName = (name: string): string => name.replace(/\(.*/s, '').replaceAll('"', '')
 
 /** Returns the entries of an archive that cannot be restored without the extensions. */
-export function findProviderEntries(entries: readonly ListedEntry[], { names, hasObject, members }: ProviderExtensions): ListedEntry[] {
+export function findProviderEntries(entries: readonly TocEntry[], { names, hasObject, members }: ProviderExtensions): TocEntry[] {
   if (names.length === 0) return []
   const ids = new Set(entries.map(({ id }) => id))
-  const needsExtension = ({ catalog, oid, kind, schema, name, needs }: ListedEntry): boolean => {
+  const needsExtension = ({ catalog, oid, kind, schema, name, needs }: TocEntry): boolean => {
     // The rows and the row security of a table have its OID, and no catalog.
     if (oid) return hasObject(toObjectKey(catalog || CATALOGS.relation, oid))
     // Privileges and sequence values have only a name, like `FUNCTION resolve(query text)`. A member has no entry that they could refer to.

@@ -6,14 +6,7 @@ import { open, writeFile } from 'node:fs/promises'
 import { buffer } from 'node:stream/consumers'
 import { errors } from '../../../core/errors.ts'
 import type { Artifact, DumpBlock, Manifest } from '../../../core/records.ts'
-import {
-  BLOCK_TABLE_DATA,
-  createTocParser,
-  type DataOffsetLookup,
-  encodeNumber,
-  NUMBER_BYTES,
-  type TocEntry,
-} from '../../../postgres/dump-toc.ts'
+import { BLOCK_TABLE_DATA, createTocParser, encodeNumber, NUMBER_BYTES, parseContents, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { ByteReader } from '../../../process/byte-reader.ts'
 import type { ByteRange } from '../../../repository/delta/instructions.ts'
 import { readRanges } from '../../../repository/delta/segments.ts'
@@ -62,9 +55,16 @@ export type DownloadEntries = (entries?: readonly TocEntry[]) => Promise<void>
 /**
  * Creates a file that pg_restore can read, with the table of contents of a split archive and the offset of each entry's data. The data
  * itself is a hole in the file until the returned function downloads it.
+ *
+ * @param head - The header and table of contents. The offsets are written into it.
  */
-export async function createArchiveFile(archive: SplitArchive, source: ArtifactSource, path: string): Promise<DownloadEntries> {
-  const { head, offsets } = await planArchive(archive, source)
+export async function createArchiveFile(
+  archive: SplitArchive,
+  head: Buffer,
+  source: ArtifactSource,
+  path: string,
+): Promise<DownloadEntries> {
+  const offsets = placeBlocks(head, archive.blocks)
   await writeFile(path, head, { flag: 'wx', mode: 0o600 })
   const missing = new Set(archive.blocks)
   return async (entries) => {
@@ -86,13 +86,14 @@ export async function createArchiveFile(archive: SplitArchive, source: ArtifactS
 
 /** Yields the same bytes as {@link createArchiveFile} writes for a whole archive, in order and without a file. */
 export async function* streamArchive(archive: SplitArchive, source: ArtifactSource): AsyncGenerator<Buffer> {
-  yield (await planArchive(archive, source)).head
+  const head = await readContents(archive, source)
+  placeBlocks(head, archive.blocks)
+  yield head
   for await (const { bytes } of encodeBlocks(archive.blocks, readRanges(source, archive.data, archive.blocks))) yield bytes
 }
 
-/** Returns the header and TOC with the data offsets filled in, and these offsets by entry ID. */
-async function planArchive({ contents, blocks }: SplitArchive, source: ArtifactSource) {
-  const head = await buffer(await source.read(contents))
+/** Writes the offsets of the data into the header and TOC, and returns them by entry ID. */
+function placeBlocks(head: Buffer, blocks: readonly LocatedBlock[]): Map<number, number> {
   const offsets = new Map<number, number>()
   let end = head.length
   for (const { id, kind, length } of blocks) {
@@ -100,8 +101,11 @@ async function planArchive({ contents, blocks }: SplitArchive, source: ArtifactS
     const prefixes = kind === BLOCK_TABLE_DATA ? Math.ceil(length / PIECE_BYTES) + 1 : 0
     end += 1 + NUMBER_BYTES * (1 + prefixes) + length
   }
-  parseToc(head, (id) => offsets.get(id))
-  return { head, offsets }
+  createTocParser(
+    () => {},
+    (id) => offsets.get(id),
+  ).take(head)
+  return offsets
 }
 
 /** pg_dump prefixes each row with its length, but pg_restore accepts pieces of any size. */
@@ -138,14 +142,9 @@ export async function* encodeBlocks(blocks: readonly LocatedBlock[], data: Async
   }
 }
 
-export const readTocEntries = async ({ contents }: SplitArchive, source: ArtifactSource): Promise<TocEntry[]> =>
-  parseToc(await buffer(await source.read(contents)))
+/** Downloads the header and table of contents. */
+export const readContents = async ({ contents }: SplitArchive, source: ArtifactSource): Promise<Buffer> =>
+  buffer(await source.read(contents))
 
-/**
- * Parses a complete table of contents and returns its entries. If `findDataOffset` is given, also writes the data offsets into the buffer.
- */
-function parseToc(bytes: Buffer, findDataOffset?: DataOffsetLookup): TocEntry[] {
-  const parser = createTocParser(() => {}, findDataOffset)
-  parser.take(bytes)
-  return parser.entries
-}
+export const readTocEntries = async (archive: SplitArchive, source: ArtifactSource): Promise<TocEntry[]> =>
+  parseContents(await readContents(archive, source))

@@ -2,11 +2,20 @@
  * Restores the definitions of an archive, even if the server rejects them until certain rows exist. For example, a column of the
  * type `geography(point, 990001)` needs its row in `spatial_ref_sys`, but pg_dump puts all definitions before all rows.
  */
+import { collectReachable } from '../../../postgres/dependencies.ts'
 import { hasInserts, isLoadedDirectly, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { runExtensionSteps } from './extension-steps.ts'
 import { listExtensionData, restoreContents, runRestorePass } from './load-archive.ts'
 import { type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
-import { formatMissingWarnings, hasNoLoadedRows, MISSING_WARNING, queryByName, type RejectedDefinition } from './retry-failed.ts'
+import { reduceTables } from './reduce-table.ts'
+import {
+  formatMissingWarnings,
+  hasNoLoadedRows,
+  MISSING_WARNING,
+  PERMISSION_ERROR,
+  queryByName,
+  type RejectedDefinition,
+} from './retry-failed.ts'
 
 /**
  * Restores the pre-data section, and runs the extensions' steps that precede the rows. While definitions are rejected, loads rows early and
@@ -28,11 +37,17 @@ export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, c
   waiting = deferred
   warnings.push(...(await runExtensionSteps(load, 'beforeLoad')))
 
+  // No rows help a definition that the role may not create, or its dependents. So the load can end, or go on, without loading any early.
+  const forbidden = waiting.filter(({ error }) => load.login && PERMISSION_ERROR.test(error) && !/ for function /.test(error))
+  load.onPrepared?.(formatMissingWarnings(forbidden))
+  const hopeless = collectReachable(forbidden, ({ entry }) => waiting.filter((other) => other.entry?.needs.includes(entry?.id ?? 0)))
+  const needsRows = hopeless.size < waiting.length
+
   const loaded = new Set<TocEntry>()
   const extensionData = listExtensionData(archive.entries)
   const allData = archive.entries.filter(({ kind }) => kind === 'TABLE DATA')
   for (const stage of load.tables ? [extensionData] : [extensionData, allData]) {
-    for (let before = Infinity; waiting.length > 0 && waiting.length < before; ) {
+    for (let before = Infinity; needsRows && waiting.length > 0 && waiting.length < before; ) {
       before = waiting.length
       const entries = waiting.flatMap(({ entry }) => entry ?? [])
       const blocked = new Set(entries.map(qualifiedEntryName))
@@ -43,6 +58,15 @@ export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, c
       warnings.push(...early.warnings, ...(await runRestorePass(load, archive, { entries, reportMissing: defer })))
     }
   }
+
+  // As a last resort, create the tables without the parts that the server rejects. Their dependents may then succeed.
+  if (load.canSimplify && waiting.length > 0) {
+    const entries = waiting.flatMap(({ entry }) => entry ?? [])
+    const reduced = await reduceTables(load, entries)
+    const dependents = entries.filter((entry) => !reduced.created.has(entry))
+    warnings.push(...reduced.warnings, ...(await runRestorePass(load, archive, { entries: dependents, reportMissing: defer })))
+  }
+
   // The selected tables may need the configuration of their extensions, such as the catalog of a hypertable.
   const remaining = load.tables ? extensionData.filter((entry) => !loaded.has(entry)) : []
   if (remaining.length > 0) warnings.push(...(await restoreRowsOf(load, archive, remaining)))

@@ -7,7 +7,7 @@ import { describeEntry, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { giveTreeToPostgres, sandboxPostgres } from '../../../postgres/isolated-instance.ts'
 import { isBehindPooler } from '../../../postgres/poolers.ts'
 import { parseMajorVersion } from '../../../postgres/programs.ts'
-import type { RoleMap } from '../../../postgres/role-mapping.ts'
+import type { RoleMapping } from '../../../postgres/role-mapping.ts'
 import { NO_TRIGGERS_FOR_SUPERUSER, pooledEnvironment, programEnvironment, psqlSession } from '../../../postgres/session-settings.ts'
 import type { TemporaryLogin } from '../../../postgres/temporary-login.ts'
 import { run } from '../../../process/run.ts'
@@ -23,7 +23,9 @@ import type { AdminStatement, AdminStatements } from './admin-statements.ts'
 export interface LoadLogin extends TemporaryLogin, AdminStatements {
   /** True if Holdfast did not write the dump, so that its text cannot be trusted. */
   isImported: boolean
-  roles: RoleMap
+  mapping: RoleMapping
+  /** The CREATE POLICY statements of the dump that restrict rows, with mapped roles and one character per byte. */
+  restrictivePolicies: Set<string>
   /** The REFRESH statements of an archive, or the failed REFRESH statements of a script. */
   views: string[]
 }
@@ -51,14 +53,21 @@ export interface LoadJob extends Pick<RestoreJob<LogicalSourceConfig>, 'config' 
   indexMemory?: string | undefined
   /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
   tables?: readonly string[]
-  /** Receives the warnings about rejected extensions before any row is loaded, and can throw to end the load. */
-  onPrepared?(warnings: readonly string[]): void
+  /** Receives the warnings about rejected extensions and forbidden definitions before any row is loaded, and can throw to end the load. */
+  onPrepared?: ((warnings: readonly string[]) => void) | undefined
+  /** Receives the header and table of contents of the archive, as stored. Not called for an SQL script. */
+  onContents?(contents: Buffer): void
+  /** If true, a table or a locale that the server rejects is replaced with a simpler one, so that the rows can be loaded. */
+  canSimplify?: boolean | undefined
   /** Filter that returns true for each archive entry that must not be restored. */
   shouldSkip?: (entry: TocEntry) => boolean
 }
 
+/** The advice of each refusal that the option `skipUnrestorable` overrides. */
+export const SKIP_HINT = 'add --skip-unrestorable to restore the rows and everything else that this server accepts'
+
 /** Returns a load that also skips the entries that depend on an object outside the backup's selection. */
-export function skipUnrestorable<Load extends LoadJob>(load: Load): Load {
+export function skipOutsideSelection<Load extends LoadJob>(load: Load): Load {
   const names = new Set(readRecordedSource(load.manifest).unrestorable)
   return { ...load, shouldSkip: (entry) => names.has(describeEntry(entry)) || (load.shouldSkip?.(entry) ?? false) }
 }
@@ -133,10 +142,10 @@ export function withLoadSession<T>({ connection, login, database, signal }: Load
 }
 
 /**
- * Matches an error of psql in any language, and captures the line number and the message. Ignores the error for an existing role (42710),
+ * Matches an error of psql in any language, and captures the line number, the SQLSTATE and the message. Ignores the error for an existing role (42710),
  * and all warnings except those about a GRANT or REVOKE without effect (01007, 01006).
  */
-const PSQL_ERROR = /^psql:<stdin>:(\d+): [^:\n]+: +(?!42710: role |0[01](?!00[67]))\w{5}: (.*)$/gm
+const PSQL_ERROR = /^psql:<stdin>:(\d+): [^:\n]+: +(?!42710: role |0[01](?!00[67]))(\w{5}): (.*)$/gm
 
 /**
  * Runs the statements as the administrator, in one psql session on `connection`, and returns the rejected statements, with their errors.
@@ -161,5 +170,10 @@ export async function runStatements(load: LoadJob, statements: readonly AdminSta
       .split('\n')
       .map(() => item),
   )
-  return [...stderr.matchAll(PSQL_ERROR)].map(([, line, error = '']) => ({ statement: '', ...byLine[Number(line) - 1], error }))
+  return [...stderr.matchAll(PSQL_ERROR)].map(([, line, code = '', error = '']) => ({
+    statement: '',
+    ...byLine[Number(line) - 1],
+    code,
+    error,
+  }))
 }

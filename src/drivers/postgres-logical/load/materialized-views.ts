@@ -4,10 +4,10 @@
  * A view's query may need a search path or another server, so a failed refresh is a warning and not an error.
  */
 import { messageOf } from '../../../core/errors.ts'
-import { type Client, queryColumn, queryValue } from '../../../postgres/client.ts'
-import { patchArchiveFile } from '../../../postgres/dump-toc.ts'
+import { queryColumn, queryRows, queryValue } from '../../../postgres/client.ts'
+import { patchArchiveFile, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { withUserSearchPath } from '../../../postgres/session-settings.ts'
-import { blankAttverOptions } from '../../../postgres/sql.ts'
+import { blankAttverOptions, unquoteIdentifier } from '../../../postgres/sql.ts'
 import { withRequiredMemory } from './index-memory.ts'
 import { type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
 
@@ -83,21 +83,28 @@ export async function withoutForcedPolicies<T>(load: LoadJob, body: () => Promis
 
 const FORCED_TABLES_SQL = `select oid::regclass::text from pg_class where relforcerowsecurity and pg_get_userbyid(relowner) = current_user`
 
-const listUnpopulatedViews = (on: Client | string): Promise<string[]> =>
-  queryColumn(
-    on,
-    `select pg_catalog.format('%I.%I', n.nspname, c.relname) from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
-     where c.relkind = 'm' and not c.relispopulated order by 1`,
-  )
+const EMPTY_VIEWS_SQL = `select format('%I.%I', nspname, relname) as sql, nspname || '.' || relname as name
+  from pg_class join pg_namespace n on n.oid = relnamespace where relkind = 'm' and not relispopulated order by 1`
 
-/** Describes the unpopulated materialized views and NOT VALID constraints of a database, for the operator. */
-export async function listIncompleteObjects(connection: string): Promise<string[]> {
-  const views = await listUnpopulatedViews(connection)
-  const constraints = await queryColumn(
-    connection,
-    `select pg_catalog.format('%I of %s is NOT VALID, so existing rows may violate it', conname,
-       case conrelid when 0 then contypid::pg_catalog.regtype::text else conrelid::pg_catalog.regclass::text end)
-     from pg_catalog.pg_constraint where contype in ('f', 'c', 'n') and not convalidated order by 1`,
-  )
-  return [...views.map((name) => `${name} is empty. To fill it: refresh materialized view ${name}`), ...constraints]
+const NOT_VALID_SQL = `select conname::text as name, format('%I of %s', conname, case conrelid when 0 then contypid::regtype::text else conrelid::regclass::text end) as sql
+  from pg_constraint where contype in ('f', 'c', 'n') and not convalidated order by 2`
+
+/**
+ * Describes the unpopulated materialized views and NOT VALID constraints of a database, for the operator.
+ *
+ * @param backup - The entries of a dump. Objects that are just as incomplete there are left out.
+ */
+export async function listIncompleteObjects(connection: string, backup: readonly TocEntry[] = []): Promise<string[]> {
+  const listViews = (kind: string) => new Set(backup.flatMap((entry) => (entry.kind === kind ? `${entry.schema}.${entry.name}` : [])))
+  const emptyViews = listViews('MATERIALIZED VIEW').difference(listViews('MATERIALIZED VIEW DATA'))
+  const notValid = backup
+    .flatMap(({ sql }) => /ADD CONSTRAINT ((?:"[^"]*")+|\S+) .* NOT VALID;$/s.exec(sql.trim())?.[1] ?? [])
+    .map(unquoteIdentifier)
+  const list = (sql: string) => queryRows<{ name: string; sql: string }>(connection, sql)
+  const views = (await list(EMPTY_VIEWS_SQL)).filter(({ name }) => !emptyViews.has(name))
+  const constraints = (await list(NOT_VALID_SQL)).filter(({ name }) => !notValid.includes(name))
+  return [
+    ...views.map(({ sql }) => `${sql} is empty. To fill it: refresh materialized view ${sql}`),
+    ...constraints.map(({ sql }) => `${sql} is NOT VALID, so existing rows may violate it`),
+  ]
 }

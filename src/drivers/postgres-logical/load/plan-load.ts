@@ -1,76 +1,112 @@
 /**
  * Compares a recovery point with a live server and its login before anything is loaded. Decides which role gets which objects, and lists
- * what the server lacks and what the login may not create. Only reads.
+ * what the server lacks and what the login may not create. Changes nothing.
  */
 import { errors } from '../../../core/errors.ts'
 import { formatShortList } from '../../../core/format.ts'
-import { quoteShellArg } from '../../../core/shell.ts'
 import { queryColumn, queryRows, queryValue } from '../../../postgres/client.ts'
 import { describeConnection, withDatabase } from '../../../postgres/conninfo.ts'
 import { collectReachable } from '../../../postgres/dependencies.ts'
 import { describeEntry, readLeadingToc, type TocEntry } from '../../../postgres/dump-toc.ts'
-import type { LoginRights } from '../../../postgres/login-rights.ts'
+import { type LoginRights, readSystemId } from '../../../postgres/login-rights.ts'
+import { parseMajorVersion } from '../../../postgres/programs.ts'
 import { findProvider } from '../../../postgres/providers.ts'
-import { listRoles, type RoleMap } from '../../../postgres/role-mapping.ts'
+import type { RoleMapping } from '../../../postgres/role-mapping.ts'
 import type { DatabaseProperties } from '../../../postgres/server-settings.ts'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
+import { quoteIdentifier, unquoteIdentifier } from '../../../postgres/sql.ts'
 import { readRecordedSource } from '../database-info.ts'
 import { findSplitArchive, readTocEntries } from '../dump/split-archive.ts'
-import { type DatabaseTarget, findDatabaseOwner, type TargetJob } from '../restore-target.ts'
+import type { DatabaseTarget, TargetJob } from '../restore-target.ts'
 import { listOmittedExtensions } from './extension-steps.ts'
 import { listExtensionData } from './load-archive.ts'
+import { SKIP_HINT } from './load-job.ts'
+import { planRoles } from './plan-roles.ts'
+import { planProperties, trySettings } from './plan-settings.ts'
+import { describeCounterRisk } from './transaction-ids.ts'
 
 export interface LoadPlan {
   /** The table of contents, whose SQL must not be run: its checksum may be unchecked. Empty for an imported SQL script. */
   entries: readonly TocEntry[]
-  roles: RoleMap
+  /** False if the server is known to be the source's own, or a physical copy of it. */
+  isOtherServer: boolean
+  mapping: RoleMapping
+  /** The roles of the source that the database refers to. */
+  usedRoles: ReadonlySet<string>
   /** The roles of the source that the restore creates. */
   newRoles: string[]
+  /** The owner, privileges and settings of the restored database. */
+  properties: DatabaseProperties
   /** The entries that are not loaded. */
   leftOut: Set<TocEntry>
   /** The entries that the server may refuse without failing the restore. */
   optional: Set<TocEntry>
+  /** The warning for each entry that usually needs a superuser, in case the server refuses it, and the entries that the warning names. */
+  refusals: Map<TocEntry, { warning: string; affected: TocEntry[] }>
+  /** Statements that run before the privileges of the dump are granted. */
+  firstGrants: string[]
   ignoresTablespaces: boolean
   /** Sentences about the data that the restored database will lack. */
   warnings: string[]
-  /** Sentences about the entries that the server may refuse. */
+  /** Sentences about what the server may refuse. The result of the restore says what it did refuse. */
   risks: string[]
   /** Sentences about intended differences from the source. */
   notes: string[]
 }
 
-interface PlanRequest {
+/** A recovery point, and the server and login that are to restore it. */
+export interface PlanRequest {
   job: TargetJob
   target: DatabaseTarget
   rights: LoginRights
+  /** The properties of the source's database. */
   properties: DatabaseProperties
 }
 
 /** A reason why the restore cannot succeed, and its remedy. */
-interface Obstacle {
+export interface Obstacle {
   problem: string
   next: string
 }
 
 /** @throws SOURCE_UNFIT with every reason why a table could not be restored, or could not get its owner. */
 export async function planLoad(request: PlanRequest): Promise<LoadPlan> {
-  const { job, target } = request
+  const { job, target, properties } = request
   const omitted = listOmittedExtensions(job.manifest)
   const entries = await readEntries(job)
   const plan: LoadPlan = {
-    ...{ entries, roles: new Map(), newRoles: [], optional: new Set(), ignoresTablespaces: false, warnings: [], risks: [], notes: [] },
+    entries,
+    isOtherServer: (await readSystemId(target.server)) !== (job.manifest.consistency.systemId ?? ''),
+    mapping: { roles: new Map(), dropped: new Set(), members: new Map() },
+    usedRoles: new Set(),
+    newRoles: [],
+    properties,
     leftOut: new Set(entries.filter((entry) => omitted.some(({ hasEntry }) => hasEntry(entry)))),
+    optional: new Set(),
+    refusals: new Map(),
+    firstGrants: [],
+    ignoresTablespaces: false,
+    warnings: [],
+    risks: [],
+    notes: [],
   }
   const obstacles = [...(await planObjects(request, plan)), ...(await planRoles(request, plan))]
-  if (obstacles.length === 0) return plan
-  const object = describeConnection(withDatabase(target.server, target.live))
-  throw errors.sourceUnfit(`Cannot restore ${object}, and nothing was loaded: ${obstacles.map(({ problem }) => problem).join('; ')}`, {
-    object,
-    next: [...new Set(obstacles.map(({ next }) => next))].join('. Also, '),
-  })
+  if (obstacles.length > 0) {
+    const object = describeConnection(withDatabase(target.server, target.live))
+    const problems = obstacles.map(({ problem }) => problem).join('; ')
+    const next = [...new Set(obstacles.map(({ next }) => next))].join('. Also, ')
+    throw errors.sourceUnfit(`Cannot restore ${object}, and nothing was loaded: ${problems}`, { object, next })
+  }
+
+  plan.properties = await planProperties(request, plan)
+  await planPlacement(job, target, plan)
+  await planFunctionSettings(request, plan)
+  planPublicSchema(request, plan)
+  if (plan.isOtherServer) plan.risks.push(...describeCounterRisk(entries))
+  return plan
 }
 
-async function readEntries({ manifest, artifacts }: TargetJob): Promise<TocEntry[]> {
+/** Reads the table of contents of a recovery point. Returns no entries for an imported SQL script. */
+export async function readEntries({ manifest, artifacts }: TargetJob): Promise<TocEntry[]> {
   const split = findSplitArchive(manifest)
   if (split) return readTocEntries(split, artifacts)
   const whole = manifest.artifacts.find(({ role }) => role === 'database')
@@ -81,13 +117,54 @@ async function readEntries({ manifest, artifacts }: TargetJob): Promise<TocEntry
 const PRIVILEGED_KINDS =
   /^(?:ACCESS METHOD|EVENT TRIGGER|FOREIGN DATA WRAPPER|OPERATOR (?:CLASS|FAMILY)|PROCEDURAL LANGUAGE|PUBLICATION TABLES IN SCHEMA|SECURITY LABEL|SERVER|SHELL TYPE|SUBSCRIPTION(?: TABLE)?|TEXT SEARCH (?:PARSER|TEMPLATE)|TRANSFORM)$/
 const PRIVILEGED_SQL =
-  /^CREATE (?:PUBLICATION .* FOR ALL TABLES|CAST .* WITHOUT FUNCTION|(?:FUNCTION|PROCEDURE) .*\n {4}LANGUAGE (?:c|internal|pl\w+u|\w+ .*LEAKPROOF)\b)/
+  /^CREATE (?:PUBLICATION .* FOR ALL TABLES|CAST .* WITHOUT FUNCTION|TYPE [^(]*;|AGGREGATE [^;]*\n {4}M?STYPE = internal|(?:FUNCTION|PROCEDURE) .*\n {4}LANGUAGE (?:c|internal|pl\w+u|\w+ .*LEAKPROOF)\b)/
 /** A subscription shares its slot with the source's, and a user mapping has the source's password for another server. */
 const PRODUCTION_KINDS = /^(?:SUBSCRIPTION|USER MAPPING)$/
 const METADATA_KINDS = /^(?:ACL|COMMENT)$/
 
 const EXTENSIONS_SQL = `select name::text, superuser and not trusted as "isPrivileged" from pg_available_extensions
   join pg_available_extension_versions using (name) where version = default_version`
+
+/** Lists the functions whose bodies seem to call each function of the dump, by its name. The server does not record these dependencies. */
+function listCallers(entries: readonly TocEntry[]): (callee: TocEntry) => TocEntry[] {
+  const functions = entries.filter(({ kind }) => kind === 'FUNCTION' || kind === 'PROCEDURE')
+  const calls = functions.flatMap((entry) =>
+    [...new Set(entry.sql.split('\n    AS ')[1]?.match(/\w+(?="?\s*\()/g))].map((name) => ({ name, entry })),
+  )
+  const byName = Map.groupBy(calls, ({ name }) => name)
+  return ({ kind, name }) => (kind === 'FUNCTION' && byName.get(name.replace(/\(.*/s, ''))?.map(({ entry }) => entry)) || []
+}
+
+/**
+ * Returns a function that lists an entry with all entries that need it, and names both for a sentence: briefly as `subject`, and completely
+ * as `fullSubject`.
+ *
+ * @param listMore - Lists further entries that need an entry.
+ */
+function createDependentsLookup(entries: readonly TocEntry[], listMore: (entry: TocEntry) => TocEntry[] = () => []) {
+  const links = Map.groupBy(
+    entries.flatMap((entry) => entry.needs.map((id) => ({ id, entry }))),
+    ({ id }) => id,
+  )
+  const listDependents = (needed: TocEntry) => {
+    const direct = links.get(needed.id)?.map(({ entry }) => entry) ?? []
+    // Every function with the type and language of a transform depends on it, but can be created without it.
+    return [...direct.filter(({ sql }) => needed.kind !== 'TRANSFORM' || sql.includes('TRANSFORM FOR')), ...listMore(needed)]
+  }
+  return (entry: TocEntry) => {
+    const affected = [...collectReachable([entry], listDependents)]
+    const names = affected.filter((other) => other !== entry && !METADATA_KINDS.test(other.kind)).map(describeEntry)
+    const describe = (list: string) => `${describeEntry(entry)}${list ? ` (needed by ${list})` : ''}`
+    const hasTables = affected.some(({ kind }) => kind === 'TABLE')
+    return { affected, subject: describe(formatShortList(names)), fullSubject: describe(names.join(', ')), hasTables }
+  }
+}
+
+/** Says what happens if the server rejects an object that the plan does not make optional. */
+const describeRejection = ({ options }: TargetJob): string =>
+  options.skipUnrestorable
+    ? 'it is left out, and tables lack the parts that need it'
+    : 'the restore fails, unless you add --skip-unrestorable'
 
 async function planObjects({ job, target, rights }: PlanRequest, plan: LoadPlan): Promise<Obstacle[]> {
   const { entries, leftOut, optional } = plan
@@ -98,50 +175,100 @@ async function planObjects({ job, target, rights }: PlanRequest, plan: LoadPlan)
   // Providers let their administrator own an event trigger. Elsewhere, it would run that role's code for every superuser.
   const hasSuperuserOwner = ({ owner }: TocEntry) =>
     rights.superusers.includes(job.options.roles?.[owner] ?? (target.isCopy && owner !== database.bootstrapRole ? '' : owner))
-  const isManaged = findProvider(rights.roles) !== undefined
-  const dependents = Map.groupBy(
-    entries.flatMap((entry) => entry.needs.map((id) => ({ id, entry }))),
-    ({ id }) => id,
-  )
+  const findDependents = createDependentsLookup(entries)
+  const findUsers = createDependentsLookup(entries, listCallers(entries))
   const obstacles: Obstacle[] = []
-  let lacksExtension = false
+
+  const leaveOut = (entry: TocEntry, sentences: string[], describe: (subject: string) => string) => {
+    const { affected, fullSubject } = findDependents(entry)
+    sentences.push(describe(fullSubject))
+    for (const other of affected) leftOut.add(other)
+  }
+  const planMissingExtension = (entry: TocEntry) => {
+    const { subject, hasTables } = findDependents(entry)
+    const isOfProvider = providerExtensions.includes(entry.name)
+    const problem = `the server lacks the ${subject}`
+    if (!job.options.skipUnrestorable && (hasTables || !(target.isCopy || isOfProvider)))
+      obstacles.push({ problem, next: `install ${entry.name} on the server, or ${SKIP_HINT}` })
+    else if (hasTables) plan.risks.push(`${problem}, so ${describeRejection(job)}`)
+    else
+      leaveOut(
+        entry,
+        target.isCopy && isOfProvider ? plan.notes : plan.warnings,
+        (full) => `the server lacks the ${full}, so it is left out`,
+      )
+  }
+  // Only the server knows what it allows an administrator who is not a superuser, so the load tries these objects.
+  const planPrivileged = (entry: TocEntry) => {
+    const { affected, subject, fullSubject, hasTables } = findUsers(entry)
+    const problem = `only a superuser can create the ${subject}`
+    plan.risks.push(`${problem}, unless the server allows it. Otherwise ${hasTables ? describeRejection(job) : 'it is left out'}`)
+    if (hasTables) return
+    plan.refusals.set(entry, { warning: `only a superuser can create the ${fullSubject}, so it is left out`, affected })
+    for (const other of affected) optional.add(other)
+  }
+
   for (const entry of entries) {
     const { kind, name, sql } = entry
-    const isUnavailable = kind === 'EXTENSION' && !extensions.has(name)
     const isPrivileged = kind === 'EXTENSION' ? extensions.get(name) : PRIVILEGED_KINDS.test(kind) || PRIVILEGED_SQL.test(sql)
-    const isProduction = target.isCopy && PRODUCTION_KINDS.test(kind)
-    const isDisowned = kind === 'EVENT TRIGGER' && rights.isSuperuser && !job.manifest.imported && !hasSuperuserOwner(entry)
-    const isForbidden = isDisowned || (isPrivileged && !rights.isSuperuser)
-    if (leftOut.has(entry) || optional.has(entry) || !(isUnavailable || isProduction || isForbidden)) continue
-    const affected = [...collectReachable([entry], ({ id }) => dependents.get(id)?.map((item) => item.entry) ?? [])]
-    const names = affected.filter((other) => other !== entry && !METADATA_KINDS.test(other.kind)).map(describeEntry)
-    const subject = `${describeEntry(entry)}${names.length > 0 ? ` (needed by ${formatShortList(names)})` : ''}`
-    const hasTables = affected.some((other) => other.kind === 'TABLE')
-    const problem = isUnavailable
-      ? `the server lacks the ${subject}`
-      : `only a superuser can ${isDisowned ? 'own' : 'create'} the ${subject}`
-    const isTried = !isUnavailable && !isProduction && !isDisowned && isManaged
-    if (isProduction) plan.notes.push(describeProductionObject(entry, job))
-    else if (isTried)
-      plan.risks.push(`${problem}, unless the provider allows it. Otherwise ${hasTables ? 'the restore fails' : 'it is left out'}`)
-    else if (hasTables || (isUnavailable && !target.isCopy && !providerExtensions.includes(name)))
-      obstacles.push({ problem, next: isUnavailable ? `install ${name} on the server` : 'restore with the login of a superuser' })
-    else (target.isCopy && providerExtensions.includes(name) ? plan.notes : plan.warnings).push(`${problem}, so it is left out`)
-    if (!hasTables) for (const other of affected) (isTried ? optional : leftOut).add(other)
-    lacksExtension ||= kind === 'EXTENSION'
+    if (leftOut.has(entry)) continue
+    if (kind === 'EXTENSION' && !extensions.has(name)) planMissingExtension(entry)
+    else if (target.isCopy && PRODUCTION_KINDS.test(kind)) leaveOut(entry, plan.notes, () => describeProductionObject(entry, job))
+    else if (kind === 'EVENT TRIGGER' && rights.isSuperuser && !job.manifest.imported && !hasSuperuserOwner(entry))
+      leaveOut(entry, plan.warnings, (subject) => `only a superuser can own the ${subject}, so it is left out`)
+    else if (kind === 'FOREIGN DATA WRAPPER' && rights.isSuperuser && !hasSuperuserOwner(entry))
+      plan.risks.push(
+        `the ${describeEntry(entry)} will belong to ${rights.user} instead of ${entry.owner}, because only a superuser can become its owner`,
+      )
+    else if (isPrivileged && !rights.isSuperuser && !optional.has(entry)) planPrivileged(entry)
   }
+
   const lostRows = providerOnly.filter((name) => name.startsWith('rows of '))
   if (
     lostRows.length > 0 &&
     entries.some((entry) => entry.kind === 'EXTENSION' && leftOut.has(entry) && providerOnly.includes(describeEntry(entry)))
   )
     plan.warnings.push(`left out with their extension: ${lostRows.join(', ')}`)
-  // Only a superuser may own a wrapper, so it may stay with the login.
-  for (const entry of entries) if (entry.kind === 'FOREIGN DATA WRAPPER' && !hasSuperuserOwner(entry)) optional.add(entry)
   // The dump does not link the members of an extension to it. The comparison shows whether their rows have arrived.
+  const lacksExtension = entries.some(({ kind, name }) => kind === 'EXTENSION' && !extensions.has(name))
   if (lacksExtension || !rights.isSuperuser) for (const entry of listForeignEntries(entries)) optional.add(entry)
-  await planPlacement(job, target, plan)
   return obstacles
+}
+
+/** Names the functions that have a SET clause which the login may not write. */
+async function planFunctionSettings({ job, target, rights }: PlanRequest, plan: LoadPlan): Promise<void> {
+  if (rights.isSuperuser) return
+  const uses = plan.entries.flatMap((entry) => {
+    const header = /^(?:FUNCTION|PROCEDURE)$/.test(entry.kind) && !plan.leftOut.has(entry) ? entry.sql.split('\n    AS ')[0] : ''
+    return Array.from(header?.matchAll(/^ {4}SET (\S+) TO /gm) ?? [], ([, name = '']) => ({ entry, name: unquoteIdentifier(name) }))
+  })
+  const names = [...new Set(uses.map(({ name }) => name))]
+  const allowed = await trySettings(
+    target.server,
+    names.map((name) => ({ role: null, name, value: '' })),
+  )
+  const findDependents = createDependentsLookup(plan.entries, listCallers(plan.entries))
+  for (const name of names.filter((_, index) => !allowed[index])) {
+    const subjects = uses.filter((use) => use.name === name).map(({ entry }) => findDependents(entry).subject)
+    const grant = `grant set on parameter ${quoteIdentifier(name)} to ${quoteIdentifier(rights.user)}`
+    plan.risks.push(
+      `${rights.user} may not set ${name} in ${formatShortList(subjects)}, so ${describeRejection(job)}. On PostgreSQL 15 or later, a superuser can run: ${grant}`,
+    )
+  }
+}
+
+/**
+ * Before PostgreSQL 15, every role could create objects in the schema `public` by default. An older pg_dump writes only the differences
+ * from that default.
+ */
+function planPublicSchema({ job, rights }: PlanRequest, plan: LoadPlan): void {
+  if (rights.versionNumber < 150_000 || parseMajorVersion(job.manifest.versions['pg_dump'] ?? '15') >= 15) return
+  const acl = plan.entries.find(({ kind, name }) => kind === 'ACL' && name === 'SCHEMA public')
+  if (acl?.sql.includes(' FROM PUBLIC;')) return
+  plan.firstGrants.push('GRANT CREATE ON SCHEMA public TO PUBLIC;')
+  plan.notes.push(
+    'every role may create objects in the schema public, as on the source. For the default of PostgreSQL 15: revoke create on schema public from public',
+  )
 }
 
 /** Lists the entries that change objects which the dump does not create, such as the members of extensions and the schema `public`. */
@@ -158,113 +285,17 @@ const describeProductionObject = ({ kind, name }: TocEntry, { manifest }: Target
     : `the ${name.replace(/^USER MAPPING (.*) SERVER (.*)/s, 'user mapping of $1 for the foreign server $2')} is not created, so that the copy cannot reach that server. To allow it, run: create user mapping`
 
 /** Checks the tablespaces and the locale. */
-async function planPlacement({ manifest }: TargetJob, { server }: DatabaseTarget, plan: LoadPlan): Promise<void> {
+async function planPlacement(job: TargetJob, { server }: DatabaseTarget, plan: LoadPlan): Promise<void> {
   const usable = await queryColumn(server, `select spcname::text from pg_tablespace where has_tablespace_privilege(oid, 'create')`)
   const unusable = [...new Set(plan.entries.flatMap(({ tablespace }) => (tablespace && !usable.includes(tablespace) ? tablespace : [])))]
   plan.ignoresTablespaces = unusable.length > 0
   if (plan.ignoresTablespaces)
     plan.warnings.push(`all tables go to the default tablespace, because these are missing or not permitted: ${unusable.join(', ')}`)
-  const { collate } = readRecordedSource(manifest).database
+  const { collate } = readRecordedSource(job.manifest).database
   const sql = `select replace(lower($1), '-', '') in (select replace(lower(collcollate), '-', '') from pg_collation union all
     select replace(lower(datcollate), '-', '') from pg_database) is true`
   if (!(await queryValue<boolean>(server, sql, collate)))
-    plan.risks.push(`the server does not list the locale ${collate}. The restore fails unless it is installed`)
-}
-
-/** Returns the roles that own an object, and all roles that the database refers to. */
-function listUsedRoles({ job, properties }: PlanRequest, { entries, leftOut, optional }: LoadPlan) {
-  const loaded = entries.filter((entry) => !leftOut.has(entry) && !/^DATABASE/.test(entry.kind))
-  const listOwners = (all: TocEntry[]) => all.flatMap(({ owner }) => owner || [])
-  const isOwned = (entry: TocEntry) => !optional.has(entry) && !/ACL$|^COMMENT|^POLICY|^ROW SECURITY|^USER MAPPING/.test(entry.kind)
-  const owners = new Set([properties.owner, ...listOwners(loaded.filter(isOwned))])
-  const named = loaded.flatMap(({ kind, sql }) => (/ACL$|^POLICY|^USER MAPPING/.test(kind) ? listRoles(sql) : []))
-  const ofDatabase = [...(properties.grants ?? []), ...properties.settings].flatMap(({ role }) => role ?? [])
-  const imported = entries.length === 0 ? readRecordedSource(job.manifest).database.roles : []
-  const others = listOwners(loaded.filter(({ kind }) => !METADATA_KINDS.test(kind)))
-  return { owners, used: new Set([...owners, ...others, ...named, ...ofDatabase, ...imported]) }
-}
-
-async function planRoles(request: PlanRequest, plan: LoadPlan): Promise<Obstacle[]> {
-  const { job, target, rights, properties } = request
-  const { database } = readRecordedSource(job.manifest)
-  const { '*': wildcard, ...requested } = job.options.roles ?? {}
-  const { owners, used } = listUsedRoles(request, plan)
-  const roles = new Map(Object.entries(requested).filter(([role]) => used.has(role)))
-  const obstacles = checkMapping(new Map(wildcard === undefined ? roles : [...roles, ['*', wildcard]]), new Set([...owners, '*']), rights)
-
-  const reserved = [database.bootstrapRole, ...(findProvider(database.roles)?.roles ?? [])]
-  const isWanted = (role: string) => used.has(role) || (target.isCopy ? !reserved.includes(role) : rights.isSuperuser)
-  const missing = database.roles.filter((role) => !rights.roles.includes(role) && !Object.hasOwn(requested, role))
-  const createsRoles = target.isCopy ? job.options.createRoles : rights.canCreateRoles && wildcard === undefined
-  if (createsRoles) plan.newRoles = missing.filter(isWanted)
-  if (plan.newRoles.length > 0 && !rights.canCreateRoles)
-    obstacles.push({
-      problem: `${rights.user} may not create the roles ${formatShortList(plan.newRoles)}`,
-      next: 'leave --create-roles out',
-    })
-  if (plan.newRoles.length > 0)
-    plan.notes.push(
-      `these roles are created with their attributes${rights.isSuperuser ? '' : `, and granted to ${rights.user}`}: ${plan.newRoles.join(', ')}`,
+    plan.risks.push(
+      `the server does not list the locale ${collate}. Unless it is installed, ${job.options.skipUnrestorable ? 'the database gets the locale C' : describeRejection(job)}`,
     )
-
-  // At a provider, `postgres` is an ordinary role. Its functions must not pass to a superuser with the same name.
-  const isPromoted = (role: string) => target.isCopy && rights.superusers.includes(role) && role !== database.bootstrapRole
-  const canKeep = (role: string) => (owners.has(role) ? rights.assignable.includes(role) && !isPromoted(role) : rights.roles.includes(role))
-  const unmatched = [...used].filter((role) => !roles.has(role) && !plan.newRoles.includes(role) && !canKeep(role))
-  const databaseOwner = roles.get(properties.owner) ?? (unmatched.includes(properties.owner) ? undefined : properties.owner)
-  const fallback = wildcard ?? (target.isCopy ? await selectFallbackOwner(request, databaseOwner) : undefined)
-  if (fallback !== undefined) for (const role of unmatched) roles.set(role, fallback)
-  else obstacles.push(...unmatched.map((role) => describeUnmatchedRole(role, rights)))
-
-  for (const [to, pairs] of Map.groupBy(roles, ([, to]) => to)) {
-    const from = pairs.map(([role]) => role).join(', ')
-    const hint = to === DATABASE_OWNER ? ', which stands for the owner of the database. To choose another role: --role OLD=NEW' : ''
-    plan.notes.push(`the objects and privileges of ${from} go to ${to}${hint}`)
-  }
-  plan.roles = roles
-  const isForeign = (role: string) => ![...rights.assignable, ...plan.newRoles].includes(roles.get(role) ?? role)
-  const defaults = plan.entries.filter(
-    ({ kind, owner }) => kind === 'DEFAULT ACL' && (isForeign(owner) || roles.get(owner) === DATABASE_OWNER),
-  )
-  for (const entry of defaults) plan.leftOut.add(entry)
-  const names = [...new Set(defaults.map(({ owner }) => owner))].join(', ')
-  if (names) (target.isCopy ? plan.notes : plan.warnings).push(`the default privileges for new objects of ${names} are left out`)
-  const grantors = plan.entries.flatMap(({ sql }) => sql.match(/^SET SESSION AUTHORIZATION .*/gm) ?? []).flatMap(listRoles)
-  const lost = [...new Set(grantors.filter(isForeign))].join(', ')
-  if (lost)
-    plan.warnings.push(`the privileges that ${lost} granted get another grantor, because ${rights.user} lacks the rights of that role`)
-  return obstacles
-}
-
-/** Checks that the roles of a requested mapping exist, and that the login can give objects to those which replace an owner. */
-const checkMapping = (roles: RoleMap, owners: ReadonlySet<string>, { user, roles: existing, assignable }: LoginRights): Obstacle[] =>
-  [...roles].flatMap(([from, to]) => {
-    const [role, login] = [to, user].map(quoteIdentifier)
-    if (!existing.includes(to))
-      return { problem: `the role ${to}, which is to replace ${from}, is missing`, next: `run: create role ${role}` }
-    if (!owners.has(from) || assignable.includes(to)) return []
-    return { problem: `${user} may not give objects to ${to}`, next: `run: grant ${role} to ${login}` }
-  })
-
-/** This built-in role has no privileges of its own, and the owner of the current database is its only member. */
-const DATABASE_OWNER = 'pg_database_owner'
-
-/** Selects the role for the objects of a copy whose own role is unavailable. It avoids roles that would give their code more rights. */
-async function selectFallbackOwner({ target, rights }: PlanRequest, databaseOwner: string | undefined): Promise<string> {
-  const isOrdinary = (role: string) => !rights.superusers.includes(role) && !(role === rights.user && rights.canCreateRoles)
-  const candidates = [await findDatabaseOwner(target.server, target.live), databaseOwner, rights.user]
-  const found = candidates.find((role) => role !== undefined && isOrdinary(role))
-  // The built-in role exists since PostgreSQL 14.
-  return found ?? DATABASE_OWNER
-}
-
-function describeUnmatchedRole(role: string, { user, roles, superusers }: LoginRights): Obstacle {
-  const [name, login] = [role, user].map(quoteIdentifier)
-  const map = `choose a role whose rights its functions may have, like --role ${quoteShellArg(`${role}=${user}`)}`
-  if (!roles.includes(role)) return { problem: `the role ${role} is missing`, next: `run "create role ${name} role ${login}", or ${map}` }
-  const isGrantable = !superusers.includes(role) && !findProvider(roles)?.roles.includes(role)
-  return {
-    problem: `${user} may not give objects to their owner ${role}`,
-    next: isGrantable ? `run: grant ${name} to ${login}; or ${map}` : map,
-  }
 }

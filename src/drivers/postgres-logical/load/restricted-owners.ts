@@ -3,10 +3,18 @@
  * providers exempt their administrator, and an owner can lose the attribute later.
  */
 import type { TocEntry } from '../../../postgres/dump-toc.ts'
+import type { RoleMap } from '../../../postgres/role-mapping.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 
 /** Matches the server's error for such an owner. */
 export const OWNER_REFUSED = /^permission denied to change owner of (?:event trigger|foreign-data wrapper) /
+
+/** Returns the warning for an object on a live server that stays with the login, with the statements that give it to its owner. */
+export function describeRefusedOwner({ kind, name, owner }: TocEntry, roles: RoleMap): string {
+  const role = roles.get(owner) ?? owner
+  const repair = withSuperuserOwner(`alter ${kind.toLowerCase()} ${quoteIdentifier(name)} OWNER TO ${quoteIdentifier(role)};`)
+  return `the ${kind.toLowerCase()} ${name} belongs to the login of the restore instead of ${role}, because only a superuser can become its owner. A superuser can change that: begin; ${repair}; commit`
+}
 
 /**
  * Returns the statement that assigns the owner of the event trigger or foreign-data wrapper, if `rejected` is pg_restore's version of it.

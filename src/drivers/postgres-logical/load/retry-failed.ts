@@ -7,7 +7,6 @@
 import { errors, messageOf } from '../../../core/errors.ts'
 import { type Client, queryColumn } from '../../../postgres/client.ts'
 import { describeEntry, hasInserts, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
-import { replaceRoles } from '../../../postgres/role-mapping.ts'
 import { withUserSearchPath } from '../../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../../../postgres/run-as-owner.ts'
@@ -70,7 +69,7 @@ async function retryDefinition(
   { statement: withOwner, error: first, entry }: RejectedDefinition,
 ): Promise<{ error?: string | undefined; warning?: string }> {
   // A login cannot assign owners.
-  const statement = load.login ? replaceRoles(entry?.sql.trim() || withOwner, (role) => load.login?.roles.get(role)) : withOwner
+  const statement = (load.login && entry?.sql.trim()) || withOwner
   // U+FFFD means that the statement was not UTF-8 and lost characters in decoding, so it must not run.
   if (statement.includes('\uFFFD')) return { error: first }
   if (load.login && statement.startsWith('REFRESH ')) {
@@ -94,14 +93,15 @@ async function retryDefinition(
     if (variant === statement || !PERMISSION_ERROR.test(failure)) error = failure
   }
   if (load.login && !load.login.isImported && PERMISSION_ERROR.test(error) && isInertDefinition(statement))
-    return { error: await createAsSuperuser(load, statement, load.login.roles.get(owner) ?? owner) }
+    return { error: await createAsSuperuser(load, statement, load.login.mapping.roles.get(owner) ?? owner) }
   if (!CONSTRAINT_VIOLATION.test(error)) return { error }
   const [, action, name = 'a constraint'] = /(ADD|VALIDATE) CONSTRAINT ("(?:[^"]|"")+"|[^\s;]+)/.exec(statement) ?? []
   const failure = action === 'VALIDATE' ? undefined : await addNotValid(client, statement)
   return failure === undefined ? { warning: notValidWarning(name, error) } : { error: failure }
 }
 
-const PERMISSION_ERROR = /^(?:permission denied|must be|only) /
+/** Matches the errors for a statement that the role may not run. */
+export const PERMISSION_ERROR = /^(?:permission denied|must be|only) |^aggregate transition data type cannot be internal/
 
 /** Lists the statements that give the new functions to `$1` and the new tables to `$2`. `$3` has the dump's statements about privileges. */
 const NEW_OBJECTS_SQL = `select format('alter routine %s owner to %I;', name, $1::text) || coalesce((select min(revoke) from unnest($3::text[]) revoke
@@ -149,7 +149,7 @@ const TRANSIENT_SQLSTATES = new Set(['53100', '53200', '55P03', '57014'])
  *
  * @throws PROCESS_FAILED if the error is transient.
  */
-async function trySql(client: Client, sql: string | (() => Promise<unknown>)): Promise<string | undefined> {
+export async function trySql(client: Client, sql: string | (() => Promise<unknown>)): Promise<string | undefined> {
   try {
     await withRequiredMemory(client, typeof sql === 'string' ? () => client.query(sql) : sql)
     return undefined
@@ -172,9 +172,12 @@ export interface MissingObject {
   error: string
 }
 
+/** Matches the errors for a statement that refers to a missing object. */
+export const MISSING_DEPENDENCY = / does not exist(?: for access method \S+)?$/
+
 /** Formats warnings for missing objects. Errors that only result from another missing object are combined into one line. */
 export function formatMissingWarnings(objects: readonly MissingObject[]): string[] {
-  const isFollowOnError = ({ error }: MissingObject) => / does not exist$/.test(error)
+  const isFollowOnError = ({ error }: MissingObject) => MISSING_DEPENDENCY.test(error)
   const hasRoots = !objects.every(isFollowOnError)
   const { roots = [], others = [] } = Object.groupBy(objects, (object) => (hasRoots && isFollowOnError(object) ? 'others' : 'roots'))
   const names = [...new Set(others.map(describeObject))]
@@ -191,6 +194,9 @@ function describeObject({ entry, statement, table }: MissingObject): string {
 }
 
 function suggestFix({ statement = '', error }: MissingObject): string {
+  const parameter = /^permission denied to set parameter (".*")$/.exec(error)?.[1]
+  if (parameter) return `on PostgreSQL 15 or later, a superuser can allow it: grant set on parameter ${parameter} to LOGIN`
+  if (/^CREATE EXTENSION /.test(statement) && PERMISSION_ERROR.test(error)) return 'restore with a login that may create this extension'
   if (/^CREATE EXTENSION /.test(statement)) return 'install this extension where the restored server runs, then restore again'
   if (/^could not (?:access file|load library)/.test(error))
     return 'install this library where the restored server runs, then restore again'
@@ -221,7 +227,7 @@ type RowLoader = (entry: TocEntry) => Promise<string | undefined>
  * @returns A warning for each table that remains empty, and for each constraint that had to be marked NOT VALID.
  */
 export async function reloadRows(
-  target: LoadTarget,
+  target: LoadTarget & Pick<LoadJob, 'canSimplify'>,
   entries: readonly TocEntry[],
   load: RowLoader,
   report: ReportMissing<MissingObject> = formatMissingWarnings,
@@ -231,7 +237,7 @@ export async function reloadRows(
     const dropped: CheckConstraint[] = []
     const remaining: MissingObject[] = []
     for (const entry of entries) {
-      const reload = () => loadWithoutChecks(client, load, entry, dropped)
+      const reload = () => loadWithoutChecks(client, load, entry, { dropped, canDropAll: target.canSimplify })
       const error = await (target.login ? reload() : withOwnerPrivileges(client, entry, reload))
       if (error !== undefined) remaining.push({ entry, error })
     }
@@ -287,13 +293,19 @@ const CHECK_VIOLATION = /^(?:value for domain (?<domain>.+)|new row for relation
 
 /**
  * Loads the rows of a table. If a CHECK constraint rejects a row, drops the constraint, appends it to `dropped` and loads the table again.
- * Returns the server's error message if the load fails for another reason.
+ * Returns the server's error message if the load fails for another reason. With `canDropAll`, such a failure first drops the table's other
+ * CHECK constraints, because a function in one of them may have raised the error.
  */
-async function loadWithoutChecks(client: Client, load: RowLoader, entry: TocEntry, dropped: CheckConstraint[]) {
+async function loadWithoutChecks(
+  client: Client,
+  load: RowLoader,
+  entry: TocEntry,
+  { dropped, canDropAll }: { dropped: CheckConstraint[]; canDropAll: boolean | undefined },
+) {
   for (;;) {
     const error = await load(entry)
     if (error === undefined) return undefined
-    const checks = await findViolatedChecks(client, entry, error)
+    const checks = canDropAll || CHECK_VIOLATION.test(error) ? await findViolatedChecks(client, entry, error) : []
     if (checks.length === 0) return error
     for (const { kind, object, name } of checks) await client.query(`alter ${kind} ${object} drop constraint ${name}`)
     dropped.push(...checks)
@@ -303,12 +315,11 @@ async function loadWithoutChecks(client: Client, load: RowLoader, entry: TocEntr
 
 /**
  * Finds the CHECK constraints that a server error reports as violated. An inherited constraint cannot be dropped from the child table, so
- * the ancestor table's constraint is returned instead.
+ * the ancestor table's constraint is returned instead. For any other error, returns all CHECK constraints of the table.
  */
 async function findViolatedChecks(client: Client, entry: TocEntry, error: string): Promise<CheckConstraint[]> {
   // The error qualifies a domain name with its schema only if the schema is outside the search path, so the query matches both forms.
-  const { name, domain = null } = CHECK_VIOLATION.exec(error)?.groups ?? {}
-  if (name === undefined) return []
+  const { name = null, domain = null } = CHECK_VIOLATION.exec(error)?.groups ?? {}
   return queryByName<CheckConstraint>(
     client,
     `with recursive family (oid) as (select to_regclass($1)::oid union select inhparent from pg_inherits join family on inhrelid = family.oid)
@@ -316,7 +327,7 @@ async function findViolatedChecks(client: Client, entry: TocEntry, error: string
        quote_ident(conname) as name, pg_get_constraintdef(c.oid) as definition, quote_nullable(obj_description(c.oid, 'pg_constraint')) as comment,
        pg_get_userbyid(coalesce(typowner, (select relowner from pg_class where oid = conrelid))) as owner
      from pg_constraint c left join pg_type t on t.oid = contypid
-     where contype = 'c' and conname = $2 and coninhcount = 0
+     where contype = 'c' and conname = coalesce($2, conname) and coninhcount = 0
        and case when $3::text is null then conrelid in (table family) else $3 in (quote_ident(typname), t.oid::regtype::text) end`,
     [loadTargetName(entry), name, domain],
   )

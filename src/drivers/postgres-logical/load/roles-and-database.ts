@@ -1,24 +1,28 @@
 /** Loads a recovery point into a running server: creates the roles and the database, downloads the dump and restores it. */
+import { createReadStream } from 'node:fs'
+import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setInterval as every } from 'node:timers/promises'
 import { errors, messageOf } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
 import { queryColumn, queryRows, queryValue, withClient } from '../../../postgres/client.ts'
 import { withDatabase } from '../../../postgres/conninfo.ts'
-import type { TocEntry } from '../../../postgres/dump-toc.ts'
+import { readLeadingContents, rewriteContents } from '../../../postgres/dump-toc.ts'
 import { listRoles } from '../../../postgres/role-mapping.ts'
+import { quoteWords } from '../../../postgres/sql-text.ts'
 import { quoteIdentifier, quoteLiteral, unquoteIdentifier } from '../../../postgres/sql.ts'
 import { readPart } from '../../../driver-kit/manifest.ts'
 import { CORRECTIONS_PART, VALIDATIONS_PART } from '../columns.ts'
 import { createDatabaseSql, readRecordedSource } from '../database-info.ts'
-import { createArchiveFile, findSplitArchive } from '../dump/split-archive.ts'
+import { createArchiveFile, findSplitArchive, readContents } from '../dump/split-archive.ts'
 import { restoreDefinitions } from './defer-definitions.ts'
 import { limitJobs, pinArchiveVersions, runExtensionSteps } from './extension-steps.ts'
 import { restoreContents } from './load-archive.ts'
-import { type LoadJob, type LocalArchive, runStatements, skipUnrestorable } from './load-job.ts'
+import { type LoadJob, type LocalArchive, runStatements, SKIP_HINT, skipOutsideSelection } from './load-job.ts'
 import { loadScript } from './load-script.ts'
 import { prepareArchive, refreshViews } from './materialized-views.ts'
 import { formatMissingWarnings, retryDefinitions } from './retry-failed.ts'
+import { createRewriter, editFile, rewriteScript } from './rewrite-dump.ts'
 import { prepareUnprivilegedLoad } from './unprivileged-load.ts'
 
 /** The roles that a restore creates on a live server. */
@@ -49,10 +53,24 @@ export async function loadRoles(load: LoadJob, chosen?: NewRoles): Promise<strin
   return warnings
 }
 
+/** Returns the statements that create the roles and tablespaces of the source. None if the backup lacks them. */
+async function readGlobals({ manifest, artifacts }: Pick<LoadJob, 'manifest' | 'artifacts'>): Promise<string[]> {
+  return findArtifact(manifest, 'globals') ? ((await readPart(manifest, artifacts, 'globals')).match(STATEMENT) ?? []) : []
+}
+
+/** Returns the direct memberships between the roles of the source, or undefined if the backup lacks them. */
+export async function readMemberships(job: Pick<LoadJob, 'manifest' | 'artifacts'>) {
+  if (!findArtifact(job.manifest, 'globals')) return undefined
+  return (await readGlobals(job)).flatMap((statement) => {
+    const [group, member] = MEMBERSHIP_STATEMENT.exec(statement)?.slice(1).map(unquoteIdentifier) ?? []
+    return group === undefined || member === undefined ? [] : { group, member }
+  })
+}
+
 /** Returns a note about each of the new roles `names` that may log in, but whose password the backup does not have. */
-export async function describeMissingPasswords({ manifest, artifacts }: LoadJob, names: readonly string[]): Promise<string[]> {
-  if (names.length === 0 || !findArtifact(manifest, 'globals')) return []
-  const roles = ((await readPart(manifest, artifacts, 'globals')).match(STATEMENT) ?? []).flatMap((statement) => {
+export async function describeMissingPasswords(load: LoadJob, names: readonly string[]): Promise<string[]> {
+  if (names.length === 0) return []
+  const roles = (await readGlobals(load)).flatMap((statement) => {
     const [, , role = '', attributes = ''] = ROLE_ATTRIBUTES.exec(statement) ?? []
     const isWithoutPassword = / LOGIN\b/.test(attributes) && !statement.includes(" PASSWORD '")
     return isWithoutPassword && names.includes(unquoteIdentifier(role)) ? unquoteIdentifier(role) : []
@@ -71,16 +89,15 @@ export const formatMissingPassword = (role: string): string =>
  * @param onCreated - Called while the database is still empty. Not called if pg_restore creates the database.
  */
 export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>): Promise<string[]> {
-  const load = skipUnrestorable(limitJobs(job))
+  const load = skipOutsideSelection(limitJobs(job))
   const creates = isCreatedByArchive(load)
-  if (!creates) {
-    await createDatabase(load)
-    await onCreated()
-  }
+  const created = creates ? [] : await createDatabase(load)
+  if (!creates) await onCreated()
   const script = findArtifact(load.manifest, 'plain')
   if (script) {
     const file = await fetchFile(load, script)
-    const prepared = await prepareUnprivilegedLoad(load, file)
+    await rewriteScript(load, file)
+    const prepared = [...created, ...(await prepareUnprivilegedLoad(load, file))]
     load.onProgress({ phase: 'restore' })
     return withLoadProgress(load, async () => [
       ...prepared,
@@ -90,22 +107,15 @@ export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>)
     ])
   }
   const archive = await pinArchiveVersions(await fetchArchive(load), load.manifest)
-  const prepared = await prepareUnprivilegedLoad(load, archive)
+  const prepared = [...created, ...(await prepareUnprivilegedLoad(load, archive))]
   load.onProgress({ phase: 'restore' })
   return withLoadProgress(load, async () => {
     const { warnings, rest } = await restoreDefinitions(load, archive, creates)
-    // pg_restore cannot change the roles of a policy.
-    const isRemapped = (entry: TocEntry) => entry.kind === 'POLICY' && listRoles(entry.sql).some((role) => load.login?.roles.has(role))
-    const policies = archive.entries.filter((entry) => isRemapped(entry) && !rest.shouldSkip(entry))
     return [
       ...prepared,
       ...warnings,
       ...(await applyCorrections(load, CORRECTIONS_PART)),
-      ...(await restoreContents({ ...rest, shouldSkip: (entry) => isRemapped(entry) || rest.shouldSkip(entry) }, archive)),
-      ...(await retryDefinitions(
-        load,
-        policies.map((entry) => ({ entry, statement: entry.sql, error: '' })),
-      )),
+      ...(await restoreContents(rest, archive)),
       // A constraint does not exist if it is outside the backup's selection, or has been reported as missing.
       ...(load.tables
         ? []
@@ -119,10 +129,40 @@ export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>)
   })
 }
 
+/**
+ * Creates the database with only the definitions of an archive, and reads no artifact. Returns warnings about missing objects.
+ *
+ * @param contents - The header and table of contents of the archive. `job.shouldSkip` must exclude all rows.
+ */
+export async function loadDefinitions(job: LoadJob, contents: Buffer): Promise<string[]> {
+  const load = { ...job, jobs: 1, tables: [] }
+  await createDatabase(load)
+  await restoreSearchPath(load)
+  const file = join(load.dir, 'database')
+  await writeFile(file, rewriteContents(contents, await createRewriter(load)), { flag: 'wx', mode: 0o600 })
+  const archive = await pinArchiveVersions(await prepareArchive(file), load.manifest)
+  const prepared = await prepareUnprivilegedLoad(load, archive)
+  const { warnings } = await restoreDefinitions(load, archive, false)
+  return [...prepared, ...warnings, ...(await restoreContents(load, archive))]
+}
+
+/**
+ * Sets the `search_path` of the new database to the value recorded at backup time. SQL scripts and dumps of selected tables do not
+ * contain this setting. Statements that fail during the load are retried, and may need the setting to resolve unqualified names.
+ */
+export async function restoreSearchPath({ connection, manifest, database }: LoadJob): Promise<void> {
+  const { searchPath } = readRecordedSource(manifest).database
+  if (!searchPath) return
+  await withClient(connection, {}, async (client) => {
+    await client.query(`select set_config('search_path', $1, false)`, [searchPath])
+    await client.query(`alter database ${quoteIdentifier(database)} set search_path from current`)
+  })
+}
+
 /** Runs a stored script with definitions that pg_dump omitted, as the role that loads the dump. Returns a warning for each failure. */
 async function applyCorrections(load: LoadJob, part: string, report = formatMissingWarnings): Promise<string[]> {
   if (!findArtifact(load.manifest, part)) return []
-  const script = await readPart(load.manifest, load.artifacts, part)
+  const script = (await createRewriter(load))(await readPart(load.manifest, load.artifacts, part))
   // Since PostgreSQL 18, a child table cannot drop an inherited NOT NULL.
   const canDropNotNull = Number(await queryValue(load.connection, 'show server_version_num')) < 180_000
   const statements = (script.match(/ALTER (?:'[^']*'|"[^"]*"|[^;'"])+;/g) ?? []).filter(
@@ -172,34 +212,56 @@ function isCreatedByArchive({ manifest, database }: LoadJob): boolean {
   return source.database.name === database && !source.selection.tables?.length && !findArtifact(manifest, 'plain')
 }
 
-async function createDatabase({ manifest, connection, database, isIsolated }: LoadJob): Promise<void> {
+/** Creates the empty database. Returns a warning if it has the server's default locale instead of the source's. */
+async function createDatabase(load: LoadJob): Promise<string[]> {
+  const { manifest, connection, database, isIsolated } = load
   const source = readRecordedSource(manifest)
   const versionNumber = Number(await queryValue(connection, 'show server_version_num'))
-  await queryRows(connection, createDatabaseSql(database, source.database, versionNumber)).catch((cause: { code?: string }) => {
+  const warnings: string[] = []
+  await queryRows(connection, createDatabaseSql(database, source.database, versionNumber)).catch(async (cause: { code?: string }) => {
     // 42809 is an unknown locale, and 0A000 a locale provider that the server was built without.
     if (isIsolated || !['42809', '0A000', '22023'].includes(cause.code ?? '')) throw cause
-    const next = `install the locale ${source.database.icuLocale ?? source.database.collate} on the server`
-    throw errors.sourceUnfit(`Cannot create the database, and nothing was loaded: ${messageOf(cause)}`, { object: database, next, cause })
+    const locale = source.database.icuLocale ?? source.database.collate
+    if (!load.canSimplify) {
+      const next = `install the locale ${locale} on the server, or ${SKIP_HINT}`
+      throw errors.sourceUnfit(`Cannot create the database, and nothing was loaded: ${messageOf(cause)}`, { object: database, next, cause })
+    }
+    // The locale C exists everywhere, and fits every encoding.
+    await queryRows(connection, createDatabaseSql(database, { ...source.database, provider: 'c', collate: 'C', ctype: 'C' }, versionNumber))
+    warnings.push(
+      `missing: locale ${locale}: ${messageOf(cause)}; the database has the locale C, so it sorts text and changes its case differently`,
+    )
   })
   // A dump of selected tables does not create their schemas.
-  if (!source.selection.tables?.length) return
-  for (const schema of source.selection.schemas ?? [])
-    await queryRows(withDatabase(connection, database), `create schema if not exists ${schema}`)
+  const schemas = source.selection.tables?.length ? (source.selection.schemas ?? []) : []
+  for (const schema of schemas)
+    await queryRows(withDatabase(connection, database), `create schema if not exists ${quoteWords(schema, () => true)}`)
+  return warnings
 }
 
 /** Downloads the pg_dump archive of a recovery point. The rows of a split archive are downloaded later, when they are needed. */
 async function fetchArchive(load: LoadJob): Promise<LocalArchive> {
-  const { manifest } = load
+  const { manifest, artifacts } = load
+  const rewrite = await createRewriter(load)
+  const adapt = (contents: Buffer) => {
+    load.onContents?.(contents)
+    return rewriteContents(contents, rewrite)
+  }
   const pieces = findSplitArchive(manifest)
   if (pieces) {
     const file = join(load.dir, 'database')
-    const download = await createArchiveFile(pieces, load.artifacts, file)
+    const download = await createArchiveFile(pieces, adapt(await readContents(pieces, artifacts)), artifacts, file)
     return { ...(await prepareArchive(file)), download }
   }
+
   const whole = findArtifact(manifest, 'database')
   const object = `${manifest.source}/${manifest.id}`
   if (!whole) throw errors.sourceUnfit(`Cannot restore ${object}: it has no dump`, { object, next: 'restore another recovery point' })
-  return prepareArchive(await fetchFile(load, whole))
+  const file = await fetchFile(load, whole)
+  const contents = await readLeadingContents(createReadStream(file))
+  const adapted = contents && adapt(contents)
+  if (contents && adapted && !adapted.equals(contents)) await editFile(file, [{ start: 0, end: contents.length, bytes: adapted }])
+  return prepareArchive(file)
 }
 
 async function fetchFile(load: LoadJob, artifact: Artifact): Promise<string> {
@@ -230,7 +292,8 @@ async function restoreGlobals(load: LoadJob, chosen?: NewRoles & { existing: str
       load,
       all.map((statement) => ({ statement })),
     )
-  const statements = ((await readPart(load.manifest, load.artifacts, 'globals')).match(STATEMENT) ?? [])
+  const statements = (await readGlobals(load))
+    .map(await createRewriter(load))
     .filter((text) => !chosen || (!TABLESPACE.test(text) && isAboutNewRoles(text, chosen)))
     .map((text) => (chosen && (chosen.isCopy || !load.isSuperuser) ? removeReservedAttributes(text, load.isSuperuser) : text))
     .map((text) => text.replace(LOCATION, "SET allow_in_place_tablespaces = on; $1 '';"))

@@ -6,16 +6,18 @@
  */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { errors } from '../../../core/errors.ts'
 import { queryColumn, queryRows, withDatabase } from '../../../postgres/client.ts'
 import { FIRST_USER_OID } from '../../../postgres/dependencies.ts'
-import { listRoles, replaceRoles } from '../../../postgres/role-mapping.ts'
+import { listRoles, mapRoles } from '../../../postgres/role-mapping.ts'
 import { quoteIdentifier, quoteLiteral } from '../../../postgres/sql.ts'
 import { HAS_ONLY_TRUSTED_CODE_SQL, IS_SAFE_TO_QUERY_SQL, SUPERUSERS_SQL } from '../../../postgres/user-code.ts'
 import { run } from '../../../process/run.ts'
 import { type AdminStatement, extractAdminStatements, MAY_LOGIN_EXECUTE_SQL } from './admin-statements.ts'
 import { type LoadJob, type LoadLogin, type LocalArchive, runStatements, withLoadSession } from './load-job.ts'
 import { refreshViews } from './materialized-views.ts'
-import { formatMissingWarnings } from './retry-failed.ts'
+import { describeRefusedOwner, OWNER_REFUSED } from './restricted-owners.ts'
+import { formatMissingWarnings, MISSING_DEPENDENCY } from './retry-failed.ts'
 
 /** The privileges that the login `$1` needs on tablespaces, schemas, functions and the dumped tables of extensions, if they can be granted. */
 const GRANTS_SQL = `select format('grant %s to %I', privilege, $1::text) from (
@@ -71,7 +73,8 @@ export async function prepareUnprivilegedLoad(load: LoadJob, dump: LocalArchive 
   if (!login.isTemporary) return warnings
   await withLoadSession({ ...load, login: undefined }, async (client) => {
     await client.query((await queryColumn(client, GRANTS_SQL, login.role)).join(';'))
-    await client.query(`grant all on database ${database} to ${role}; ${SEARCH_PATH_SQL}; alter role ${role} set search_path from current`)
+    await client.query(`grant all on database ${database} to ${role}; ${SEARCH_PATH_SQL};
+      alter role ${role} in database ${database} set search_path from current`)
     if (!load.isSuperuser) return
     await client.query(`${buildGuardSql(login.role)};
       alter role ${role} set lc_messages = 'C'; alter role ${role} set session_replication_role = replica`)
@@ -134,7 +137,7 @@ const decodeName = (name: string): string => Buffer.from(name, 'latin1').toStrin
 
 /** Replaces the roles in a statement. Only a superuser may change the session's user, but any member of a grantor may take its role. */
 function adaptStatement({ login, isSuperuser }: LoadJob & { login: LoadLogin }, { statement, entry }: AdminStatement): AdminStatement {
-  const mapped = replaceRoles(statement, (role) => encodeName(login.roles.get(decodeName(role))))
+  const mapped = mapRoles(statement, login.mapping)
   return { statement: isSuperuser ? mapped : mapped.replace(/^((?:RE)?SET) SESSION AUTHORIZATION\b/, '$1 ROLE'), entry }
 }
 
@@ -142,7 +145,7 @@ function adaptStatement({ login, isSuperuser }: LoadJob & { login: LoadLogin }, 
  * Makes each object's owner the grantor of its privileges. For a member of several roles, the server would otherwise choose any of them that
  * has the grant option.
  */
-function grantAsOwners(statements: AdminStatement[], { roles }: LoadLogin): AdminStatement[] {
+function grantAsOwners(statements: AdminStatement[], { mapping: { roles } }: LoadLogin): AdminStatement[] {
   if (!statements.some(({ statement }) => statement.includes(' WITH GRANT OPTION'))) return statements
   let hasGrantor = false
   return statements.flatMap((item) => {
@@ -175,7 +178,7 @@ export async function handOver(job: LoadJob & { login: LoadLogin }, owner: strin
     owners = [],
     rest = [],
   } = Object.groupBy(
-    login.handOver.map((item) => adaptStatement(job, item)),
+    login.handOver.map((item) => adaptStatement(job, item)).filter(({ statement }) => statement !== ''),
     ({ statement }) => {
       if (statement.startsWith('SET client_encoding')) return 'settings'
       if (!/^ALTER (?!DEFAULT )/.test(statement)) return 'rest'
@@ -211,12 +214,56 @@ export async function handOver(job: LoadJob & { login: LoadLogin }, owner: strin
   rejected.push(
     ...(await tryAsAdmin(
       load,
-      login.eventTriggers.map((item) => adaptStatement(job, item)),
+      login.eventTriggers.map((item) => adaptStatement(job, item)).filter(({ statement }) => statement !== ''),
     )),
   )
-  const { grantors = [], others = [] } = Object.groupBy(rejected, ({ statement }) =>
-    statement.startsWith('SET ROLE') ? 'grantors' : 'others',
-  )
-  const failed = others.filter(({ error }) => !(allowsDropped && / does not exist$/.test(error)))
-  return { missing: [...formatMissingWarnings(failed), ...missing], warnings, isChanged: grantors.length > 0 }
+  const {
+    grantors = [],
+    ownersOf = [],
+    others = [],
+  } = Object.groupBy(rejected, ({ statement, error }) => {
+    if (statement.startsWith('SET ROLE')) return 'grantors'
+    return OWNER_REFUSED.test(error) ? 'ownersOf' : 'others'
+  })
+  const failed = others.filter(({ error }) => !(allowsDropped && MISSING_DEPENDENCY.test(error)))
+  warnings.push(...ownersOf.flatMap(({ entry }) => (entry ? describeRefusedOwner(entry, login.mapping.roles) : [])))
+  return { missing: [...formatMissingWarnings(failed), ...missing], warnings, isChanged: grantors.length + ownersOf.length > 0 }
+}
+
+const NAME = '(?:"[^"]*")+|[^\\s".,;()]+'
+/** Captures a restrictive policy up to its expressions, its name, its table, and whether it is about inserts. */
+const RESTRICTIVE_POLICY = new RegExp(
+  `^CREATE POLICY (${NAME}) ON ((?:${NAME})\\.(?:${NAME})) AS RESTRICTIVE(?:( FOR INSERT)| FOR [A-Z]+)?(?: TO (?:${NAME})(?:, (?:${NAME}))*)?`,
+)
+/** The SQLSTATEs for a policy that exists, and for a missing table or schema. */
+const NEEDS_NO_POLICY = ['42710', '42P01', '3F000']
+
+/**
+ * Replaces each restrictive policy that was not restored with one that admits no row, because its roles would otherwise gain rows. Returns
+ * a warning for each.
+ *
+ * @throws VERIFY_FAILED if the server rejects a replacement.
+ */
+export async function replaceMissingPolicies(load: LoadJob & { login: LoadLogin }): Promise<string[]> {
+  const replacements = [...load.login.restrictivePolicies].flatMap((sql) => {
+    const [start, name = '', table = '', isInsert] = RESTRICTIVE_POLICY.exec(sql) ?? []
+    const subject = decodeName(`${name} on ${table}`)
+    return start === undefined ? [] : { subject, statement: `${start} ${isInsert ? 'WITH CHECK' : 'USING'} (false);` }
+  })
+  if (replacements.length === 0) return []
+  const encoding = load.login.handOver.filter(({ statement }) => statement.startsWith('SET client_encoding'))
+  const rejected = await tryAsAdmin(load, [...encoding, ...replacements])
+  const failure = rejected.find(({ code }) => !NEEDS_NO_POLICY.includes(code))
+  if (failure)
+    throw errors.verifyFailed(`Cannot keep the row security of the backup: ${decodeName(failure.statement)} failed: ${failure.error}`, {
+      object: load.database,
+      next: 'fix the reported problem, then restore again',
+    })
+  const unneeded = new Set(rejected.map(({ statement }) => statement))
+  return replacements
+    .filter(({ statement }) => !unneeded.has(statement))
+    .map(
+      ({ subject }) =>
+        `the restrictive policy ${subject} could not be restored, so it now admits no row. To change that: alter policy ${subject} using (…)`,
+    )
 }

@@ -1,0 +1,42 @@
+/** Collects the planner statistics of a restored database, which a dump does not contain. */
+import pg from 'pg'
+import { runAllOrStop } from '../../../concurrency/parallel.ts'
+import { formatShortList } from '../../../core/format.ts'
+import { queryColumn } from '../../../postgres/client.ts'
+import { FIRST_USER_OID } from '../../../postgres/dependencies.ts'
+import { withUserSearchPath } from '../../../postgres/session-settings.ts'
+import { type LoadJob, withLoadSession } from './load-job.ts'
+
+/** Analyzing a partitioned table includes its partitions. Autovacuum never analyzes the parent itself. */
+const TABLES_SQL = `select oid::regclass::text from pg_class where oid >= ${FIRST_USER_OID} and relkind in ('r', 'p', 'm') and not relispartition
+  and relpersistence <> 't' and relispopulated and pg_has_role(relowner, 'usage') order by relpages desc`
+
+/**
+ * Runs ANALYZE on all tables of the role that has loaded them, in `load.jobs` sessions. Returns a warning if it fails for any table.
+ *
+ * @param settingsSql - Statements that each session runs first.
+ */
+export async function analyzeTables(load: LoadJob, settingsSql = ''): Promise<string[]> {
+  load.onProgress({ phase: 'analyze' })
+  const queue = await withLoadSession(load, (client) => queryColumn(client, TABLES_SQL))
+  const failures = new Map<string, string>()
+  const analyzeQueue = () =>
+    withLoadSession(load, async (client) => {
+      await client.query(`set synchronous_commit = off; ${settingsSql}`)
+      for (let table = queue.shift(); table !== undefined; table = queue.shift()) {
+        // The function of an index may need the database's search path, which is not safe to use as a superuser.
+        const sql = load.login ? withUserSearchPath(`analyze ${table}`) : `analyze ${table}`
+        await client.query(sql).catch((error: unknown) => {
+          if (!(error instanceof pg.DatabaseError)) throw error
+          failures.set(table, error.message)
+        })
+      }
+    })
+  const sessions = Array.from({ length: Math.min(load.jobs, queue.length) }, () => analyzeQueue)
+  await runAllOrStop(sessions, async () => void queue.splice(0))
+  const [error] = failures.values()
+  const tables = formatShortList([...failures.keys()])
+  return error === undefined
+    ? []
+    : [`queries on ${tables} may be slow, because ANALYZE failed and left no statistics: ${error}. To try again: analyze NAME`]
+}

@@ -1,0 +1,60 @@
+/**
+ * Creates a table that the server has rejected in a reduced form, so that its rows can be loaded. A column whose type is missing becomes
+ * text. A default, collation, generated column or CHECK constraint that the server rejects is left out.
+ */
+import { type Client, queryValue } from '../../../postgres/client.ts'
+import type { TocEntry } from '../../../postgres/dump-toc.ts'
+import { joinTableDefinition, splitTableDefinition } from '../../../postgres/sql-text.ts'
+import { type LoadJob, withLoadSession } from './load-job.ts'
+import { trySql } from './retry-failed.ts'
+
+/** Captures the name and type of a column. pg_dump prints both in lower case or in quotes. */
+const COLUMN = /^((?:"[^"]*")+|[a-z_]\S*) ((?:"[^"]*"|[^"])+?)(?: (?:COLLATE|CONSTRAINT|DEFAULT|GENERATED|NOT NULL)\b|$)/
+
+/** Returns a column with only a type that exists, or an empty string for a constraint or a generated column, which the rows do not need. */
+async function reduceElement(client: Client, element: string): Promise<string> {
+  const [, name, type] = COLUMN.exec(element) ?? []
+  if (name === undefined || element.includes(' GENERATED ALWAYS AS (')) return ''
+  const hasType = await queryValue<boolean>(client, 'select to_regtype($1) is not null', type).catch(() => false)
+  return `${name} ${hasType ? type : 'text'}${element.endsWith(' NOT NULL') ? ' NOT NULL' : ''}`
+}
+
+/** Returns a warning for each part of the table that was left out, or undefined if the server also rejects the reduced table. */
+async function reduceTable(client: Client, { schema, name, sql }: TocEntry): Promise<string[] | undefined> {
+  const table = splitTableDefinition(sql)
+  if (!table) return undefined
+  const formatSql = (elements: string[]) => joinTableDefinition({ ...table, elements: elements.filter(Boolean) })
+  const tryElements = async (elements: string[]) => {
+    await client.query('begin')
+    return trySql(client, formatSql(elements)).finally(() => client.query('rollback'))
+  }
+
+  let accepted: string[] = []
+  for (const element of table.elements) accepted.push(await reduceElement(client, element))
+  if ((await tryElements(accepted)) !== undefined) return undefined
+
+  // Put back each element that the server accepts.
+  const warnings: string[] = []
+  for (const [index, element] of table.elements.entries()) {
+    const error = element === accepted[index] ? undefined : await tryElements(accepted.with(index, element))
+    const [part] = /^(?:CONSTRAINT )?(?:(?:"[^"]*")+|\S+)/.exec(element) ?? ['']
+    const result = accepted[index] ? `the table has its rows, with the column as: ${accepted[index]}` : 'the table has its rows without it'
+    if (error === undefined) accepted = accepted.with(index, element)
+    else warnings.push(`missing: the definition of ${part.replace(/^CONSTRAINT /, '')} in table ${schema}.${name}: ${error}; ${result}`)
+  }
+  return (await trySql(client, formatSql(accepted))) === undefined ? warnings : undefined
+}
+
+/** Creates the rejected tables in a reduced form. Returns the entries of those that now exist, and a warning for each part that they lack. */
+export function reduceTables(load: LoadJob, rejected: readonly TocEntry[]) {
+  return withLoadSession(load, async (client) => {
+    const created = new Set<TocEntry>()
+    const warnings: string[] = []
+    for (const entry of rejected.filter(({ kind }) => kind === 'TABLE')) {
+      const lacking = await reduceTable(client, entry)
+      if (lacking) created.add(entry)
+      warnings.push(...(lacking ?? []))
+    }
+    return { created, warnings }
+  })
+}
