@@ -5,6 +5,7 @@ const DATA_LOSS_GUARDS = [
   'conformance/deltas',
   'drivers/postgres-physical/archive-expiry',
   'table-restore/copy-back',
+  'table-restore/copy-back-definitions',
   'table-restore/copy-back-safety',
   'table-restore/copy-back-triggers',
   'drivers/files/files-backup',

@@ -2,15 +2,15 @@
 import { randomUUID } from 'node:crypto'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach } from 'vitest'
-import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
+import { type Cluster, type ClusterOptions, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { copyTablesBack, type CopyTablesOptions } from '../../src/table-restore/copy-tables.ts'
 import { previewTables } from '../../src/table-restore/preview.ts'
 
 export let cluster: Cluster
 
-export function useDatabases(): void {
+export function useDatabases(options: ClusterOptions = {}): void {
   beforeAll(async () => {
-    cluster = await createCluster({ settings: { autovacuum: 'off' } })
+    cluster = await createCluster({ ...options, settings: { autovacuum: 'off', ...options.settings } })
     await cluster.query('create role app; create role reader; create role backup login in role pg_read_all_data')
   })
   afterAll(async () => cluster?.destroy())
@@ -33,6 +33,7 @@ export const newReceipt = (): string => join(cluster.socketDir, randomUUID())
 
 const orderOf = (tables: string[], more: Partial<CopyTablesOptions> = {}): CopyTablesOptions => ({
   ...{ restored: cluster.connection('copy'), live: async () => cluster.connection('live'), suffix: '0a1b2c', tables, triggers: true },
+  binDir: cluster.binDir,
   ...{ signal: new AbortController().signal, receipt: newReceipt(), beforeCommit: async () => {}, ...more },
 })
 
