@@ -9,7 +9,7 @@ import type { Manifest } from '../../src/core/records.ts'
 import { copyTablesBack, notRestoredError } from '../../src/table-restore/copy-tables.ts'
 import { previewTables, type TablesPreview } from '../../src/table-restore/preview.ts'
 import { listReferencingTables } from '../../src/table-restore/related-tables.ts'
-import { withLiveSession } from '../../src/postgres/restore-sessions.ts'
+import { hasRestoredRows, normalizeQuoting, withLiveSession } from '../../src/postgres/restore-sessions.ts'
 import { formatCopyBackCommand } from '../../src/core/shell.ts'
 import { errors } from '../../src/core/errors.ts'
 import { withContext, withProgress } from '../runtime/heartbeat-context.ts'
@@ -42,7 +42,7 @@ export function createCopyBackActivities(services: Services) {
       const restored = { restored: metadata.connection, restoredTables: metadata.restoredTables, binDir: config.binDir }
       const live = () => services.liveConnection(source, { credentials })
       const preview = await previewTables({ ...restored, live, dependents, suffix: getTableSuffix(instance), signal }, input.tables)
-      const hasNoRows = ({ name }: { name: string }) => metadata.restoredTables?.includes(name) === false
+      const hasNoRows = ({ name }: { name: string }) => !hasRestoredRows(metadata, name)
       const missing = preview.unknown[0] ?? preview.tables.find(hasNoRows)?.name
       if (missing !== undefined) throw notRestoredError(missing)
       return describeCopyBackPreview(input, preview)
@@ -110,12 +110,12 @@ const isPartial = (config: SourceConfig): boolean => isDump(config) && !config.e
  */
 export async function listRelatedTables(services: Services, { source, content }: Manifest, tables: readonly string[], signal: AbortSignal) {
   if (!content || !isPartial(getSourceConfig(services.config, source))) return []
-  const backedUp = new Set([...Object.keys(content.tables), ...Object.values(content.partitionParents ?? {})])
+  const backedUp = new Set([...Object.keys(content.tables), ...Object.values(content.partitionParents ?? {})].map(normalizeQuoting))
   const referencing = await services
     .liveConnection(source)
     .then((connection) => withLiveSession(connection, signal, (live) => listReferencingTables(live, tables)))
     .catch(() => [])
-  return referencing.filter((name) => backedUp.has(name))
+  return referencing.filter((name) => backedUp.has(normalizeQuoting(name)))
 }
 
 /**

@@ -2,7 +2,8 @@
 import { randomBytes } from 'node:crypto'
 import { pipeline } from 'node:stream/promises'
 import { from as copyFrom, to as copyTo } from 'pg-copy-streams'
-import { type Client, formatConnection, parseConnection, queryColumn, withClient } from './client.ts'
+import { type Client, formatConnection, parseConnection, queryColumn, queryValue, withClient } from './client.ts'
+import { FIRST_USER_OID } from './dependencies.ts'
 import { NO_EVENT_TRIGGERS } from './session-settings.ts'
 import { HIDE_USER_CODE_SQL } from './user-code.ts'
 
@@ -62,8 +63,46 @@ export async function withLiveSession<T>(connection: string, signal: AbortSignal
 /** Runs `use` with a new session on each database. `restored` must be a superuser's connection string. */
 export const withSessions = <T>(databases: TableRestoreDatabases, use: (sessions: TableRestoreSessions) => Promise<T>): Promise<T> =>
   withRestoredSession(databases.restored, databases.signal, async (restored) =>
-    withLiveSession(await databases.live(), databases.signal, (live) => use({ restored, live })),
+    withLiveSession(await databases.live(), databases.signal, async (live) => {
+      await alignQuoting({ restored, live })
+      return use({ restored, live })
+    }),
   )
+
+/** Query that is true if a user's object has one of the names `$1`. */
+const USES_NAME_SQL = `select exists (select from (select attrelid, attname from pg_attribute
+  ${Object.entries({
+    class: 'rel',
+    namespace: 'nsp',
+    roles: 'rol',
+    type: 'typ',
+    proc: 'pro',
+    constraint: 'con',
+    policy: 'pol',
+    trigger: 'tg',
+  })
+    .map(([catalog, prefix]) => `union all select oid, ${prefix}name from pg_${catalog}`)
+    .join(' ')}) objects (oid, name) where oid >= ${FIRST_USER_OID} and name = any($1::name[]))`
+
+/**
+ * Makes both sessions quote all names, if a restored object is named like a keyword of only one of the two servers. Otherwise the servers
+ * would print that name differently, and one could not parse the other's SQL.
+ */
+async function alignQuoting({ restored, live }: TableRestoreSessions): Promise<void> {
+  const sql = `select word from pg_get_keywords() where catcode <> 'U'`
+  const [before, now] = [await queryColumn(restored, sql), await queryColumn(live, sql)]
+  const changed = [...before, ...now].filter((word) => before.includes(word) !== now.includes(word))
+  if (changed.length === 0 || !(await queryValue<boolean>(restored, USES_NAME_SQL, changed))) return
+  for (const client of [restored, live]) await client.query('set quote_all_identifiers = on')
+}
+
+/** Removes the quotes around lowercase names, because sessions and versions differ in those. The result is only for comparisons. */
+export const normalizeQuoting = (sql: string): string =>
+  sql.replace(/"(?:[^"]|"")*"/g, (quoted) => (/^"[a-z_][a-z0-9_]*"$/.test(quoted) ? quoted.slice(1, -1) : quoted))
+
+/** Returns true if the restored instance has the rows of a table, given by its qualified name. */
+export const hasRestoredRows = ({ restoredTables }: Pick<TableRestoreDatabases, 'restoredTables'>, table: string): boolean =>
+  restoredTables?.map(normalizeQuoting).includes(normalizeQuoting(table)) ?? true
 
 /**
  * Streams rows from one session into a table of another session, and returns their number. After a failure, both sessions are unusable.

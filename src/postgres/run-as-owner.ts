@@ -1,5 +1,6 @@
 /**
- * Runs statements with the privileges of a table's owner. Except for `withOwnerTransaction`, every function needs an open transaction.
+ * Runs statements with the privileges of a table's owner. Except for `withOwnerTransaction` and `withOwnerSettings`, every
+ * function needs an open transaction.
  *
  * Writing to a table can execute the owner's code, for example in a trigger or a default. SET ROLE is not enough protection, because that
  * code could switch back to the session's role. The statements therefore run in a SECURITY DEFINER function, which forbids role changes.
@@ -60,12 +61,20 @@ export async function runAsOwner(
   const body = `declare count int8; begin ${steps} get diagnostics count = row_count; return count; end`
   // Disabling row-level security instead would lock the table.
   if (options.bypassPolicies) await live.query(`create role ${role} bypassrls in role ${quoteIdentifier(owner)}`)
-  await live.query(`create function pg_temp.${name}() returns int8 language plpgsql security definer as ${live.escapeLiteral(body)};
+  await live.query(`create function pg_temp.${name}() returns int8 language plpgsql security definer
+    set quote_all_identifiers = off as ${live.escapeLiteral(body)};
     alter function pg_temp.${name}() owner to ${role}; ${options.enableTriggers ? 'reset session_replication_role;' : ''} ${ENTER_OWNER_SQL}`)
   const [count] = await queryColumn(live, `select pg_temp.${name}()`)
   await live.query(`${LEAVE_OWNER_SQL}; ${options.enableTriggers ? `${NO_EVENT_TRIGGERS};` : ''} drop function pg_temp.${name}()`)
   if (options.bypassPolicies) await live.query(`drop role ${role}`)
   return Number(count)
+}
+
+/** Runs `use` with an application's time zone and search path. Only for commands such as ANALYZE, which switch to the owner themselves. */
+export async function withOwnerSettings(live: Client, use: () => Promise<unknown>): Promise<void> {
+  await live.query(ENTER_OWNER_SQL)
+  await use()
+  await live.query(LEAVE_OWNER_SQL)
 }
 
 /**

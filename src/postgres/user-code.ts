@@ -23,7 +23,7 @@ const isSafeTypeSql = (oid: string): string => `(${oid} < ${FIRST_USER_OID} or e
  * Returns an SQL condition that is true if the text of a `pg_node_tree` is null, or has only safe nodes, functions and types. Its operators
  * must be built in, because the planner may replace an operator with a related one.
  */
-const isSafeExpressionSql = (tree: string): string => `not exists (
+export const isSafeExpressionSql = (tree: string): string => `not exists (
   select from regexp_matches(${tree}, '[{](\\w+)|funcid (\\d+)|type(?:id)? (\\d+)|opno (\\d+)', 'g') m
   where (m[1] = any('{${SAFE_NODES.split(/\s+/)}}') or ${isSafeTypeSql('m[3]::oid')} or m[4]::oid < ${FIRST_USER_OID}
     or exists (select from pg_proc p where p.oid = m[2]::oid and ${SAFE_FUNCTION_SQL})) is not true)`

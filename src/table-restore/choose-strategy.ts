@@ -5,7 +5,13 @@ import { type Client, queryColumn, queryRow } from '../postgres/client.ts'
 import { withTablesOnly } from '../postgres/session-settings.ts'
 import { appendIdentifierSuffix } from '../postgres/sql.ts'
 import { IS_SAFE_TO_QUERY_SQL } from '../postgres/user-code.ts'
-import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows } from '../postgres/restore-sessions.ts'
+import {
+  buildRowTextSql,
+  generateTempName,
+  normalizeQuoting,
+  type TableRestoreSessions,
+  transferRows,
+} from '../postgres/restore-sessions.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 
 /**
@@ -60,7 +66,9 @@ function findMergeProblem({ columns }: TableInfo, existing: TableInfo): string |
  * conversions may round the value or shift its time zone.
  */
 const getTypeFamily = (type: string): string =>
-  type.replace(/^(?:smallint|bigint)$/, 'integer').replace(/^character varying(?:\(\d+\))?/, 'text')
+  normalizeQuoting(type)
+    .replace(/^(?:smallint|bigint)$/, 'integer')
+    .replace(/^character varying(?:\(\d+\))?/, 'text')
 
 async function qualifyTableName(live: Client, { schema }: TableInfo, into: string): Promise<string> {
   const parts = await queryColumn(live, 'select quote_ident(unnest(parse_ident($1))::name)', into)

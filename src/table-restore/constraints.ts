@@ -32,13 +32,14 @@ export async function validateCheckConstraints(live: Client, { tree }: TableInfo
 }
 
 /**
- * Returns statements that add to a restored partition the NOT VALID check constraints that it inherits from its parent table. pg_dump omits
- * these constraints, but ATTACH PARTITION requires them. The definitions are read from the live parent table, so that they match.
+ * Returns statements that add to a restored partition the NOT VALID check and not-null constraints that it inherits from its parent
+ * table. pg_dump omits these constraints, but ATTACH PARTITION requires them. The definitions are read from the live parent table, so that
+ * they match.
  */
 export async function buildInheritedCheckSql({ restored, live }: TableRestoreSessions, { name }: TableInfo): Promise<string[]> {
   const { rows } = await restored.query<{ parent: string; check: string }>(
     `select inhparent::regclass::text as parent, conname as check from pg_constraint join pg_inherits on inhrelid = conrelid
-     join pg_class c on c.oid = conrelid where conrelid = $1::regclass and relispartition and contype = 'c' and not convalidated and not conislocal`,
+     join pg_class c on c.oid = conrelid where conrelid = $1::regclass and relispartition and contype in ('c', 'n') and not convalidated and not conislocal`,
     [name],
   )
   return queryColumn(

@@ -4,6 +4,7 @@ import { errors, hasErrorCode, messageOf } from '../core/errors.ts'
 import { formatRestoreLoginHint } from '../core/shell.ts'
 import { type Client, queryValue } from '../postgres/client.ts'
 import { NO_EVENT_TRIGGERS } from '../postgres/session-settings.ts'
+import { analyzeTables } from './analyze.ts'
 import { addForeignKeys, validateCheckConstraints } from './constraints.ts'
 import { buildTableDdl } from './ddl.ts'
 import { type NewTableNaming, planTableRestore, requireOwnerPrivileges } from './choose-strategy.ts'
@@ -11,7 +12,13 @@ import { createDependents } from './create-dependents.ts'
 import { describeDependents, findLostDependents } from './find-dependents.ts'
 import { findRelatedLosses } from './related-tables.ts'
 import { advanceSequences } from './sequences.ts'
-import { type TableRestoreDatabases, type TableRestoreSessions, toSuperuserConnection, withSessions } from '../postgres/restore-sessions.ts'
+import {
+  hasRestoredRows,
+  type TableRestoreDatabases,
+  type TableRestoreSessions,
+  toSuperuserConnection,
+  withSessions,
+} from '../postgres/restore-sessions.ts'
 import { requireLiveDiskSpace, type RowsToCopy, selectRowsToCopy, stageRows } from './stage-rows.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 import {
@@ -22,6 +29,7 @@ import {
   type TransactionOptions,
   writeTables,
 } from './transaction.ts'
+import { withoutViolatedDomains } from './violations.ts'
 
 export interface CopyTablesOptions extends TableRestoreDatabases, NewTableNaming, TransactionOptions {
   /** Table names as the user typed them. */
@@ -53,6 +61,10 @@ async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOpt
   const recreated = tables.filter(({ name }) => copied.tables.some((result) => result.name === name && result.method === 'recreate'))
   for (const table of recreated)
     copied.warnings.push(...(await addForeignKeys(sessions, table)), ...(await validateCheckConstraints(live, table)))
+  const filled = copied.tables.filter(({ method, rows }) => method !== 'merge' || rows > 0).map(({ target }) => target)
+  // ANALYZE includes the partitions of a table, but before PostgreSQL 18 not its inheritance children.
+  const children = recreated.flatMap(({ isPartitioned, tree }) => (isPartitioned ? [] : tree))
+  copied.warnings.push(...(await analyzeTables(live, [...filled, ...children])))
 
   let lost = await findLostDependents(sessions, options.dependents ? tables : recreated, options).catch((error: unknown) => {
     // The rows are committed, so a failure of pg_dump must not fail the run.
@@ -79,11 +91,11 @@ export const notRestoredError = (name: string) =>
   })
 
 /** Resolves the table names, removes duplicates, and sorts each table after the tables that it references. */
-async function resolveTables(restored: Client, { tables: names, restoredTables }: CopyTablesOptions): Promise<TableInfo[]> {
+async function resolveTables(restored: Client, options: CopyTablesOptions): Promise<TableInfo[]> {
   const found = new Map<string, TableInfo>()
-  for (const name of names) {
+  for (const name of options.tables) {
     const table = await findTable(restored, name)
-    if (!table || restoredTables?.includes(table.name) === false) throw notRestoredError(name)
+    if (!table || !hasRestoredRows(options, table.name)) throw notRestoredError(name)
     found.set(table.name, table)
   }
   for (const { tree } of [...found.values()]) for (const part of tree.slice(1)) found.delete(part)
@@ -103,7 +115,7 @@ async function planAndWrite(sessions: TableRestoreSessions, tables: readonly Tab
   const related = await findRelatedLosses(options, options.into === undefined ? tables : [])
   const planned: (Omit<PreparedTable, 'rows'> & { selections: RowsToCopy[] })[] = []
   for (const table of tables) {
-    const plan = await planTableRestore(live, table, options)
+    const plan = await withoutViolatedDomains(sessions, await planTableRestore(live, table, options))
     await requireOwnerPrivileges(live, plan)
     if (!triggers && plan.way === 'merge' && plan.existing.hasReplicaTriggers)
       throw errors.sourceUnfit(`Cannot disable the triggers of ${table.name}: some are ENABLE ALWAYS or ENABLE REPLICA`, {
@@ -133,6 +145,7 @@ function isPermissionDenied(error: pg.DatabaseError): true {
 
 /** The next step to suggest if the live database rejects the restored rows, keyed by SQLSTATE. */
 const HINTS_BY_SQLSTATE: Record<string, string> = {
+  '23502': `restored rows violate a NOT NULL constraint. Drop it, copy back, and add it again. ${INTO_HINT}`,
   '23503': `copy the referenced table back in the same command, with another --table. If you already did, a live row in that table conflicts with a restored row on a unique key, or the tables reference each other. ${INTO_HINT}`,
   '23514': `restored rows violate a check constraint or the bounds of a partition, or a default partition has rows within those bounds. ${INTO_HINT}`,
   '57014': 'attaching a large partition would block other tables for too long. Add --into NAME, and attach that table at a quiet time',

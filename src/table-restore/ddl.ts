@@ -13,8 +13,10 @@ import { startChain } from '../process/pipeline.ts'
 import { buildInheritedCheckSql } from './constraints.ts'
 import type { TableRestorePlan } from './choose-strategy.ts'
 import { buildGrantSql, GRANT_TARGET_SQL } from './privileges.ts'
-import type { TableRestoreDatabases, TableRestoreSessions } from '../postgres/restore-sessions.ts'
-import { findTable, type TableInfo } from './table-info.ts'
+import { normalizeQuoting, type TableRestoreDatabases, type TableRestoreSessions } from '../postgres/restore-sessions.ts'
+import { buildPolicySql, hasSameAccess } from './policies.ts'
+import { planPublications, type PublicationExclusion } from './publications.ts'
+import { findTable, type TableColumn, type TableInfo } from './table-info.ts'
 
 export interface TableDdl {
   /** Names of the tables and sequences that are created before the rows are inserted. */
@@ -23,13 +25,27 @@ export interface TableDdl {
   schema: string[]
   beforeRows: string[]
   afterRows: string[]
+  /** The row-level security of a new table. If the live database rejects it, `grants` must not be applied. */
+  policies: string[]
   grants: string[]
+  /** The tables to exclude from publications before the rows are inserted. */
+  exclusions: PublicationExclusion[]
   /** ATTACH PARTITION statements. They run last because they lock the parent table. */
   attach: string[]
   warnings: string[]
 }
 
-const EMPTY_DDL: TableDdl = { relations: [], schema: [], beforeRows: [], afterRows: [], grants: [], attach: [], warnings: [] }
+const EMPTY_DDL: TableDdl = {
+  relations: [],
+  schema: [],
+  beforeRows: [],
+  afterRows: [],
+  policies: [],
+  grants: [],
+  exclusions: [],
+  attach: [],
+  warnings: [],
+}
 
 export type SchemaDumpOptions = Pick<TableRestoreDatabases, 'restored' | 'binDir' | 'signal'>
 
@@ -47,37 +63,53 @@ export async function buildTableDdl(sessions: TableRestoreSessions, plan: TableR
   const { table, target } = plan
   const [hasSchema] = await queryColumn<boolean>(live, 'select to_regnamespace($1) is not null', table.schema)
   const schema = hasSchema || !target.startsWith(`${table.schema}.`) ? [] : await buildSchemaSql(restored, table.schema)
-  const own = plan.way === 'recreate' ? await buildRecreateDdl(sessions, table, options) : await buildNewTableDdl(sessions, plan)
-  return { ...EMPTY_DDL, schema, ...own }
+  const { avoided, exclusions } = await planPublications(sessions, plan)
+  const own = plan.way === 'recreate' ? await buildRecreateDdl(sessions, table, options) : await buildNewTableDdl(sessions, plan, avoided)
+  return { ...EMPTY_DDL, schema, exclusions, ...own }
 }
 
 async function buildNewTableDdl(
-  { restored, live }: TableRestoreSessions,
+  sessions: TableRestoreSessions,
   { table, target, reason }: Extract<TableRestorePlan, { way: 'new table' }>,
+  avoidedPublications: readonly string[],
 ): Promise<Partial<TableDdl>> {
-  const { name, columns, tree, isPartitioned, access, bareOwner } = table
+  const { restored, live } = sessions
+  const { name, columns, tree, isPartitioned } = table
   const warnings = reason ? [`the rows of ${name} are in ${target} only, because ${reason}`] : []
   if (tree.length > 1 && !isPartitioned)
     warnings.push(
       `${target} lacks any columns that these tables add to ${name}; restore them by their own names: ${tree.slice(1).join(', ')}`,
     )
-  const beforeRows = [`create table ${target} (${columns.map((column) => `${column.name} ${column.type}`).join(', ')})`]
+  const isUnlogged = avoidedPublications.length > 0
+  if (isUnlogged)
+    warnings.push(
+      `${target} is unlogged, because the publication ${avoidedPublications.join(', ')} would publish rows that it did not publish. A crash empties the table, and standbys do not have its rows. To change that: alter table ${target} set logged;`,
+    )
+  const beforeRows = [`create ${isUnlogged ? 'unlogged ' : ''}table ${target} (${columns.map(formatColumn).join(', ')})`]
   const created = { relations: [target], beforeRows, warnings }
-  if (((await findTable(live, name))?.access ?? access) === access)
-    return { ...created, afterRows: await buildPolicySql(restored, table, target), grants: await buildGrantSql(restored, name, target) }
+  if (!(await findTable(live, name)) || (await hasSameAccess(sessions, table)))
+    return { ...created, policies: await buildPolicySql(restored, table, target), grants: await buildGrantSql(restored, name, target) }
   warnings.push(`only its owner may use ${target}, because the privileges or policies of ${name} have changed since the backup`)
-  return { ...created, grants: [`grant all on ${target} to ${quoteIdentifier(bareOwner)}`] }
+  return { ...created, grants: [buildOwnerGrantSql(table, target)] }
 }
 
+const formatColumn = ({ name, type, virtualExpression }: TableColumn): string =>
+  `${name} ${type}${virtualExpression === null ? '' : ` generated always as (${virtualExpression}) virtual`}`
+
+/** Returns the only grant of a new table that must not have the privileges of the restored table. */
+export const buildOwnerGrantSql = ({ bareOwner }: TableInfo, target: string): string =>
+  `grant all on ${target} to ${quoteIdentifier(bareOwner)}`
+
 async function buildRecreateDdl(sessions: TableRestoreSessions, table: TableInfo, options: SchemaDumpOptions): Promise<Partial<TableDdl>> {
-  const entries = await dumpSchemaEntries(table, options)
   const { restored } = sessions
+  const entries = await dumpSchemaEntries(restored, table, options)
   const queryTree = (sql: string) => queryColumn(restored, sql, table.tree)
   const indexes = await queryTree('select indexrelid::regclass::text from pg_index where indrelid = any($1::regclass[])')
   const stages = Object.groupBy(entries, ({ kind, name, sql }) => {
     if (kind === 'TABLE ATTACH' && name === table.bareName) return 'attach'
     // ATTACH PARTITION itself attaches the partition's indexes to the parent's current indexes.
-    if (kind === 'INDEX ATTACH' && !indexes.some((index) => sql.startsWith(`ALTER INDEX ${index} `))) return 'never'
+    if (kind === 'INDEX ATTACH' && !indexes.some((index) => normalizeQuoting(sql).startsWith(`ALTER INDEX ${normalizeQuoting(index)} `)))
+      return 'never'
     return KINDS_BEFORE_ROWS.has(kind) ? 'before' : 'after'
   })
   // `pg_dump --table` omits extended statistics.
@@ -100,10 +132,19 @@ async function buildRecreateDdl(sessions: TableRestoreSessions, table: TableInfo
   }
 }
 
-/** Returns the definitions of `tables` in the restored instance, without privileges. If `tables` is empty, returns all definitions. */
-export async function dumpSchema(tables: readonly string[], { restored, binDir, signal }: SchemaDumpOptions): Promise<TocEntry[]> {
+/**
+ * Returns the definitions of `tables` in the restored instance, without privileges. If `tables` is empty, returns all definitions.
+ *
+ * @param session - A session on the restored instance. Names are quoted as in this session.
+ */
+export async function dumpSchema(
+  session: Client,
+  tables: readonly string[],
+  { restored, binDir, signal }: SchemaDumpOptions,
+): Promise<TocEntry[]> {
   const { binDir: folder } = await resolveDumpPrograms({ binDir }, restored)
   const args = ['--format=custom', '--schema-only', '--no-privileges', '--no-subscriptions', '--encoding=UTF8']
+  if ((await queryValue(session, 'show quote_all_identifiers')) === 'on') args.push('--quote-all-identifiers')
   if (tables.length > 0) args.push('--no-publications', ...tables.map((name) => `--table=${name}`))
   const env = programEnvironment(restored, { role: 'none' })
   const head = createTocParser(blankAttverOptions)
@@ -111,8 +152,8 @@ export async function dumpSchema(tables: readonly string[], { restored, binDir, 
   return head.entries
 }
 
-async function dumpSchemaEntries({ tree }: TableInfo, options: SchemaDumpOptions): Promise<TocEntry[]> {
-  const entries = await dumpSchema(tree, options)
+async function dumpSchemaEntries(restored: Client, { tree }: TableInfo, options: SchemaDumpOptions): Promise<TocEntry[]> {
+  const entries = await dumpSchema(restored, tree, options)
   const isOmitted = ({ kind }: TocEntry) => UNRELATED_KINDS.test(kind) || ['FK CONSTRAINT', 'STATISTICS'].includes(kind)
   const omitted = new Set(entries.filter(isOmitted).map(({ id }) => id))
   // Also omit entries that depend on an omitted entry, such as comments.
@@ -128,27 +169,3 @@ const buildSchemaSql = (restored: Client, schema: string): Promise<string[]> =>
        where oid = $1::regnamespace`,
     schema,
   )
-
-/** Returns statements that give `target` the row-level security settings and policies of a table. */
-async function buildPolicySql(restored: Client, { name, bareName }: TableInfo, target: string): Promise<string[]> {
-  const [oid] = await queryColumn<number>(restored, 'select $1::regclass::oid', name)
-  const [[, newName = ''] = []] = await queryColumn<string[]>(restored, 'select parse_ident($1)', target)
-  const hasPolicies = (await queryColumn(restored, 'select 1 from pg_policy where polrelid = $1', oid)).length > 0
-  await restored.query('begin; savepoint before_rename')
-  try {
-    // A subquery in a policy can refer to its own table. Rename the table temporarily so that PostgreSQL prints the new name.
-    if (hasPolicies && newName !== bareName) await restored.query(`alter table ${name} rename to ${restored.escapeIdentifier(newName)}`)
-    return await queryColumn(
-      restored,
-      `select format('alter table %s enable row level security', $2::text) from pg_class where oid = $1 and relrowsecurity
-       union all select format('alter table %s force row level security', $2::text) from pg_class where oid = $1 and relforcerowsecurity
-       union all select format('create policy %I on %s as %s for %s to %s %s %s', policyname, $2::text, permissive, cmd,
-           (select string_agg(quote_ident(role), ', ') from unnest(roles) role), 'using (' || qual || ')', 'with check (' || with_check || ')')
-         from pg_policies where format('%I.%I', schemaname, tablename) = $1::regclass::text`,
-      oid,
-      target,
-    )
-  } finally {
-    await restored.query('rollback to before_rename')
-  }
-}

@@ -6,6 +6,7 @@ import { findPartitionChanges } from './changed-partitions.ts'
 import { compareRows, planTableRestore, requireOwnerPrivileges, type TableRestorePlan } from './choose-strategy.ts'
 import type { CopyTablesOptions } from './copy-tables.ts'
 import { describeDependents, findLostDependents } from './find-dependents.ts'
+import { describePublications, planPublications } from './publications.ts'
 import { findRelatedLosses } from './related-tables.ts'
 import { requireNoReusedKeys } from './sequences.ts'
 import {
@@ -16,7 +17,9 @@ import {
   withRestoredSession,
   withSessions,
 } from '../postgres/restore-sessions.ts'
-import { findTable, listUserTables, type TableInfo } from './table-info.ts'
+import { findTable, listUserTables, rereadTables, type TableInfo } from './table-info.ts'
+import { INTO_HINT } from './transaction.ts'
+import { findViolations, type Violation } from './violations.ts'
 
 /** The preview of a copy-back. */
 export interface TablesPreview extends LostDependents {
@@ -70,13 +73,13 @@ export async function previewTables(
       for (const { table, loss } of related.tables) await add(table.name, [loss, ...(await previewChanges(databases, table)).changes], true)
     }
     if (withDependents.length === 0) return preview
-    const dependents = await withSessions(databases, (sessions) => findLostDependents(sessions, withDependents, databases)).catch(
-      (error) => {
-        if (input.signal.aborted) throw error
-        remarks.push(`Cannot list the objects that were dropped with the table: ${messageOf(error)}`)
-        return []
-      },
-    )
+    const dependents = await withSessions(databases, async (sessions) =>
+      findLostDependents(sessions, await rereadTables(sessions.restored, withDependents), databases),
+    ).catch((error) => {
+      if (input.signal.aborted) throw error
+      remarks.push(`Cannot list the objects that were dropped with the table: ${messageOf(error)}`)
+      return []
+    })
     return { ...preview, ...describeDependents(dependents, databases) }
   })
 }
@@ -85,9 +88,11 @@ async function previewChanges(databases: TableRestoreDatabases, table: TableInfo
   const preview: { way?: TableRestorePlan['way']; changes: string[] } = { changes: [] }
   try {
     await withSessions(databases, async (sessions) => {
-      const plan = await planTableRestore(sessions.live, table, { suffix: databases.suffix })
+      const [reread = table] = await rereadTables(sessions.restored, [table])
+      const plan = await planTableRestore(sessions.live, reread, { suffix: databases.suffix })
       preview.way = plan.way
-      preview.changes.push(...(await describePlan(sessions, plan)))
+      const publications = describePublications(await planPublications(sessions, plan))
+      preview.changes.push(...(await describePlan(sessions, plan)), ...publications)
       if (!databases.hasRestoreLogin) await requireOwnerPrivileges(sessions.live, plan)
     })
   } catch (error) {
@@ -101,16 +106,34 @@ async function previewChanges(databases: TableRestoreDatabases, table: TableInfo
 async function describePlan(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<string[]> {
   if (plan.way === 'new table') return [`Copying it back creates ${plan.target} and does not change the live table, because ${plan.reason}`]
   if (plan.way === 'recreate')
-    return ['The table is missing from the live database. Copying it back recreates it with its indexes, triggers, privileges and policies']
+    return describeOutcome(
+      'The table is missing from the live database. Copying it back recreates it with its indexes, triggers, privileges and policies',
+      await findViolations(sessions, plan, `${plan.table.name} t`),
+    )
   const rows = await compareRows(sessions, plan)
   await requireNoReusedKeys(sessions, plan, rows.changed)
   const [missing, changed] = [await countRows(sessions.restored, rows.missing), await countRows(sessions.restored, rows.changed)]
   const { triggers } = plan.existing
   const partitions = await findPartitionChanges(sessions, plan, rows.missing)
   return [
-    `Copying it back inserts ${plural(missing, 'row')} that the live table lacks, matched by the key (${plan.key.join(', ')})`,
+    ...describeOutcome(
+      `Copying it back inserts ${plural(missing, 'row')} that the live table lacks, matched by the key (${plan.key.join(', ')})`,
+      missing > 0 ? await findViolations(sessions, plan, rows.missing) : [],
+    ),
     ...(changed > 0 ? [`It skips ${plural(changed, 'changed row')}. To get the old values in a new table, add --into NAME`] : []),
     ...(partitions ? [`${partitions.description}. The copy-back is refused if these rows fit no partition other than a default`] : []),
     ...(triggers.length > 0 ? [`These triggers fire, unless you add --no-triggers: ${triggers.join(', ')}`] : []),
+  ]
+}
+
+/** Returns the sentence `success` with the constraints that could not be evaluated, or else the reason why the copy-back would fail. */
+function describeOutcome(success: string, violations: readonly Violation[]): string[] {
+  const counted = violations.flatMap(({ name, rows }) =>
+    rows ? `${plural(rows, 'row')} ${rows === 1 ? 'violates' : 'violate'} ${name}` : [],
+  )
+  if (counted.length > 0) return [`Copying it back would be refused: ${counted.join(', ')}. Drop such a constraint first. ${INTO_HINT}`]
+  return [
+    success,
+    ...violations.map(({ name }) => `The copy-back is refused if a row violates ${name}, which is NOT VALID and was not checked`),
   ]
 }

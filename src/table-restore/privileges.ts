@@ -11,14 +11,19 @@ const RELATION_ACL_SQL = `pg_class c, aclexplode(coalesce(c.relacl, acldefault(c
   where c.oid = $1::regclass`
 const ROUTINE_ACL_SQL = `pg_proc p, aclexplode(coalesce(p.proacl, acldefault('f', p.proowner))) a where p.oid = $1::regprocedure`
 
-/** Returns statements that give `target` the privileges of the relation `name`, including column privileges. */
+/**
+ * Returns statements that give `target` the privileges of the relation `name`, including column privileges. An owner with all privileges
+ * also gets those that only a newer server has, such as MAINTAIN.
+ */
 export const buildGrantSql = (restored: Client, name: string, target = name): Promise<string[]> =>
   queryColumn(
     restored,
     `select format('grant %s on %s to %s', string_agg(what, ', '), $2::text, whom) from (
        select a.privilege_type as what, ${GRANT_TARGET_SQL} as whom from ${RELATION_ACL_SQL}
        union all select format('%s (%I)', a.privilege_type, attname), ${GRANT_TARGET_SQL} from pg_attribute, aclexplode(attacl) a
-         where attrelid = $1::regclass and not attisdropped) rights group by whom`,
+         where attrelid = $1::regclass and not attisdropped) rights group by whom
+     union all select format('grant all on %s to %s', $2::text, relowner::regrole) from pg_class
+       where oid = $1::regclass and relkind <> 'S' and coalesce(relacl @> (acldefault('r', relowner))[1], true)`,
     name,
     target,
   )

@@ -12,11 +12,12 @@ import { compareRows, planTableRestore } from './choose-strategy.ts'
 import {
   buildRowTextSql,
   countRows,
+  hasRestoredRows,
   type TableRestoreDatabases,
   type TableRestoreSessions,
   withSessions,
 } from '../postgres/restore-sessions.ts'
-import { findTable, type TableInfo } from './table-info.ts'
+import { findTable, rereadTables, type TableInfo } from './table-info.ts'
 
 interface IncomingKey {
   /** The referencing table. */
@@ -65,7 +66,9 @@ export interface RelatedLosses {
  */
 export async function findRelatedLosses(databases: TableRestoreDatabases, tables: readonly TableInfo[]): Promise<RelatedLosses> {
   const losses: RelatedLosses = { tables: [], warnings: [] }
-  await withSessions(databases, (sessions) => collectLosses(sessions, tables, databases, losses)).catch((error: unknown) => {
+  await withSessions(databases, async (sessions) =>
+    collectLosses(sessions, await rereadTables(sessions.restored, tables), databases, losses),
+  ).catch((error: unknown) => {
     if (databases.signal.aborted) throw error
     losses.warnings.push(`cannot check whether related tables lost rows too: ${messageOf(error)}`)
   })
@@ -75,7 +78,7 @@ export async function findRelatedLosses(databases: TableRestoreDatabases, tables
 async function collectLosses(
   sessions: TableRestoreSessions,
   requested: readonly TableInfo[],
-  { restoredTables }: TableRestoreDatabases,
+  databases: TableRestoreDatabases,
   losses: RelatedLosses,
 ): Promise<void> {
   const findMissing = createMissingRowFinder(sessions)
@@ -94,7 +97,7 @@ async function collectLosses(
         losses.warnings.push(`${child.name} refers to ${parent.name} and may have lost rows too, but ${reason}. To check, add ${option}`)
         continue
       }
-      if (restoredTables?.includes(child.name) === false) {
+      if (!hasRestoredRows(databases, child.name)) {
         losses.warnings.push(`${child.name} refers to ${parent.name} and may have lost rows too. To check, restore it with ${option}`)
         continue
       }

@@ -39,7 +39,10 @@ export interface RowsToCopy {
 /** Determines which restored rows to copy. Returns one entry for each live table that receives rows. */
 export async function selectRowsToCopy(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<RowsToCopy[]> {
   const { table, target } = plan
-  if (plan.way === 'new table') return [{ from: `${table.name} t`, to: { ...table, name: target } }]
+  if (plan.way === 'new table') {
+    const columns = table.columns.filter(({ virtualExpression }) => virtualExpression === null)
+    return [{ from: `${table.name} t`, to: { ...table, name: target, columns } }]
+  }
   if (plan.way === 'merge') {
     const columns = getWritableColumns(plan.existing).filter(({ name }) => table.columns.some((column) => column.name === name))
     const { missing, changed } = await compareRows(sessions, plan)
@@ -93,8 +96,9 @@ const DISK_USAGE_FACTOR = 5
 /** Throws SPACE_SHORT if the rows could fill the live server's disk and stop its applications. Requires a superuser. */
 export async function requireLiveDiskSpace({ restored, live }: TableRestoreSessions, all: readonly RowsToCopy[]): Promise<void> {
   let need = 0
-  for (const { from } of all) {
-    const sizeSql = `select coalesce(sum(pg_column_size(t.*)), 0) from ${from}`
+  for (const { from, to } of all) {
+    // A reference to the whole row would evaluate virtual columns.
+    const sizeSql = `select coalesce(sum(pg_column_size(row(${to.columns.map(({ name }) => `t.${name}`).join(', ')}))), 0) from ${from}`
     need += DISK_USAGE_FACTOR * Number(await withoutUserCode(restored, () => queryColumn(restored, sizeSql)))
   }
   // A server without a shell or `df` cannot report its free space. Skip the check in that case.

@@ -1,5 +1,6 @@
 /** Reads the description of a table from the system catalogs of the restored instance or the live database. */
-import { type Client, queryColumn } from '../postgres/client.ts'
+import { type Client, queryColumn, queryRow } from '../postgres/client.ts'
+import { FIRST_USER_OID } from '../postgres/dependencies.ts'
 import { USER_SEARCH_PATH } from '../postgres/session-settings.ts'
 
 /** The description of a table from the system catalogs. Names are quoted for SQL, except `bareName` and `bareOwner`. */
@@ -19,8 +20,6 @@ export interface TableInfo {
    * on either side of a foreign key.
    */
   attachBlocksOthers: boolean
-  /** The table's privileges and policies as one string, for detecting changes. */
-  access: string
   /** The name of the table, followed by the names of its partitions or inheritance children. */
   tree: string[]
   columns: TableColumn[]
@@ -41,6 +40,10 @@ export interface TableColumn {
   /** The type and collation in CREATE TABLE syntax. */
   type: string
   isGenerated: boolean
+  /** The expression of a virtual generated column. Reading such a column evaluates the expression, which can fail for some rows. */
+  virtualExpression: string | null
+  /** Set if the type is a domain. `baseType` is the underlying type that is not a domain, in the same syntax as `type`. */
+  domain: { name: string; baseType: string; hasBuiltInBase: boolean } | null
 }
 
 const USER_TABLES_SQL = `select c.oid::regclass::text from pg_class c join pg_namespace n on n.oid = c.relnamespace
@@ -71,11 +74,15 @@ export async function findTable(client: Client, typed: string): Promise<TableInf
   return name === undefined ? undefined : (await client.query<TableInfo>(TABLE_INFO_SQL, [name])).rows[0]
 }
 
+/** Reads the descriptions of tables again in another session, which may quote names differently. */
+export const rereadTables = (client: Client, tables: readonly TableInfo[]): Promise<TableInfo[]> =>
+  Array.fromAsync(tables, ({ name }) => queryRow<TableInfo>(client, TABLE_INFO_SQL, name))
+
 /**
  * Query for the unique keys of a table that INSERT … ON CONFLICT can use to match restored rows with live rows.
  *
- * Excludes partial keys, expression keys, and keys that allow duplicate NULLs. Returns no keys if the table has a deferrable key, which ON
- * CONFLICT rejects, or non-partition child tables, whose rows the keys do not cover.
+ * Excludes partial keys, expression keys, and keys that allow duplicate NULLs, as a NOT VALID not-null constraint does. Returns no keys if
+ * the table has a deferrable key, which ON CONFLICT rejects, or non-partition child tables, whose rows the keys do not cover.
  */
 const MERGE_KEYS_SQL = `select array_agg(quote_ident(a.attname) order by a.attname::text) as columns
   from pg_index i join pg_attribute a on a.attrelid = c.oid and a.attnum = any ((i.indkey::int2[])[0:i.indnkeyatts - 1])
@@ -83,8 +90,17 @@ const MERGE_KEYS_SQL = `select array_agg(quote_ident(a.attname) order by a.attna
     and not exists (select from pg_index d where d.indrelid = c.oid and not d.indimmediate)
     and (c.relkind = 'p' or not exists (select from pg_inherits h where h.inhparent = c.oid))
   group by i.indexrelid, i.indisprimary, to_jsonb(i) ->> 'indnullsnotdistinct'
-  having bool_and(a.attnotnull) or to_jsonb(i) ->> 'indnullsnotdistinct' = 'true'
+  having bool_and(a.attnotnull and not exists (select from pg_constraint k
+    where (k.conrelid, k.contype, k.conkey[1]) = (a.attrelid, 'n', a.attnum) and not k.convalidated))
+    or to_jsonb(i) ->> 'indnullsnotdistinct' = 'true'
   order by i.indisprimary desc, i.indexrelid`
+
+/** Query for `TableColumn.domain` of the column `a`, whose type `t` is a domain. */
+const DOMAIN_SQL = `with recursive bases (oid, modifier) as (
+    select t.typbasetype, t.typtypmod union all select typbasetype, typtypmod from bases join pg_type using (oid) where typtype = 'd')
+  select json_build_object('name', t.oid::regtype::text, 'hasBuiltInBase', oid < ${FIRST_USER_OID}, 'baseType', format_type(oid, modifier)
+    || case when a.attcollation = typcollation then '' else ' collate ' || a.attcollation::regcollation::text end)
+  from bases join pg_type using (oid) where typtype <> 'd'`
 
 const TABLE_INFO_SQL = `with recursive tree (oid) as (
     select $1::regclass::oid union select h.inhrelid from tree join pg_inherits h on h.inhparent = tree.oid
@@ -94,13 +110,11 @@ const TABLE_INFO_SQL = `with recursive tree (oid) as (
     exists (select from pg_trigger t where t.tgrelid in (table tree) and t.tgenabled in ('A', 'R') and t.tgtype & 4 <> 0) as "hasReplicaTriggers",
     exists (select from pg_inherits h join pg_partitioned_table p on p.partrelid = h.inhparent where h.inhrelid = c.oid and (p.partdefid <> 0
       or exists (select from pg_constraint k where k.contype = 'f' and p.partrelid in (k.conrelid, k.confrelid)))) as "attachBlocksOthers",
-    array(select unnest(coalesce(c.relacl, acldefault('r', c.relowner)))::text collate "C" union select c.relrowsecurity::text
-      union select concat(attname, unnest(attacl)) from pg_attribute where attrelid = c.oid and not attisdropped
-      union select concat(permissive, roles, cmd, qual, with_check) from pg_policies where format('%I.%I', schemaname, tablename) = c.oid::regclass::text
-      order by 1)::text as access,
     array(select oid::regclass::text from tree) as tree,
     array(select json_build_object('name', quote_ident(a.attname), 'isGenerated', a.attgenerated <> '', 'type', format_type(a.atttypid, a.atttypmod)
-        || case when a.attcollation = t.typcollation then '' else ' collate ' || a.attcollation::regcollation::text end)
+        || case when a.attcollation = t.typcollation then '' else ' collate ' || a.attcollation::regcollation::text end,
+        'virtualExpression', (select pg_get_expr(adbin, adrelid) from pg_attrdef where (adrelid, adnum, a.attgenerated) = (c.oid, a.attnum, 'v')),
+        'domain', case t.typtype when 'd' then (${DOMAIN_SQL}) end)
       from pg_attribute a join pg_type t on t.oid = a.atttypid where a.attrelid = c.oid and a.attnum > 0 order by a.attnum) as columns,
     array(select to_json(columns) from (${MERGE_KEYS_SQL}) keys) as keys,
     array(select d.objid::regclass::text from pg_depend d join pg_sequence s on s.seqrelid = d.objid

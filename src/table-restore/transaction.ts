@@ -3,15 +3,17 @@
  * out whether the transaction committed.
  */
 import { rename, writeFile } from 'node:fs/promises'
+import pg from 'pg'
 import type { CopyBackResult } from '../contract/results.ts'
 import { errors } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
 import { type Client, queryColumn } from '../postgres/client.ts'
 import { readJson } from '../filesystem/durable-files.ts'
-import type { TableDdl } from './ddl.ts'
+import { buildOwnerGrantSql, type TableDdl } from './ddl.ts'
 import { insertOutsideDefaults } from './changed-partitions.ts'
 import { getTargetOwner, type TableRestorePlan } from './choose-strategy.ts'
 import { applyGrants } from './privileges.ts'
+import { changeExclusions } from './publications.ts'
 import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from '../postgres/run-as-owner.ts'
 import { LIVE_LOCK_TIMEOUT } from '../postgres/restore-sessions.ts'
 import type { StagedRows } from './stage-rows.ts'
@@ -57,6 +59,8 @@ export async function writeTables(live: Client, all: readonly PreparedTable[], o
       revokes.push(...(await grantTemporarySchemaAccess(live, getTargetOwner(plan), [plan.target, ...relations], privileges)))
     await runAsOwner(live, getTargetOwner(plan), beforeRows, { isDefinition: true })
   }
+  const exclusions = all.flatMap((table) => table.exclusions)
+  await changeExclusions(live, 'add', exclusions)
   const enableTriggers = options.altersTriggers
     ? await disableTriggers(
         live,
@@ -68,8 +72,13 @@ export async function writeTables(live: Client, all: readonly PreparedTable[], o
   if (options.triggers) await requireSameRows(live, all, options)
   for (const table of all) {
     await runAsOwner(live, getTargetOwner(table.plan), table.afterRows, { isDefinition: true })
-    copied.warnings.push(...table.warnings, ...(await applyGrants(live, table)))
+    copied.warnings.push(...table.warnings, ...(await applyAccess(live, table)))
   }
+  await changeExclusions(
+    live,
+    'remove',
+    exclusions.filter(({ isTemporary }) => isTemporary),
+  )
   await options.beforeCommit()
   await writeReceipt(live, options.receipt, copied)
   for (const { plan, attach } of all) {
@@ -78,6 +87,24 @@ export async function writeTables(live: Client, all: readonly PreparedTable[], o
   }
   await live.query([...revokes, 'set local statement_timeout = 0', 'commit'].join('; '))
   return copied
+}
+
+/** Applies the policies and privileges of a table, and returns warnings. A new table whose policies fail is only for its owner. */
+async function applyAccess(live: Client, prepared: PreparedTable): Promise<string[]> {
+  const { plan, policies } = prepared
+  if (policies.length === 0) return applyGrants(live, prepared)
+  await live.query('savepoint policies')
+  try {
+    await runAsOwner(live, getTargetOwner(plan), policies, { isDefinition: true })
+  } catch (error) {
+    // Class 42 covers missing objects and privileges, and 3F000 is a missing schema. Other errors, such as a lock timeout, may be temporary.
+    if (!(error instanceof pg.DatabaseError) || !/^(?:42|3F)/.test(error.code ?? '')) throw error
+    await live.query('rollback to policies')
+    const warning = `only its owner may use ${plan.target}, because the policies of ${plan.table.name} cannot be created: ${error.message}`
+    return [warning, ...(await applyGrants(live, { ...prepared, grants: [buildOwnerGrantSql(plan.table, plan.target)] }))]
+  }
+  await live.query('release policies')
+  return applyGrants(live, prepared)
 }
 
 async function insertRows(live: Client, all: readonly PreparedTable[], { isSuperuser, triggers, losses }: WriteTablesOptions) {

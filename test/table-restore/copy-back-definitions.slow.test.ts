@@ -74,6 +74,14 @@ describe('rows that violate a constraint of the live database', () => {
     expect(await preview('t')).toContain('is refused if a row violates the check rule of public.t, which is NOT VALID')
   })
 
+  it('are not mistaken for each other if their unique column is null', async () => {
+    await mistake(
+      `create table t (code int unique, note text); insert into t values (null, 'here'), (null, 'gone'); alter table t add not null code not valid`,
+      `delete from t where note = 'gone'`,
+    )
+    expect((await copyBack('t')).tables).toMatchObject([{ method: 'new table', rows: 2 }])
+  })
+
   it.each(['t', 't1'])('come back with the dropped table %s and its NOT VALID not-null constraint', async (table) => {
     await mistake(`${TABLE}; alter table t add constraint rule not null n not valid`, `drop table ${table}`)
     expect((await copyBack(table)).warnings).toEqual([])
@@ -149,7 +157,9 @@ describe('a backup of PostgreSQL 15', () => {
     const options = await upgrade(KEYWORDS, 'select')
     expect(await copyBack(NAMES, { ...options, restoredTables, dependents: 'with' })).toMatchObject({ warnings: [] })
     expect(await values('select v."system_user" from v order by 1')).toEqual(['1', '2'])
-    expect(await values(`select reltuples, has_table_privilege('app', oid, 'maintain') from pg_class where relname = 'json'`)).toEqual(['2 true'])
+    expect(await values(`select reltuples, has_table_privilege('app', oid, 'maintain') from pg_class where relname = 'json'`)).toEqual([
+      '2 true',
+    ])
   })
 
   it('keeps its privileges and policies in a new table if names have become keywords', async () => {

@@ -2,7 +2,16 @@
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { contextFor, nextRequest, takePoint } from '../conformance/driver.ts'
-import { closeLogicalCases, cluster, createDatabase, driverOf, openLogicalCases, repository, root, source } from '../support/logical-cases.ts'
+import {
+  closeLogicalCases,
+  cluster,
+  createDatabase,
+  driverOf,
+  openLogicalCases,
+  repository,
+  root,
+  source,
+} from '../support/logical-cases.ts'
 
 describe.skipIf(!lookUpProgram('postgres-18'))('a restore of one table on PostgreSQL 18', () => {
   beforeAll(() => openLogicalCases({ version: 18 }))

@@ -110,7 +110,7 @@ export async function restoreContents(load: LoadJob, archive: LocalArchive): Pro
   const entries = await sortNotNullConstraints(load, archive.entries)
   if (!load.tables) return restoreRows(load, archive, entries)
   const tables = resolveTableNames(archive.entries, load.tables, load.manifest)
-  const selected = entries.filter((entry) => !DATA_KINDS.has(entry.kind) || isDataOfTables(tables, entry))
+  const selected = entries.filter((entry) => !isData(entry) || isDataOfTables(tables, entry))
   const hasPartitions = selected.some((entry) => entry.kind === 'TABLE ATTACH' && tables.has(qualifiedEntryName(entry)))
   const warnings = await (hasPartitions ? restoreKeysFirst : restoreRows)(load, archive, selected)
   const lost = warnings.find((warning) => MISSING_ROWS_WARNING.test(warning))
@@ -254,6 +254,10 @@ async function matchEntryIds(client: Client, entries: readonly TocEntry[], objec
 }
 
 const DATA_KINDS = new Set(['TABLE DATA', 'BLOBS', 'BLOB METADATA', 'MATERIALIZED VIEW DATA'])
+
+/** Returns true for rows and large objects, including the privileges, comments and security labels of large objects. */
+const isData = ({ kind, name }: TocEntry): boolean =>
+  DATA_KINDS.has(kind) || (['ACL', 'COMMENT', 'SECURITY LABEL'].includes(kind) && /^LARGE OBJECTS? /.test(name))
 
 /**
  * Resolves table names to qualified names, and adds their partitions and inheriting tables. A name is `schema.table`. The schema may be
