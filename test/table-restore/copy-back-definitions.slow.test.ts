@@ -134,10 +134,12 @@ describe('a backup of PostgreSQL 15', () => {
     return { restored: old.connection(database), binDir: old.binDir }
   }
 
-  const KEYWORDS = `create schema "system_user"; create table "system_user"."json" ("system_user" serial primary key, "json" json, v varchar(9),
+  const KEYWORDS = `create schema "system_user" authorization app;
+    create table "system_user"."json" ("system_user" serial primary key, "json" json, v varchar(9),
       stars int, check (stars between 1 and 5 and "system_user" > 0));
     create table "system_user" ("json" int primary key, "system_user" int constraint "json" references "system_user"."json" on delete cascade);
-    create view v as select "system_user" from "system_user"."json"; create statistics s on "system_user", stars from "system_user"."json";
+    create view v as select "system_user" from "system_user"."json";
+    create statistics "system_user".s on "system_user", stars from "system_user"."json";
     insert into "system_user"."json" values (default, '1', 'a', 1), (default, '2', 'b', 2); insert into "system_user" values (1, 1);
     alter table "system_user"."json" enable row level security, owner to app; grant select ("system_user") on "system_user"."json" to reader;
     create policy p on "system_user"."json" using ("system_user" = 1)`
