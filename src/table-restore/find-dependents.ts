@@ -47,7 +47,7 @@ const DEPENDENTS_SQL = `with recursive own (oid) as (
     left join pg_class parent on parent.oid = (select refobjid from pg_depend
       where (classid, objid, objsubid, refclassid, deptype) = (x.classid, x.objid, x.objsubid, 'pg_class'::regclass, 'a') limit 1)
   where not exists (select from pg_depend where (classid, objid, objsubid) = (x.classid, x.objid, 0) and deptype in ('i', 'P'))
-    and named.schema is distinct from 'pg_toast' and named.type <> 'publication excluded relation'
+    and named.schema is distinct from quote_ident('pg_toast') and named.type <> 'publication excluded relation'
     and not (x.classid = 'pg_class'::regclass and x.objid in (table own))
     and (x.objsubid = 0 or (x.classid, x.objid, 0) not in (table dropped))
     and (parent.oid is null or parent.oid not in (table own) or x.classid = 'pg_publication_rel'::regclass)
