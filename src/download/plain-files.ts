@@ -9,6 +9,7 @@ import { readSegments } from '../repository/delta/segments.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { Progress } from '../core/progress.ts'
 import { createArchiveFile, findSplitArchive } from '../drivers/postgres-logical/dump/split-archive.ts'
+import { listOwnerCheckCommands } from '../drivers/files/owners.ts'
 import { prepareSqlScript, type SqlScript } from './sql-script.ts'
 import { getFormat } from '../drivers/registry.ts'
 
@@ -154,16 +155,16 @@ const listExtensionRequirements = (manifest: Manifest): string[] =>
 
 /** The heading of the manual restore section in every driver's manual. */
 export const MANUAL_RESTORE_HEADING = 'Manual restore without Holdfast'
-const TAR = "tar --extract --numeric-owner --same-permissions --acls --xattrs --xattrs-include='*'"
+const TAR = "tar --extract --same-permissions --acls --xattrs --xattrs-include='*'"
 
 /** Returns the commands that extract a backup of the `files` driver. Only root can restore file ownership. */
-function listExtractCommands({ artifacts }: Manifest, into: string): string[] {
-  const [found] = listPlainFiles(artifacts.filter(({ role }) => role === 'tree'))
+function listExtractCommands(manifest: Manifest, into: string): string[] {
+  const [found] = listPlainFiles(manifest.artifacts.filter(({ role }) => role === 'tree'))
   if (!found) return []
   const [file, tree] = [quoteShellArg(join(into, found.part)), quoteShellArg(join(into, 'tree'))]
   const isGpg = found.segments[0]['inner'] === 'gpg'
   const open = isGpg ? `gpg --decrypt ${file} | zstd -d | ${TAR} --directory=${tree}` : `${TAR} --directory=${tree} --file=${file}`
-  return [`mkdir ${tree}`, open]
+  return [...listOwnerCheckCommands(manifest), `mkdir ${tree}`, open]
 }
 
 /**

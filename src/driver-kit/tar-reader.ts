@@ -192,11 +192,23 @@ function normalizeMemberPath(path: string): string {
   return clean === '' ? '.' : clean
 }
 
+/**
+ * GNU tar stores an ACL twice: as text with names, and as an extended attribute with IDs. Only the text is hashed, with its entries sorted,
+ * because the IDs and thus the order differ between machines.
+ */
 function hashAttributes(pax: ReadonlyMap<string, Buffer>): string | undefined {
-  const keys = [...pax.keys()].filter((key) => key.startsWith('SCHILY.xattr.') || key.startsWith('SCHILY.acl.')).sort()
+  const isDuplicate = (key: string) =>
+    pax.has(key.replace(/^SCHILY\.xattr\.system\.posix_acl_/, 'SCHILY.acl.')) && key.includes('.posix_acl_')
+  const keys = [...pax.keys()]
+    .filter((key) => (key.startsWith('SCHILY.xattr.') && !isDuplicate(key)) || key.startsWith('SCHILY.acl.'))
+    .sort()
   if (keys.length === 0) return undefined
   const hasher = new Blake3Hasher()
-  for (const key of keys) hasher.update(`${key}=${pax.get(key)?.length}:`).update(pax.get(key) ?? Buffer.alloc(0))
+  for (const key of keys) {
+    let value = pax.get(key) ?? NO_BYTES
+    if (key.startsWith('SCHILY.acl.')) value = Buffer.from(value.toString('latin1').split('\n').sort().join('\n'), 'latin1')
+    hasher.update(`${key}=${value.length}:`).update(value)
+  }
   return hasher.digest('hex')
 }
 

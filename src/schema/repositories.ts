@@ -49,6 +49,9 @@ const limit = z
 const site = name.optional().describe('site or region whose loss would make this repository unavailable, like east')
 const commonFields = { site, limit, bandwidth: bandwidthSchema.optional(), concurrentBackups }
 
+/** The settings of a repository that still apply after a change of its store. */
+export const STORE_INDEPENDENT_SETTINGS = ['id', ...Object.keys(commonFields)]
+
 /** A repository ID, which is a GUID. */
 export const repositoryId = z.guid()
 const id = repositoryId.optional().describe('repository ID, which every write requires; holdfast repository init or attach sets it')

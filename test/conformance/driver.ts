@@ -92,14 +92,14 @@ export function contextFor(abortAt?: (progress: Progress, count: number) => bool
  */
 export async function takePoint(
   driver: Source,
-  { store, identity }: { store: Store; identity: Identity },
+  { store, identity, source = 'orders' }: { store: Store; identity: Identity; source?: string },
   { previous, ...request }: BackupRequest & { previous?: Manifest },
   context: DriverContext = contextFor(),
 ): Promise<Manifest> {
   const { versions } = await driver.preflight(context)
   const sink = createArtifactSink({
     store,
-    prefix: `holdfast/v1/orders/${request.id}/data/`,
+    prefix: `holdfast/v1/${source}/${request.id}/data/`,
     attempt: request.attempt,
     recipients: [identity.recipient],
     signal: context.signal,
@@ -113,7 +113,7 @@ export async function takePoint(
   }
   // Like the workflow, remove the snapshot after every outcome, including cancellation.
   const captured = await capture().finally(() => driver.snapshots?.remove(contextFor(), request.id))
-  return addChunkIndex(sink, manifestOf(driver.kind, request, captured, versions))
+  return addChunkIndex(sink, { ...manifestOf(driver.kind, request, captured, versions), source })
 }
 
 export const failures = (checks: VerificationCheck[]): VerificationCheck[] => checks.filter(({ ok }) => !ok)

@@ -18,6 +18,7 @@ import { becomesTrue } from '../../concurrency/wait.ts'
 import { moveRepository, type MoveSteps, openDestination } from '../../storage/move.ts'
 import { initRepository, openStore, replaceRepositoryMarker } from '../../repository/stores/open.ts'
 import { CHECK_MAX_AGE_MS, readRepositoryMarker, REPOSITORY_ID_KEY } from '../../repository/stores/repository-id.ts'
+import { STORE_INDEPENDENT_SETTINGS } from '../../schema/repositories.ts'
 import { formatRepositoryLocation } from '../../status/storage-locations.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import { type CommandContext, withClientOf, withInterruptSignal } from '../context.ts'
@@ -31,8 +32,6 @@ interface MoveRequest {
   wait: boolean
 }
 
-/** The settings that do not depend on the store. */
-const KEPT_SETTINGS = ['id', 'site', 'limit', 'bandwidth', 'concurrentBackups']
 /** The workflows that would fail if the old store were closed while they run. */
 const WRITING_WORKFLOWS: WorkflowType[] = ['backup', 'backupSet', 'verifyRestore', 'retention', 'replicate', 'importBackups', 'rotateKeys']
 
@@ -51,7 +50,7 @@ export async function runMove(context: CommandContext, request: MoveRequest): Pr
     return EXIT.ok
   }
   const written: object = parse(await readFile(file, 'utf8')).repositories[name]
-  const removed = Object.keys(written).filter((key) => !KEPT_SETTINGS.includes(key) && !(key in location.settings))
+  const removed = Object.keys(written).filter((key) => !STORE_INDEPENDENT_SETTINGS.includes(key) && !(key in location.settings))
   const removals = Object.fromEntries(removed.map((key) => [key, undefined]))
   const refuseEdit = (cause: unknown): never => {
     const next = 'repeat the command with a configuration file that it can change, such as a copy, and deploy that file afterwards'

@@ -15,13 +15,14 @@ import { formatMissingPassword } from '../../drivers/postgres-logical/load/roles
 import { identifyDatabase } from '../../drivers/postgres-logical/restore-target.ts'
 import { loadDriver } from '../../drivers/registry.ts'
 import { openSource } from '../../drivers/source.ts'
-import { formatConnection, parseConnection, queryColumn, queryRows, queryValue, withClient, withDatabase } from '../../postgres/client.ts'
+import { formatConnection, parseConnection, queryColumn, queryValue, withDatabase } from '../../postgres/client.ts'
 import { formatAddress } from '../../postgres/login-rights.ts'
 import { type ArtifactSource, createArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { tryRepositories } from '../../repository/try-repositories.ts'
 import type { OpenedServices } from '../../status/opened-services.ts'
 import { readOfflineDefaults, restoreOffline } from '../offline/restore.ts'
 import { restoreToServer } from '../offline/server.ts'
+import { recoverLogins } from './recover-logins.ts'
 import type { RecoveredConfig } from './unpack.ts'
 
 interface SourceRecovery extends DriverContext {
@@ -34,6 +35,9 @@ interface SourceRecovery extends DriverContext {
   warnings: string[]
   /** A connection string, a folder, `keep` or `skip`. */
   target?: string
+  /** The targets of all sources, by name. */
+  targets: ReadonlyMap<string, string>
+  skipUnrestorable?: boolean
   /** A source that must be restored first, and was not. */
   blocker?: string
   config: Config
@@ -134,72 +138,40 @@ async function restoreFolder(
   const isLive = isOwnFolder || target !== undefined
   if (isLive && !isOwnFolder) await recovered.set(['sources', name, 'root'], into)
   const warnings = [...(restored.warnings ?? []), ...omissionWarnings(manifest.omissions).map((warning) => `from the backup: ${warning}`)]
-  const notes = isLive ? [] : [`next: move the files to ${source.root}, and repeat this command with --to ${name}=keep`]
+  const next = isLive ? [] : [`next: move the files to ${source.root}, and repeat this command with --to ${name}=keep`]
+  const notes = [...(restored.notes ?? []), ...next]
   return { state: 'restored', location: into, warnings, notes, isLive }
 }
+
+/** Escapes the text in a result of `formatConnection`, such as a password, that `resolveSecret` would take for a secret reference. */
+export const escapeReferences = (connection: string): string => connection.replace(/\$\{/g, () => '$\\{')
 
 const HAS_OBJECTS_SQL = 'select exists (select from pg_class where oid >= 16384) or exists (select from pg_largeobject_metadata)'
 
 /** Restores a dump under its original name, with its roles. An existing database must be empty; it is kept under another name. */
 async function restoreDatabase(job: SourceRecovery, manifest: Manifest, artifacts: ArtifactSource): Promise<RestoredSource> {
-  const { signal, onProgress } = job
+  const { skipUnrestorable, signal, onProgress } = job
   const server = formatConnection({ dbname: 'postgres', ...parseConnection(await resolveSecret(job.target ?? '')) })
   const into = readRecordedSource(manifest).database.name
   const location = `${formatAddress(server)}/${into}`
   const existing = await identifyDatabase({ connection: server, options: { server: { name: location, database: into, isSource: true } } })
   if (!existing.isMissing && (await queryValue<boolean>(withDatabase(server, into), HAS_OBJECTS_SQL))) throw existsError(job.name, location)
-  const listRoles = () => queryColumn(server, 'select rolname::text from pg_roles')
-  const before = await listRoles()
-  const request = { server, into, isSource: true, confirm: existing.fingerprint, signal, onProgress }
+  const existingRoles = await queryColumn(server, 'select rolname::text from pg_roles')
+  const request = {
+    server: escapeReferences(server),
+    into,
+    isSource: true,
+    confirm: existing.fingerprint,
+    skipUnrestorable,
+    signal,
+    onProgress,
+  }
   const { files, warnings, next } = await restoreToServer(manifest, artifacts, request)
-  const result = { state: 'restored' as const, location, warnings, notes: [...files.slice(1), ...next], isLive: false }
-  try {
-    const created = (await listRoles()).filter((role) => !before.includes(role))
-    await reconnectSource(job, server, created, result)
-  } catch (error) {
-    warnings.push(`Holdfast cannot log in with sources.${job.name}.connection: ${messageOf(error)}`)
-  }
-  return result
-}
-
-const KEYWORD_PAIR = /(\w+)\s*=\s*(?:'(?:\\.|[^'\\])*'|\S*)\s*/g
-const SET_PASSWORD_SQL = `do $$ begin
-  execute format('alter role %I password %L', current_setting('holdfast.role'), current_setting('holdfast.password')); end $$`
-
-/**
- * Points the logins of a source at `server`, and gives them their configured passwords if the restore has created their roles. Updates
- * `result`, and throws if the source's login does not work.
- */
-async function reconnectSource({ name, recovered }: SourceRecovery, server: string, created: string[], result: RestoredSource) {
-  const { host, port = '5432' } = parseConnection(server)
-  const address = formatConnection({}, { host, port })
-  const logins: string[] = []
-  for (const path of [['connection'], ['restore', 'connection']].map((keys) => ['sources', name, ...keys])) {
-    const written = recovered.get(path)
-    if (typeof written !== 'string') continue
-    // The text is edited instead of parsed, because it may contain secret references. A single reference cannot be edited.
-    let edited = written.replace(
-      /^(postgres(?:ql)?:\/\/(?:[^@]*@)?)[^/?]*/,
-      (_, start) => `${start}${encodeURIComponent(host ?? '')}:${port}`,
-    )
-    if (/^\s*\w+\s*=/.test(written))
-      edited = `${address} ${written.replace(KEYWORD_PAIR, (pair, key) => (['host', 'hostaddr', 'port'].includes(key) ? '' : pair))}`.trim()
-    await recovered.set(path, edited)
-    logins.push(edited)
-  }
-  const connection = await resolveSecret(logins[0] ?? '')
-  if (formatAddress(connection) !== formatAddress(server)) throw new Error(`it names ${formatAddress(connection)}, not the new server`)
-  result.isLive = true
-  for (const login of logins) {
-    const { user = '', password } = parseConnection(await resolveSecret(login))
-    if (!password || !created.includes(user)) continue
-    // Parameters keep the password out of the statements that the server logs for DDL and for errors.
-    await withClient(server, {}, async (client) => {
-      await queryRows(client, "select set_config('holdfast.role', $1, false), set_config('holdfast.password', $2, false)", user, password)
-      await client.query(SET_PASSWORD_SQL)
-    })
-    const others = result.notes.filter((note) => note !== formatMissingPassword(user))
-    result.notes = [...others, `the role ${user} got the password that Holdfast's configuration has for it`]
-  }
-  await queryValue(connection, 'select 1')
+  const logins = await recoverLogins({ ...job, server, existingRoles, manifest, artifacts })
+  const obsolete = logins.rolesWithPassword.map(formatMissingPassword)
+  const notes = [
+    ...[...files.slice(1), ...next].filter((note) => !obsolete.includes(note)),
+    ...logins.rolesWithPassword.map((role) => `the role ${role} got the password that Holdfast's configuration has for it`),
+  ]
+  return { state: 'restored', location, warnings: [...warnings, ...logins.warnings], notes, isLive: logins.isReconnected }
 }

@@ -10,17 +10,18 @@ import { formatBytes } from '../../core/format.ts'
 import { sortByDependencies } from '../../core/sets.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
-import { isAccessiblePath } from '../../filesystem/missing-files.ts'
-import { REPOSITORY_ID_KEY } from '../../repository/stores/repository-id.ts'
+import { describeConnection, formatConnection, parseConnection, queryValue } from '../../postgres/client.ts'
+import { resolveSecret } from '../../schema/secrets.ts'
 import { prompt } from '../confirm.ts'
 import { type CommandContext, EarlyExit, withInterruptSignal } from '../context.ts'
 import type { OpenedServices } from '../../status/opened-services.ts'
 import { parseNameValuePairs } from '../offline/restore.ts'
 import { formatColumns } from '../output.ts'
 import { formatNotHeld } from './export.ts'
-import { openKit, type RecoveryKit, readPassphrase } from './kit-file.ts'
-import { recoverSource, type SourceOutcome } from './recover-source.ts'
-import { type RecoveredConfig, unpackKit } from './unpack.ts'
+import { openKit, readPassphrase } from './kit-file.ts'
+import { locateRepositories, requireUnmovedRepositories } from './locate-repositories.ts'
+import { escapeReferences, recoverSource, type SourceOutcome } from './recover-source.ts'
+import { unpackKit } from './unpack.ts'
 
 /** The arguments of `holdfast recover`. `to`, `point` and `repository` are lists of `name=value`. */
 export interface RecoverOptions {
@@ -31,35 +32,37 @@ export interface RecoverOptions {
   point?: string[]
   set?: string
   repository?: string[]
+  skipUnrestorable?: boolean
   passphraseFile?: string
 }
 
-type Ask = (question: string, suggestion?: string) => Promise<string | undefined>
+/** Asks a question on the terminal. Returns undefined if there is no terminal, or the answer is empty and there is no suggestion. */
+type Ask = (question: string, options?: { suggestion?: string; isHidden?: boolean }) => Promise<string | undefined>
 
 /** Unpacks the kit, and restores each source that has `awaitingRecovery`. Can be repeated. Returns the exit code. */
 export async function recoverFromKit(context: CommandContext, options: RecoverOptions): Promise<number> {
   const { output } = context
   const targets = new Map(Object.entries(parseNameValuePairs(options.to ?? [], '--to', 'uploads=/srv/uploads')))
   const points = parseNameValuePairs(options.point ?? [], '--point', 'orders=20260115_033000_logical')
-  const paths = parseNameValuePairs(options.repository ?? [], '--repository', 'hot=/mnt/backups')
+  const locations = parseNameValuePairs(options.repository ?? [], '--repository', 'hot=/mnt/backups')
   const kit = await openKit(options.kit, await readPassphrase(options.passphraseFile))
   const original = parseConfig(kit.config, kit.configFile)
   for (const name of [...targets.keys(), ...Object.keys(points)]) getSourceConfig(original, name)
-  const folders = Object.fromEntries(Object.entries(original.repositories).filter(([, { type }]) => type === 'folder'))
-  for (const name of Object.keys(paths)) getConfigEntry('folder repository', folders, name)
+  for (const name of Object.keys(locations)) getConfigEntry('repository', original.repositories, name)
   if (options.set !== undefined) getConfigEntry('set', original.sets, options.set)
 
-  const ask: Ask = async (question, suggestion) => {
+  const ask: Ask = async (question, { suggestion, isHidden } = {}) => {
     if (!output.live || !process.stdin.isTTY) return undefined
-    const answer = await prompt(`${question}${suggestion ? ` [${suggestion}]` : ''}: `)
+    const answer = await prompt(`${question}${suggestion ? ` [${suggestion}]` : ''}: `, { isHidden })
     if (answer === undefined) throw new EarlyExit(EXIT.unconfirmed, { outcome: 'declined' }, ['Cancelled. No source was restored.'])
-    return answer.trim() || suggestion
+    return (isHidden ? answer : answer.trim()) || suggestion
   }
   const recovered = await unpackKit(kit, resolve(options.into ?? '.'))
-  await locateFolderRepositories(recovered, kit, paths, ask)
+  await locateRepositories(recovered, kit, locations, ask)
   const config = viewConfigAsOf(await recovered.load(), context.options.asOf)
   const services = await context.wiring.openServices(config)
   try {
+    await requireUnmovedRepositories(services, config, recovered.file)
     const { plan, warnings } = await planRecovery(services, config, points, options.set)
     const rows = plan.map(({ name, point, repositories }) => [
       ...[name, getSourceConfig(config, name).driver, point?.id ?? 'NONE', point ? formatBytes(point.sizeBytes) : '-'],
@@ -68,15 +71,14 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
     const table = formatColumns([['source', 'driver', 'recovery point', 'size', 'verified', 'repositories'], ...rows])
     output.note([...warnings.map((warning) => `warning: ${warning}`), ...table, ''].join('\n'))
     await askForTargets({ config, folder: dirname(recovered.file), plan, targets, server: options.server }, ask)
+    const shared = { targets, config, services, recovered, skipUnrestorable: options.skipUnrestorable }
     const sources: SourceOutcome[] = []
     await withInterruptSignal(async (signal) => {
       for (const step of plan) {
         signal.throwIfAborted()
         const blocker = sources.find(({ source, isBlocking }) => isBlocking && step.after.includes(source))?.source
         const onProgress = ({ phase }: { phase: string }) => output.progress(`${step.name}: ${phase}`)
-        sources.push(
-          await recoverSource({ ...step, blocker, target: targets.get(step.name), config, services, recovered, signal, onProgress }),
-        )
+        sources.push(await recoverSource({ ...step, ...shared, blocker, target: targets.get(step.name), signal, onProgress }))
       }
     })
     const waiting = Object.entries((await recovered.load()).sources).flatMap(([name, source]) => (source.awaitingRecovery ? name : []))
@@ -96,25 +98,10 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
   }
 }
 
-/** Sets the path of each folder repository: the given one, else the first of the new and the old path that has a repository, else it asks. */
-async function locateFolderRepositories(recovered: RecoveredConfig, kit: RecoveryKit, given: Record<string, string>, ask: Ask) {
-  const { repositories: former } = parseConfig(kit.config, kit.configFile)
-  const hasRepository = (path: string) => isAccessiblePath(join(path, REPOSITORY_ID_KEY))
-  for (const [name, repository] of Object.entries((await recovered.load()).repositories)) {
-    const old = former[name]
-    if (repository.type !== 'folder' || old?.type !== 'folder') continue
-    let path = Object.hasOwn(given, name) ? given[name] : undefined
-    for (const candidate of [repository.path, resolve(dirname(kit.configFile), old.path)])
-      if (path === undefined && (await hasRepository(candidate))) path = candidate
-    path ??= await ask(`The repository ${name} was in ${old.path}. Where is it now? Leave this empty if it is lost`)
-    if (path !== undefined) await recovered.set(['repositories', name, 'path'], resolve(path))
-  }
-}
-
 /** Reads all repositories, and selects a recovery point for each waiting source, in the order of restore. */
 async function planRecovery(services: OpenedServices, config: Config, requested: Record<string, string>, set: string | undefined) {
   const warnings: string[] = []
-  const read = async ([repository, { type }]: [string, { type: string }]) => {
+  const read = async (repository: string) => {
     try {
       const catalog = await services.catalog(repository)
       const { points, problems } = await catalog.scan()
@@ -126,12 +113,12 @@ async function planRecovery(services: OpenedServices, config: Config, requested:
       return [{ repository, points, sets: set === undefined ? [] : await catalog.listSets(set, ({ message }) => warnings.push(message)) }]
     } catch (error) {
       if (!(error instanceof HoldfastError)) throw error
-      const moved = type === 'folder' ? `If it has moved, add --repository ${repository}=FOLDER. ` : ''
+      const moved = `If it has moved, or you have a copy, add --repository ${repository}=FOLDER. `
       warnings.push(`cannot read the repository ${repository}: ${error.message}. ${moved}If it is lost, see docs/total-loss.md`)
       return []
     }
   }
-  const listings = (await Promise.all(Object.entries(config.repositories).map(read))).flat()
+  const listings = (await Promise.all(Object.keys(config.repositories).map(read))).flat()
   const completeSets = listings.flatMap(({ sets }) => sets.filter(({ complete }) => complete))
   const [record] = completeSets.sort((a, b) => b.id.localeCompare(a.id))
   if (set !== undefined && !record)
@@ -190,7 +177,7 @@ async function askForTargets({ config, folder, plan, targets, server }: TargetRe
     const source = getSourceConfig(config, name)
     if (targets.has(name) || !point) continue
     const askFor = (what: string, suggestion?: string) =>
-      ask(`Where should ${name} go? Enter ${what}, "keep" if it is intact, or "skip"`, suggestion)
+      ask(`Where should ${name} go? Enter ${what}, "keep" if it is intact, or "skip"`, { suggestion })
     let target: string | undefined
     if (isDump(source)) {
       target = server ?? (await askFor('a server, like host=db user=postgres', lastServer))
@@ -199,7 +186,38 @@ async function askForTargets({ config, folder, plan, targets, server }: TargetRe
     else if (source.root !== folder) target = await askFor('an empty folder', source.root)
     if (target !== undefined) targets.set(name, target)
   }
+  const withPassword = new Map<string, string>()
+  for (const { name, point } of plan) {
+    const target = targets.get(name)
+    if (!point || !isDump(getSourceConfig(config, name)) || target === undefined || target === 'keep' || target === 'skip') continue
+    if (!withPassword.has(target)) withPassword.set(target, await askForPassword(target, ask))
+    targets.set(name, withPassword.get(target) ?? target)
+  }
 }
+
+const PASSWORD_ATTEMPTS = 3
+
+/** Returns the connection string, with the user's password if the server demands one. The restore reports any other failure to connect. */
+async function askForPassword(target: string, ask: Ask): Promise<string> {
+  const params = await resolveSecret(target)
+    .then(parseConnection)
+    .catch(() => undefined)
+  if (!params) return target
+  let connection = target
+  for (let attempt = 1; attempt <= PASSWORD_ATTEMPTS; attempt += 1) {
+    const probe = formatConnection({ dbname: 'postgres', ...parseConnection(await resolveSecret(connection)) })
+    if (!(await queryValue(probe, 'select 1').then(() => false, isPasswordError))) break
+    const question = `${attempt > 1 ? 'The server refused that password. ' : ''}Password for ${describeConnection(probe)}`
+    const password = await ask(question, { isHidden: true })
+    if (password === undefined) break
+    connection = escapeReferences(formatConnection(params, { password }))
+  }
+  return connection
+}
+
+/** Returns true if the password was wrong (SQLSTATE 28P01), or if node-postgres had none for SCRAM. That error has no code. */
+const isPasswordError = (error: unknown): boolean =>
+  error instanceof HoldfastError && (error.details['sqlstate'] === '28P01' || /client password must be/.test(messageOf(error.cause)))
 
 function formatNextSteps(file: string, waiting: string[]): string[] {
   const holdfast = process.env['HOLDFAST_COMMAND'] ?? 'holdfast'

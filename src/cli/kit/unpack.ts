@@ -63,7 +63,7 @@ export async function unpackKit(kit: RecoveryKit, folder: string): Promise<Recov
     get: (path) => document.getIn(path),
     async set(path, value) {
       if (value === undefined) document.deleteIn(path)
-      else document.setIn(path, value)
+      else document.setIn(path, typeof value === 'object' ? document.createNode(value) : value)
       const staging = `${file}.${process.pid}.new`
       await writeSynced(staging, formatYaml(document), 0o600, 'wx')
       await renameDurably(staging, file).finally(() => rm(staging, { force: true }))

@@ -1,6 +1,7 @@
 /** Backs up a directory tree as a tar archive, an index and summary counts. The artifacts are streamed without temporary files. */
 import { readlink, realpath } from 'node:fs/promises'
 import { resolve } from 'node:path'
+import { messageOf } from '../../core/errors.ts'
 import type { OmissionReason } from '../../core/omissions.ts'
 import type { Inventory } from '../../core/records.ts'
 import { listMappedFiles } from '../../process/procfs.ts'
@@ -13,6 +14,7 @@ import { openEncryptedWriter, type StreamWriter } from './gpg.ts'
 import { compareMounts } from './mounts.ts'
 import { findOpenFiles } from './open-files.ts'
 import { openFileSelection, reportForeignFiles } from './own-folders.ts'
+import { readOwnerNames } from './owners.ts'
 import { type BytePath, formatPath, formatPathList, getParent, isWithin, MAX_LISTED_PATHS, toFsPath, toText } from './paths.ts'
 import { createWalkReport, type FileSelection, selectionSettings, type WalkReport } from './selection.ts'
 import { END_OF_ARCHIVE, type TarWarnings } from './tar.ts'
@@ -31,13 +33,26 @@ export async function backup(job: FilesBackupJob): Promise<BackupOutput> {
   const time = new Date().toISOString()
   const report = createWalkReport()
   const mounts = await compareMounts(config.root, selection, await job.request.readPrevious?.(), report.omissions)
-  const { artifacts, counts, digest, warnings, unreadFiles, timestamps } = await storeTree(job, selection, report)
+  const { artifacts, counts, digest, warnings, unreadFiles, timestamps, ownerIds } = await storeTree(job, selection, report)
+  const owners = await readOwnerNames(ownerIds, job.signal).catch((error: unknown) => {
+    if (job.signal.aborted) throw error
+    warnings.push(`cannot read the names of the owners, so a restore uses their IDs: ${messageOf(error)}. Check: getent passwd root`)
+  })
   const readAll = `To read every file, set sources.${job.source}.trustTimestamps to false`
   const inventory: Inventory = { tree: counts, index: { digest } }
   if (git) inventory['git'] = git
   return {
     artifacts,
-    consistency: { time, root: config.root, selection: selectionSettings(config), ...mounts, unreadFiles, timestamps, ...(git && { git }) },
+    consistency: {
+      time,
+      root: config.root,
+      selection: selectionSettings(config),
+      ...mounts,
+      unreadFiles,
+      timestamps,
+      ...(owners && { owners }),
+      ...(git && { git }),
+    },
     inventory,
     counts: { files: counts.files },
     sizeBytes: counts.bytes,
@@ -76,6 +91,7 @@ async function storeTree(job: FilesBackupJob, selection: FileSelection, report: 
   const changed = new ChangedFiles()
   const digest = new IndexDigest()
   const counts = createTreeCounts()
+  const ownerIds = { user: new Set<number>(), group: new Set<number>() }
   let reported = { ...counts }
   let unreadFiles = 0
   try {
@@ -101,6 +117,8 @@ async function storeTree(job: FilesBackupJob, selection: FileSelection, report: 
       await index.drain()
       digest.add(section.entry)
       countEntry(counts, section.entry)
+      ownerIds.user.add(section.entry.uid)
+      ownerIds.group.add(section.entry.gid)
       if (section.isStored && section.entry.type === 'file') unreadFiles += 1
       if (section.entry.type === 'link') report.omissions.add(OUTSIDE_LINK, await findOutsideTarget(section.entry.path))
       if (counts.bytes - reported.bytes <= PROGRESS_BYTES && counts.files - reported.files <= PROGRESS_FILES) continue
@@ -115,7 +133,7 @@ async function storeTree(job: FilesBackupJob, selection: FileSelection, report: 
     const unmatched = include.filter((pattern) => !report.matched.has(pattern))
     if (unmatched.length > 0) warnings.push(`no file matches these include patterns: ${unmatched.join(', ')}`)
     if (counts.files === 0) warnings.push('there was no file to back up')
-    return { artifacts, counts, digest: digest.hex(), warnings, unreadFiles, timestamps }
+    return { artifacts, counts, digest: digest.hex(), warnings, unreadFiles, timestamps, ownerIds }
   } catch (error) {
     await Promise.all([tree.abort(error), index.abort(error)])
     throw error

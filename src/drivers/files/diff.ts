@@ -7,6 +7,7 @@ import { filterItems } from '../../driver-kit/sorted-index.ts'
 import { filterRequestedEntries, resolveRequestedPaths, type TreeReadJob } from './extract.ts'
 import { getRecordedMounts, listMounts } from './mounts.ts'
 import { isOwnFolder } from './own-folders.ts'
+import { resolveOwners } from './owners.ts'
 import { type BytePath, formatPath, isWithin, toFsPath } from './paths.ts'
 import { SecretScanner } from './secrets.ts'
 import {
@@ -49,6 +50,7 @@ export async function createComparison(
   readIndex: () => AsyncIterable<TreeEntry>,
 ) {
   const requested = await resolveRequestedPaths(job, readIndex)
+  const owners = await resolveOwners(job)
   const isBelowRoot = (mount: BytePath) => mount !== '.'
   const [mounts, recordedMounts] = [(await listMounts(root)).filter(isBelowRoot), getRecordedMounts(job.manifest).filter(isBelowRoot)]
   return {
@@ -56,7 +58,8 @@ export async function createComparison(
     selection,
     recorded: recordedSelection(job.manifest),
     requested,
-    readIndex,
+    /** Reads the index, with the IDs that its owners have on this machine. */
+    readIndex: () => owners.mapEntries(readIndex()),
     mounts,
     /** The backup has never seen the contents of these mounts, so a restore removes nothing from them. */
     newMounts: mounts.filter((mount) => !recordedMounts.includes(mount)),

@@ -18,9 +18,10 @@ import { requireFreeSpace } from '../../filesystem/free-space.ts'
 import { requireArtifactByRole } from '../../driver-kit/manifest.ts'
 import { filterItems } from '../../driver-kit/sorted-index.ts'
 import { hashZeros, readTar } from '../../driver-kit/tar-reader.ts'
-import { END_OF_ARCHIVE, formatMember, tarExtractCommand } from './tar.ts'
+import { END_OF_ARCHIVE, formatMember, replaceOwner, tarExtractCommand } from './tar.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { readDecrypted } from './gpg.ts'
+import type { OwnerMapping } from './owners.ts'
 import { type BytePath, compilePatterns, formatPath, listAncestors, matchPathOrAncestor, toFsPath } from './paths.ts'
 import { digestIndex, entryFromMember, readEntries, type TreeEntry } from './tree-index.ts'
 
@@ -75,7 +76,7 @@ export function requireSpace(folder: string, { sizeBytes, inventory }: Manifest)
  * Downloads the index and extracts the requested paths into `dir`. Throws INTEGRITY if the index differs from the manifest, or the archive
  * differs from the index.
  */
-export async function extractTree(job: TreeReadJob, dir: string): Promise<RequestedPaths> {
+export async function extractTree(job: TreeReadJob, dir: string, owners: OwnerMapping): Promise<RequestedPaths> {
   const { manifest, signal } = job
   job.onProgress({ phase: 'index' })
   const index = requireArtifactByRole(manifest, 'index')
@@ -86,7 +87,7 @@ export async function extractTree(job: TreeReadJob, dir: string): Promise<Reques
   const requested = await resolveRequestedPaths(job, () => readIndexFile(dir))
   const tree = getTreePath(dir)
   await mkdir(tree, { mode: 0o700 })
-  const stdin = Readable.from(readCheckedArchive(job, dir, requested), { objectMode: false })
+  const stdin = Readable.from(readCheckedArchive(job, dir, requested, owners), { objectMode: false })
   try {
     await startChain([tarExtractCommand(tree)], { stdin, signal }).stdout.toArray()
   } catch (error) {
@@ -111,8 +112,8 @@ const PROGRESS_BYTES = 8 * 1024 * 1024
 /** Minimum size of a write to tar. Without this batching, each small file would cause several writes. */
 const OUTPUT_CHUNK_BYTES = 256 * 1024
 
-/** Yields a tar archive of the requested members, and compares each member with its index entry. */
-async function* readCheckedArchive(job: TreeReadJob, dir: string, requested: RequestedPaths): AsyncGenerator<Buffer> {
+/** Yields a tar archive of the requested members with this machine's owners, and compares each member with its index entry. */
+async function* readCheckedArchive(job: TreeReadJob, dir: string, requested: RequestedPaths, owners: OwnerMapping): AsyncGenerator<Buffer> {
   const index = filterItems(readIndexFile(dir), ({ path }) => requested.isExtracted(path))
   const hasher = new Blake3Hasher()
   const output: Buffer[] = []
@@ -124,10 +125,13 @@ async function* readCheckedArchive(job: TreeReadJob, dir: string, requested: Req
     for await (const piece of readTar(readArchive(job, dir, requested))) {
       if (piece.kind === 'header') isExtracted = requested.isExtracted(piece.member.path)
       if (!piece.member || !isExtracted) continue
+      let { bytes: written } = piece
       if (piece.kind === 'header') {
         expected = (await index.next()).value
         for (; expected && expected.path !== piece.member.path && isPlainParent(expected, requested); expected = (await index.next()).value)
-          output.push(formatMember(expected))
+          output.push(formatMember(owners.mapEntry(expected)))
+        const mapped = owners.mapEntry(piece.member)
+        if (mapped !== piece.member) written = replaceOwner(written, mapped)
       } else if (piece.kind === 'data') hasher.update(piece.bytes)
       else if (piece.kind === 'hole') await hashZeros(hasher, piece.length)
       else if (piece.kind === 'end') {
@@ -135,7 +139,7 @@ async function* readCheckedArchive(job: TreeReadJob, dir: string, requested: Req
         requireSameEntry(expected, entryFromMember(piece.member, digest))
         hasher.reset()
       }
-      output.push(piece.bytes)
+      output.push(written)
       bytes += piece.bytes.length
       if (bytes - yieldedBytes < OUTPUT_CHUNK_BYTES) continue
       yieldedBytes = bytes

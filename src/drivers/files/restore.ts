@@ -11,6 +11,7 @@ import type { FilesSourceConfig } from './config.ts'
 import { createComparison, listChanges } from './diff.ts'
 import { extractTree, findLostPaths, getTreePath, requireSpace, streamIndex } from './extract.ts'
 import { openFileSelection } from './own-folders.ts'
+import { describeUnrestoredOwners, type OwnerMapping, resolveOwners } from './owners.ts'
 import { compilePatterns, formatPath, isWithin, matchPathOrAncestor } from './paths.ts'
 import { type FileSelection, SELECT_ALL } from './selection.ts'
 import { identifyDestination, inspectDestination, removeEmptyKeptDir, removeStagingDir, stageTree } from './staging.ts'
@@ -24,17 +25,21 @@ export async function restore(request: RestoreJob<FilesSourceConfig>): Promise<R
   const patterns = compilePatterns(job.options.parts ?? ['*'])
   const skipped = [...(job.lostPaths ?? [])].filter((path) => matchPathOrAncestor(patterns, path) !== undefined)
   const warnings = await reportSkippedItems(dir, skipped.map(formatPath))
+  const owners = await resolveOwners(job)
+  const notes = await describeUnrestoredOwners(job)
   const describe = (kind: RestoredInstance['kind'], tree: string, original: string): RestoreOutput => ({
     target: { kind, dir, connection: tree, database: basename(original) || '/', connect: `ls -la ${quoteShellArg(tree)}` },
     bytes: manifest.sizeBytes,
-    warnings,
+    notes,
+    // The files of a verification are removed afterwards, so their owners need no repair.
+    warnings: [...warnings, ...(job.depth ? [] : owners.listWarnings(tree))],
   })
   if (into !== undefined) {
-    const root = await restoreInto({ ...job, options: { ...job.options, mode: 'empty' } }, into)
+    const root = await restoreInto({ ...job, options: { ...job.options, mode: 'empty' } }, into, owners)
     return describe('new-instance', root, root)
   }
   await requireSpace(dir, manifest)
-  await extractTree(job, dir)
+  await extractTree(job, dir, owners)
   job.signal.throwIfAborted()
   return describe('scratch', getTreePath(dir), config.root)
 }
@@ -43,7 +48,7 @@ export async function restore(request: RestoreJob<FilesSourceConfig>): Promise<R
  * Restores files to the new or empty directory given by `--into`: stages and checks them, then moves them into that directory. Returns the directory's
  * path with symlinks resolved. Later cleanup of the restore does not delete the directory.
  */
-async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string): Promise<string> {
+async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string, owners: OwnerMapping): Promise<string> {
   const destination = await inspectDestination(into)
   const { root } = destination
   const invalid = (reason: string) =>
@@ -59,7 +64,7 @@ async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string): Pr
   await requireSpace(destination.workDir, job.manifest)
   const comparison = await createComparison(job, root, SELECT_ALL, () => streamIndex(job))
   await requireEmpty(destination, comparison)
-  const token = await stageTree(job, destination)
+  const token = await stageTree(job, destination, owners)
   try {
     await commitStagedTree({ ...job, confirm: identifyDestination(destination).fingerprint }, root, SELECT_ALL, token)
     // The marker is not needed here, because a retry sees that the directory already has the right contents.
@@ -80,7 +85,9 @@ export const inPlace: InPlace<FilesSourceConfig, string> = {
   identify: async ({ config }) => identifyDestination(await inspectDestination(config.root)),
   async check(job) {
     await openLiveSelection(job)
-    return requireSpace((await inspectDestination(job.config.root)).workDir, job.manifest)
+    const { root, workDir } = await inspectDestination(job.config.root)
+    await requireSpace(workDir, job.manifest)
+    return [...(await resolveOwners(job)).listWarnings(root), ...(await describeUnrestoredOwners(job))]
   },
 
   async diff(job) {
@@ -96,7 +103,14 @@ export const inPlace: InPlace<FilesSourceConfig, string> = {
 
   async stage(job) {
     const destination = await inspectDestination(job.config.root)
-    return { database: destination.root, staged: await stageTree(job, destination), bytes: job.manifest.sizeBytes }
+    const owners = await resolveOwners(job)
+    return {
+      database: destination.root,
+      staged: await stageTree(job, destination, owners),
+      bytes: job.manifest.sizeBytes,
+      notes: await describeUnrestoredOwners(job),
+      warnings: owners.listWarnings(destination.root),
+    }
   },
 
   commit: async (job, token) => commitStagedTree(job, job.config.root, await openLiveSelection(job), token),

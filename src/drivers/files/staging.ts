@@ -16,6 +16,7 @@ import { createMarkedDir, removeMarkedDir } from '../../driver-kit/scratch-dir.t
 import { filterItems } from '../../driver-kit/sorted-index.ts'
 import { extractTree, filterRequestedEntries, getTreePath, readIndexFile, type RequestedPaths, type TreeReadJob } from './extract.ts'
 import { listMounts } from './mounts.ts'
+import type { OwnerMapping } from './owners.ts'
 import { compareTrees, hashTree } from './verify.ts'
 
 export interface TreeDestination {
@@ -157,13 +158,13 @@ export async function requireToken(dir: string, token: string): Promise<void> {
  * Extracts the recovery point into a staging directory on the destination's file system, and checks the files against the index. Returns a
  * random token that identifies this attempt's staging directory.
  */
-export async function stageTree(job: TreeReadJob, destination: TreeDestination): Promise<string> {
+export async function stageTree(job: TreeReadJob, destination: TreeDestination, owners: OwnerMapping): Promise<string> {
   const dir = getStagingDir(destination, job.manifest.id)
   const token = randomUUID()
   await createMarkedDir(dir)
   await writeFile(join(dir, TOKEN_FILE), token)
   try {
-    await requireMatchesIndex(job, dir, await extractTree(job, dir))
+    await requireMatchesIndex(job, dir, await extractTree(job, dir, owners), owners)
     await requireToken(dir, token)
     return token
   } catch (error) {
@@ -173,9 +174,9 @@ export async function stageTree(job: TreeReadJob, destination: TreeDestination):
   }
 }
 
-async function requireMatchesIndex(job: TreeReadJob, dir: string, requested: RequestedPaths): Promise<void> {
+async function requireMatchesIndex(job: TreeReadJob, dir: string, requested: RequestedPaths, owners: OwnerMapping): Promise<void> {
   const tree = getTreePath(dir)
-  const expected = filterRequestedEntries(readIndexFile(dir), requested)
+  const expected = filterRequestedEntries(owners.mapEntries(readIndexFile(dir)), requested)
   const actual = filterItems(hashTree(job, tree), ({ path }) => requested.isWhole || path !== '.')
   const { checks } = await compareTrees(expected, actual, requested.isWhole ? 'full' : 'partial')
   const failed = checks.filter(({ ok }) => !ok).map((check) => `${check.name}: ${check.actual}`)

@@ -50,15 +50,30 @@ export const END_OF_ARCHIVE = Buffer.alloc(2 * BLOCK_BYTES)
 
 /** Returns the tar member of a hard link, or of a directory without extended attributes. An index entry describes these completely. */
 export function formatMember({ path, type, target = '', mode, uid, gid, mtime }: TreeEntry): Buffer {
-  const records = Object.entries({ path, ...(target && { linkpath: target }), uid, gid, mtime }).map(([key, value]) => {
+  const pax = formatPaxHeader({ path, ...(target && { linkpath: target }), uid, gid, mtime })
+  return Buffer.concat([pax, formatHeader(type === 'folder' ? '5' : '1', path, mode, 0, target)])
+}
+
+/** Returns the header of a member, including its pax header, with another owner. Changing the owner later would clear setuid bits and capabilities. */
+export function replaceOwner(header: Buffer, { uid, gid }: TreeEntry): Buffer {
+  const size = header.length > BLOCK_BYTES ? Number.parseInt(header.toString('latin1', 124, 136), 8) : 0
+  // If a key occurs twice, the last record takes precedence.
+  const pax = formatPaxHeader({ uid, gid }, header.toString('latin1', BLOCK_BYTES, BLOCK_BYTES + size))
+  return Buffer.concat([pax, header.subarray(-BLOCK_BYTES)])
+}
+
+/** Returns a pax extended header with the records in `existing`, followed by one record for each value. */
+function formatPaxHeader(values: Record<string, string | number>, existing = ''): Buffer {
+  const records = Object.entries(values).map(([key, value]) => {
     const record = ` ${key}=${value}\n`
     // The length of a pax record includes its own digits.
     return `${record.length + String(record.length + String(record.length).length).length}${record}`
   })
-  const text = records.join('')
-  const pax = formatHeader('x', PAX_HEADER_NAME, 0o644, text.length, '')
-  const header = formatHeader(type === 'folder' ? '5' : '1', path, mode, 0, target)
-  return Buffer.concat([pax, toBytes(text.padEnd(roundUpToBlock(text.length), '\0')), header])
+  const text = existing + records.join('')
+  return Buffer.concat([
+    formatHeader('x', PAX_HEADER_NAME, 0o644, text.length, ''),
+    toBytes(text.padEnd(roundUpToBlock(text.length), '\0')),
+  ])
 }
 
 /** Returns a ustar header block. The owner, the time and the full names must be in pax records. */
@@ -78,7 +93,7 @@ const PAX_HEADER_NAME = 'PaxHeader'
 const ATTRIBUTE_ARGS = ['--acls', '--xattrs', '--xattrs-include=*']
 
 /**
- * Builds the tar command that archives the NUL-separated paths on its standard input, without recursion. It preserves numeric owners,
+ * Builds the tar command that archives the NUL-separated paths on its standard input, without recursion. It preserves owners by ID and name,
  * extended attributes, ACLs and sparse files.
  */
 function tarCreateCommand(root: string): Command {
@@ -96,7 +111,6 @@ function tarCreateCommand(root: string): Command {
       '--blocking-factor=256',
       // A tree is archived by several runs of tar, so the caller detects hard links.
       '--hard-dereference',
-      '--numeric-owner',
       ...ATTRIBUTE_ARGS,
       '--sparse',
       '--quoting-style=escape',
@@ -123,6 +137,7 @@ export function tarExtractCommand(folder: string): Command {
       `--directory=${folder}`,
       // Otherwise tar stops reading at the end-of-archive marker, before the writer has closed the pipe.
       '--ignore-zeros',
+      // The caller has written this machine's IDs into the headers.
       '--numeric-owner',
       owners,
       '--same-permissions',

@@ -11,6 +11,7 @@ import { equalCheck, runCheck } from '../../driver-kit/checks.ts'
 import { archiveTree } from './archive.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { getRecordedIndexDigest, readIndexFile } from './extract.ts'
+import { resolveOwners } from './owners.ts'
 import { type BytePath, formatPathList, isWithin, MAX_LISTED_PATHS } from './paths.ts'
 import { SELECT_ALL, statTree } from './selection.ts'
 import { countEntry, createTreeCounts, digestIndex, joinTrees, type TreeEntry } from './tree-index.ts'
@@ -36,7 +37,8 @@ export async function verify(job: FilesVerifyJob): Promise<VerificationCheck[]> 
 async function checkTree(job: FilesVerifyJob): Promise<VerificationCheck[]> {
   const root = job.instance.connection
   const entries = job.depth === 'full' ? hashTree(job, root) : statTree(root, SELECT_ALL)
-  const { checks, counts } = await compareTrees(readIndexFile(job.dir), entries, job.depth)
+  const owners = await resolveOwners(job)
+  const { checks, counts } = await compareTrees(owners.mapEntries(readIndexFile(job.dir)), entries, job.depth)
   const format = ({ files, folders, links, others, bytes }: Record<string, unknown>) =>
     `${files} files, ${folders} folders, ${links} links, ${others} others, ${bytes} bytes`
   const recorded = job.manifest.inventory?.['tree']

@@ -1,0 +1,195 @@
+/** Makes Holdfast's own logins work on the server that `recover` has restored a database to. */
+import { getSourceConfig } from '../../config/lookup.ts'
+import { mergePostgresLogin } from '../../config/restore-credentials.ts'
+import { type Config, isDump } from '../../config/schema.ts'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
+import type { DriverContext } from '../../core/progress.ts'
+import type { Manifest } from '../../core/records.ts'
+import { readPart } from '../../driver-kit/manifest.ts'
+import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
+import { getTraits, loadDriver } from '../../drivers/registry.ts'
+import { openSource } from '../../drivers/source.ts'
+import { formatConnection, parseConnection, queryRows, queryValue, withClient } from '../../postgres/client.ts'
+import { formatAddress, readLoginRights } from '../../postgres/login-rights.ts'
+import { quoteIdentifier, unquoteIdentifier } from '../../postgres/sql.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import { resolveSecret } from '../../schema/secrets.ts'
+import type { RecoveredConfig } from './unpack.ts'
+
+/** A database that was just restored. */
+export interface LoginRecovery extends DriverContext {
+  /** The name of the source. */
+  name: string
+  /** The configuration from before this run of `recover`. */
+  config: Config
+  recovered: RecoveredConfig
+  /** The target of each source in this run. */
+  targets: ReadonlyMap<string, string>
+  /** The administrator's connection string. */
+  server: string
+  /** The roles that the server had before the restore. They are never changed. */
+  existingRoles: readonly string[]
+  manifest: Manifest
+  artifacts: ArtifactSource
+}
+
+/** The result of {@link recoverLogins}. */
+export interface RecoveredLogins {
+  /** True if the source's connection names the new server. */
+  isReconnected: boolean
+  /** The roles that got a password from the configuration. */
+  rolesWithPassword: string[]
+  warnings: string[]
+}
+
+/** Sets up the roles of Holdfast's logins, points the source at the new server, and tests its logins. A failure becomes a warning. */
+export async function recoverLogins(job: LoginRecovery): Promise<RecoveredLogins> {
+  const result: RecoveredLogins = { isReconnected: false, rolesWithPassword: [], warnings: [] }
+  const warnOnFailure = (problem: string, step: () => Promise<unknown>) =>
+    step().catch((error: unknown) => {
+      if (job.signal.aborted) throw error
+      result.warnings.push(`${problem}: ${messageOf(error)}${error instanceof HoldfastError ? `. Next: ${error.next}` : ''}`)
+    })
+  for (const [role, logins] of Map.groupBy(await listLogins(job), ({ user }) => user)) {
+    if (job.existingRoles.includes(role)) continue
+    await warnOnFailure(`Cannot set up the role ${role}`, () => setUpRole(job, role, logins, result))
+  }
+  await warnOnFailure(`Holdfast cannot log in with sources.${job.name}.connection`, async () => {
+    const source = await reconnectSource(job)
+    const connection = await resolveSecret(getTraits(source).connection ?? '')
+    if (formatAddress(connection) !== formatAddress(job.server))
+      throw new Error(`it names ${formatAddress(connection)}, not the new server`)
+    result.isReconnected = true
+    await queryValue(connection, 'select 1')
+    await warnOnFailure(`Holdfast cannot back up ${job.name}`, async () => {
+      const context = { source: job.name, config: source, connection, secret: resolveSecret, orchestrator: { address: '', namespace: '' } }
+      const { checks } = await openSource(await loadDriver(source), context).preflight(job)
+      for (const { required, ok, detail, next } of checks)
+        if (required && !ok) result.warnings.push(`Holdfast cannot back up ${job.name}: ${detail}. Next: ${next}`)
+    })
+    const { restoreLogin } = getTraits(source)
+    if (!restoreLogin) return
+    const setting = `sources.${job.name}.restore.connection`
+    await warnOnFailure(`Holdfast cannot log in with ${setting}`, async () =>
+      queryValue(formatConnection(mergePostgresLogin(parseConnection(connection), await resolveSecret(restoreLogin), setting)), 'select 1'),
+    )
+  })
+  return result
+}
+
+interface ConfiguredLogin {
+  user: string
+  password: string | undefined
+  /** True for a login of the restored source. */
+  isOwn: boolean
+}
+
+/**
+ * Lists the configured logins of the source's old and new server, with the source's own logins first. The logins of other servers are left
+ * out, because a role with the same name may be unrelated. So are the logins whose secrets are not available.
+ */
+async function listLogins({ name, config, targets, server }: LoginRecovery): Promise<ConfiguredLogin[]> {
+  const parse = (text: string | undefined) =>
+    text === undefined
+      ? undefined
+      : resolveSecret(text)
+          .then(parseConnection)
+          .catch(() => undefined)
+  const readAddress = async (text: string | undefined) => {
+    const params = await parse(text)
+    return params && formatAddress(formatConnection(params))
+  }
+  const addresses = [formatAddress(server), await readAddress(getTraits(getSourceConfig(config, name)).connection)]
+  const isSameServer = async (text: string | undefined) => addresses.includes((await readAddress(text)) ?? '')
+  const entries = [
+    ...Object.entries(config.sources)
+      .filter(([, source]) => isDump(source))
+      .map(([key, source]) => ({ ...getTraits(source), isOwn: key === name, target: targets.get(key) })),
+    ...Object.values(config.servers).map(({ connection }) => ({ connection, restoreLogin: undefined, isOwn: false, target: undefined })),
+  ]
+  const logins: ConfiguredLogin[] = []
+  for (const { connection, restoreLogin, isOwn, target } of entries) {
+    if (!isOwn && !(await isSameServer(connection)) && !(await isSameServer(target))) continue
+    for (const params of [await parse(connection), await parse(restoreLogin)])
+      if (params?.['user']) logins.push({ user: params['user'], password: params['password'], isOwn })
+  }
+  return logins.sort((a, b) => Number(b.isOwn) - Number(a.isOwn))
+}
+
+const SET_PASSWORD_SQL = `do $$ begin
+  execute format('alter role %I password %L', current_setting('holdfast.role'), current_setting('holdfast.password')); end $$`
+
+/**
+ * Gives a new role its password. Without a superuser, a restore creates only the roles that the database refers to, and may omit their
+ * attributes. This function then tries to complete the role, and reports the statements that the server refuses.
+ */
+async function setUpRole(job: LoginRecovery, role: string, logins: ConfiguredLogin[], result: RecoveredLogins): Promise<void> {
+  const { server, manifest } = job
+  const rights = await readLoginRights(server)
+  const isMissing = !rights.roles.includes(role)
+  if (isMissing && !(logins.some(({ isOwn }) => isOwn) && readRecordedSource(manifest).database.roles.includes(role))) return
+  const statements = [
+    ...(isMissing ? [`create role ${quoteIdentifier(role)} login`] : []),
+    ...(isMissing || !rights.isSuperuser ? await listRecordedRights(job, role) : []),
+  ]
+  const refused: string[] = []
+  for (const statement of statements) await queryRows(server, statement).catch(() => refused.push(`${statement};`))
+  const password = logins.find((login) => login.password)?.password
+  const isCreated = !isMissing || !refused.includes(`${statements[0]};`)
+  if (!isCreated && password) refused.push(`\\password ${quoteIdentifier(role)}`)
+  if (refused.length > 0)
+    result.warnings.push(
+      `Holdfast's login ${role} is incomplete, because ${rights.user} may not run these statements. Run them in psql as a superuser: ${refused.join(' ')}`,
+    )
+  if (!isCreated || !password) return
+  // Parameters keep the password out of the statements that the server logs for DDL and for errors.
+  await withClient(server, {}, async (client) => {
+    await queryRows(client, "select set_config('holdfast.role', $1, false), set_config('holdfast.password', $2, false)", role, password)
+    await client.query(SET_PASSWORD_SQL)
+  })
+  result.rolesWithPassword.push(role)
+}
+
+/** Matches a comment or a statement of pg_dumpall. A line inside quotes, as in a role's setting, is not a statement. */
+const STATEMENT = /--[^\n]*|(?:'[^']*'|"[^"]*"|[^\n'"]+)+/g
+const ROLE = '((?:"[^"]*")+|[^\\s;"]+)'
+const ROLE_ATTRIBUTES = new RegExp(`^ALTER ROLE ${ROLE} WITH ([A-Z ]+)`)
+const MEMBERSHIP = new RegExp(`^GRANT ${ROLE} TO ${ROLE}[ ;](?!.*INHERIT FALSE)`)
+const PRIVILEGED_ATTRIBUTE = /\b(?:LOGIN|SUPERUSER|CREATEDB|CREATEROLE|REPLICATION|BYPASSRLS)\b/g
+
+/** Returns one statement for each attribute and each inherited membership that the role had at the time of the backup. */
+async function listRecordedRights({ manifest, artifacts, server }: LoginRecovery, role: string): Promise<string[]> {
+  const name = quoteIdentifier(role)
+  if (!manifest.artifacts.some((artifact) => artifact.role === 'globals')) return [`alter role ${name} login`]
+  const script = (await readPart(manifest, artifacts, 'globals')).match(STATEMENT) ?? []
+  const findAll = (pattern: RegExp) => script.map((statement) => pattern.exec(statement)).filter((match) => match !== null)
+  const [, , attributes = ''] = findAll(ROLE_ATTRIBUTES).find(([, found = '']) => unquoteIdentifier(found) === role) ?? []
+  const statements = (attributes.match(PRIVILEGED_ATTRIBUTE) ?? []).map((attribute) => `alter role ${name} ${attribute.toLowerCase()}`)
+  // Skips the memberships that exist, and the roles that the server lacks.
+  const sql = "select exists (select from pg_roles where rolname = $1 and pg_has_role(to_regrole($2)::oid, oid, 'member') is not true)"
+  for (const [, group = '', member = ''] of findAll(MEMBERSHIP))
+    if (unquoteIdentifier(member) === role && (await queryValue<boolean>(server, sql, unquoteIdentifier(group), name)))
+      statements.push(`grant ${quoteIdentifier(unquoteIdentifier(group))} to ${name}`)
+  return statements
+}
+
+const KEYWORD_PAIR = /(\w+)\s*=\s*(?:'(?:\\.|[^'\\])*'|\S*)\s*/g
+
+/** Writes the address of the new server into the logins of the source, and returns the changed source. */
+async function reconnectSource({ name, recovered, server }: LoginRecovery) {
+  const { host, port = '5432' } = parseConnection(server)
+  const address = formatConnection({}, { host, port })
+  for (const path of [['connection'], ['restore', 'connection']].map((keys) => ['sources', name, ...keys])) {
+    const written = recovered.get(path)
+    if (typeof written !== 'string') continue
+    // The text is edited instead of parsed, because it may contain secret references. A single reference cannot be edited.
+    let edited = written.replace(
+      /^(postgres(?:ql)?:\/\/(?:[^@]*@)?)[^/?]*/,
+      (_, start) => `${start}${encodeURIComponent(host ?? '')}:${port}`,
+    )
+    if (/^\s*\w+\s*=/.test(written))
+      edited = `${address} ${written.replace(KEYWORD_PAIR, (pair, key) => (['host', 'hostaddr', 'port'].includes(key) ? '' : pair))}`.trim()
+    await recovered.set(path, edited)
+  }
+  return getSourceConfig(await recovered.load(), name)
+}
