@@ -1,7 +1,7 @@
 /** Tests how `recover` finds the repositories of a kit, and how it sets up Holdfast's logins. No test needs Temporal. */
 import { cp, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { afterEach, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
+import { afterEach, beforeEach, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { parse, stringify } from 'yaml'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createAccessibleTempDir, createCluster, type PostgresVersion } from '../../scripts/toolbox/postgres.ts'
@@ -171,10 +171,12 @@ describe("Holdfast's logins", () => {
 
   it.each([undefined, 18] as const)('work after the printed statements, without a superuser (version %s)', async (version) => {
     const fresh = await createServer(version)
+    vi.stubEnv('PATH', `${process.env['PATH']}:${fresh.binDir}`)
+    onTestFinished(() => void vi.unstubAllEnvs())
     await fresh.query("create role admin login createdb createrole password 'admin-word'")
     const { code, output } = await recover(['--server', `${address(fresh)} user=admin password=admin-word`])
-    expect([code, output]).toEqual([3, expect.stringContaining('alter role restore superuser;')])
-    expect(output).toContain('alter role backup bypassrls;')
+    expect([code, output]).toEqual([3, expect.stringContaining('alter role "restore" superuser;')])
+    expect(output).toContain('alter role "backup" bypassrls;')
     expect(output.includes('Holdfast cannot back up crm'), output).toBe(version === 18)
     for (const [, statements = ''] of output.matchAll(/as a superuser: (.*;)$/gm)) await fresh.query(statements)
     await backUp('new/holdfast.yaml')
