@@ -4,7 +4,7 @@ import type { Manifest, VerificationCheck } from '../../core/records.ts'
 import { describeEntry } from '../../postgres/dump-toc.ts'
 import { listOmittedExtensions } from './load/extension-steps.ts'
 import { SKIP_HINT } from './load/load-job.ts'
-import type { LoadPlan } from './load/plan-load.ts'
+import type { LoadPlan } from './load/load-plan.ts'
 import { MISSING_WARNING, PERMISSION_ERROR } from './load/retry-failed.ts'
 import type { TargetJob } from './restore-target.ts'
 

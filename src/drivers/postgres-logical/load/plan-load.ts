@@ -8,11 +8,9 @@ import { queryColumn, queryRows, queryValue } from '../../../postgres/client.ts'
 import { describeConnection, withDatabase } from '../../../postgres/conninfo.ts'
 import { collectReachable } from '../../../postgres/dependencies.ts'
 import { describeEntry, readLeadingToc, type TocEntry } from '../../../postgres/dump-toc.ts'
-import { type LoginRights, readSystemId } from '../../../postgres/login-rights.ts'
+import { readSystemId } from '../../../postgres/login-rights.ts'
 import { parseMajorVersion } from '../../../postgres/programs.ts'
 import { findProvider } from '../../../postgres/providers.ts'
-import type { RoleMapping } from '../../../postgres/role-mapping.ts'
-import type { DatabaseProperties } from '../../../postgres/server-settings.ts'
 import { quoteIdentifier, unquoteIdentifier } from '../../../postgres/sql.ts'
 import { readRecordedSource } from '../database-info.ts'
 import { findSplitArchive, readTocEntries } from '../dump/split-archive.ts'
@@ -20,53 +18,10 @@ import type { DatabaseTarget, TargetJob } from '../restore-target.ts'
 import { listOmittedExtensions } from './extension-steps.ts'
 import { listExtensionData } from './load-archive.ts'
 import { SKIP_HINT } from './load-job.ts'
+import type { LoadPlan, Obstacle, PlanRequest } from './load-plan.ts'
 import { planRoles } from './plan-roles.ts'
 import { planProperties, trySettings } from './plan-settings.ts'
 import { describeCounterRisk } from './transaction-ids.ts'
-
-export interface LoadPlan {
-  /** The table of contents, whose SQL must not be run: its checksum may be unchecked. Empty for an imported SQL script. */
-  entries: readonly TocEntry[]
-  /** False if the server is known to be the source's own, or a physical copy of it. */
-  isOtherServer: boolean
-  mapping: RoleMapping
-  /** The roles of the source that the database refers to. */
-  usedRoles: ReadonlySet<string>
-  /** The roles of the source that the restore creates. */
-  newRoles: string[]
-  /** The owner, privileges and settings of the restored database. */
-  properties: DatabaseProperties
-  /** The entries that are not loaded. */
-  leftOut: Set<TocEntry>
-  /** The entries that the server may refuse without failing the restore. */
-  optional: Set<TocEntry>
-  /** The warning for each entry that usually needs a superuser, in case the server refuses it, and the entries that the warning names. */
-  refusals: Map<TocEntry, { warning: string; affected: TocEntry[] }>
-  /** Statements that run before the privileges of the dump are granted. */
-  firstGrants: string[]
-  ignoresTablespaces: boolean
-  /** Sentences about the data that the restored database will lack. */
-  warnings: string[]
-  /** Sentences about what the server may refuse. The result of the restore says what it did refuse. */
-  risks: string[]
-  /** Sentences about intended differences from the source. */
-  notes: string[]
-}
-
-/** A recovery point, and the server and login that are to restore it. */
-export interface PlanRequest {
-  job: TargetJob
-  target: DatabaseTarget
-  rights: LoginRights
-  /** The properties of the source's database. */
-  properties: DatabaseProperties
-}
-
-/** A reason why the restore cannot succeed, and its remedy. */
-export interface Obstacle {
-  problem: string
-  next: string
-}
 
 /** @throws SOURCE_UNFIT with every reason why a table could not be restored, or could not get its owner. */
 export async function planLoad(request: PlanRequest): Promise<LoadPlan> {

@@ -11,7 +11,7 @@ import { quoteIdentifier, quoteLiteral } from '../../../postgres/sql.ts'
 import { readRecordedSource } from '../database-info.ts'
 import { findDatabaseOwner } from '../restore-target.ts'
 import { SKIP_HINT } from './load-job.ts'
-import type { LoadPlan, Obstacle, PlanRequest } from './plan-load.ts'
+import type { LoadPlan, Obstacle, PlanRequest } from './load-plan.ts'
 import { readMemberships } from './roles-and-database.ts'
 
 /** This built-in role has no privileges of its own, and the owner of the current database is its only member. */

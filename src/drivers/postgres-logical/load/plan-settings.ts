@@ -4,7 +4,7 @@ import { type Client, queryColumn, queryValue, withClient } from '../../../postg
 import { type DatabaseProperties, type DatabaseSetting, splitLibraryList } from '../../../postgres/server-settings.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 import { applySetting, describeRejectedSetting } from '../database-properties.ts'
-import type { LoadPlan, PlanRequest } from './plan-load.ts'
+import type { LoadPlan, PlanRequest } from './load-plan.ts'
 import { DATABASE_OWNER } from './plan-roles.ts'
 
 /** Returns the properties of the database with the roles of the server, and adds a risk to the plan for each setting that the login may not set. */
