@@ -44,14 +44,12 @@ export async function applySetting(client: Client, database: string, setting: Da
   })
 }
 
-/** Describes a setting that the login may not set, with the statement that sets it. The value of a custom parameter can be a secret. */
+/** Describes a setting that the login may not set, with the statement that sets it. The value is withheld, because it can be a secret. */
 export function describeRejectedSetting(setting: DatabaseSetting, database: string, verb: 'lacks' | 'will lack', reason?: string): string {
   const { role, name } = setting
-  const isSecret = name.includes('.')
-  const repair = formatSettingSql(setting, database, isSecret ? "'…'" : formatValues(setting))
+  const repair = formatSettingSql(setting, database, "'…'")
   const cause = reason ?? `the login may not ${role === null ? 'set it' : 'set it for that role'}`
-  const hint = isSecret ? '. To get its value, read the file "settings" after: holdfast restore --offline' : ''
-  return `the restored database ${verb} the setting ${name}${role === null ? '' : ` of the role ${role}`}, because ${cause}. After the restore, a superuser can run: ${repair}${hint}`
+  return `the restored database ${verb} the setting ${name}${role === null ? '' : ` of the role ${role}`}, because ${cause}. After the restore, a superuser can run: ${repair}. To get the value, read the file "settings" after: holdfast restore --offline`
 }
 
 /**

@@ -213,7 +213,7 @@ describe('restoring a dump that the server partly rejects', () => {
     const read: ArtifactSource['read'] = async () => Readable.from([Buffer.from(script)])
     const load = {
       ...contextFor(),
-      manifest: { artifacts: [{ part: 'globals', role: 'globals' }] },
+      manifest: { versions: {}, artifacts: [{ part: 'globals', role: 'globals' }] },
       artifacts: { read },
       binDir: POSTGRES_BIN,
       connection: cluster.connection('postgres'),

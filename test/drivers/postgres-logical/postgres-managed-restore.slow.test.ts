@@ -31,8 +31,8 @@ it('restores a database of RDS in place, and reports the event trigger that the 
   const manifest = await backUp(rds)
   await rds.asProvider('delete from orders')
   const { limits, warnings } = await runInPlace(inPlaceOf(open(rds)), manifest)
-  expect(limits).toContainEqual(expect.stringMatching(/event trigger log_ddl, unless the provider allows it/))
-  expect(warnings).toContainEqual(expect.stringMatching(/^missing: event trigger log_ddl: permission denied/))
+  expect(limits).toContainEqual(expect.stringMatching(/event trigger log_ddl, unless the server allows it/))
+  expect(warnings).toContainEqual(expect.stringMatching(/^only a superuser can create the event trigger log_ddl, so it is left out/))
   expect(await rds.asProvider('select count(*)::int as n from orders')).toEqual([{ n: 100 }])
 })
 
@@ -46,9 +46,11 @@ it.each(['deployer', 'postgres'])('%s restores a database of Supabase to a stock
   const steps = inPlaceOf(driverOf({ binDir: stock.binDir }, formatConnection(parseConnection(stock.connection()), { user })))
   const database = `by_${user}`
   const { limits, warnings } = await runInPlace(steps, await backUp(supabase), { server: { name: 'stock', database, isSource: false } })
-  expect(limits).toEqual(expect.arrayContaining([...warnings, 'the server lacks the extension pg_graphql, so it is left out']))
+  const announced = limits.map((limit) => limit.replace(', unless the server allows it. Otherwise it', ', so it'))
+  expect(announced).toEqual(expect.arrayContaining([...warnings, 'the server lacks the extension pg_graphql, so it is left out']))
   expect(warnings).toContain('left out with their extension: rows of vault.secrets')
   const sql = `select (select count(*)::int from auth.users) as users, (select count(*)::int from pg_event_trigger) as triggers,
     (select count(*)::int from pg_policy) as policies, exists (select from pg_tables where schemaname = 'public' and tableowner = 'postgres') as promoted`
-  expect(await stock.query(sql, database)).toEqual([{ users: 2, triggers: 0, policies: 1, promoted: false }])
+  // The policy is for a role that the server lacks.
+  expect(await stock.query(sql, database)).toEqual([{ users: 2, triggers: 0, policies: 0, promoted: false }])
 })

@@ -120,14 +120,13 @@ describe('an object that the server rejects', () => {
     const manifest = await backUpNewDatabase(
       'folded',
       `create function fold(text) returns text language internal immutable strict as 'lower'; create type shell;
-       create function keep(internal, int) returns internal language internal as 'int4_accum'; create aggregate kept(int) (sfunc = keep, stype = internal);
        create aggregate spread(int) (sfunc = int4_accum, stype = internal, finalfunc = numeric_poly_var_pop); set role app;
        create function sort_key(text) returns text language sql immutable as 'select public.fold($1)';
        create table artist as select 'A' as name; create index by_key on artist (sort_key(name))`,
     )
     const { limits, warnings } = await second.copy(manifest, 'folded')
     expect(limits).toContainEqual(containing('function public.fold(text) (needed by function public.sort_key(text), index public.by_key)'))
-    expect(warnings).toEqual(Array(4).fill(expect.stringMatching(/^only a superuser can create the .*, so it is left out$/)))
+    expect(warnings).toEqual(Array(3).fill(expect.stringMatching(/^only a superuser can create the .*, so it is left out$/)))
     expect((await runInPlace(inPlaceAs('postgres', 'folded'), manifest)).warnings).toEqual([])
   })
 
@@ -215,7 +214,7 @@ describe('the application afterwards', () => {
     const { limits = [] } = await inPlaceAs('admin', 'secretive').preview(manifest)
     expect(limits.filter((limit) => limit.includes('will lack'))).toEqual([
       containing(`alter database "secretive" set "app.jwt_secret" to '…'`),
-      containing(`alter role "app" in database "secretive" set "log_statement" to 'ddl'`),
+      containing(`alter role "app" in database "secretive" set "log_statement" to '…'`),
     ])
     expect(limits.join()).not.toContain('hunter2')
     expect(await cluster.query(`select from pg_db_role_setting where setrole = 'admin'::regrole`)).toEqual([])

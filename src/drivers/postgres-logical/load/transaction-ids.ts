@@ -24,7 +24,8 @@ export function describeCounterRisk(entries: readonly TocEntry[]): string[] {
 /** Lists the columns of the type `xid8`, and those whose default is such a call, with the server's present value. */
 const COLUMNS_SQL = `select attrelid::regclass::text as table, quote_ident(attname) as column, type = 'pg_lsn'::regtype as "isPosition",
     case when type = 'pg_lsn'::regtype then pg_current_wal_lsn()::text else pg_snapshot_xmax(pg_current_snapshot())::text end as present
-  from pg_attribute join pg_class c on c.oid = attrelid join pg_type t on t.oid = atttypid, coalesce(nullif(typbasetype, 0), t.oid) type
+  from pg_attribute join pg_class c on c.oid = attrelid
+    join (select oid, coalesce(nullif(typbasetype, 0), oid) as type from pg_type) t on t.oid = atttypid
   where c.oid >= ${FIRST_USER_OID} and relkind in ('r', 'p') and not relispartition and pg_has_role(relowner, 'usage') and attgenerated = ''
     and (type = 'xid8'::regtype or type in ('int8'::regtype, 'numeric'::regtype, 'pg_lsn'::regtype) and exists (select from pg_attrdef
       where (adrelid, adnum) = (attrelid, attnum) and pg_get_expr(adbin, adrelid) ~ '${COUNTER_CALL}'))
