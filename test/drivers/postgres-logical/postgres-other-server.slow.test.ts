@@ -125,7 +125,9 @@ describe('an object that the server rejects', () => {
        create table artist as select 'A' as name; create index by_key on artist (sort_key(name))`,
     )
     const { limits, warnings } = await second.copy(manifest, 'folded')
-    expect(limits).toContainEqual(containing('function public.fold(text) (needed by function public.sort_key(text), index public.by_key)'))
+    expect(limits).toContainEqual(
+      containing('function public.fold(text) (needed by function public.sort_key(text) and index public.by_key)'),
+    )
     expect(warnings).toEqual(Array(3).fill(expect.stringMatching(/^only a superuser can create the .*, so it is left out$/)))
     expect((await runInPlace(inPlaceAs('postgres', 'folded'), manifest)).warnings).toEqual([])
   })
