@@ -202,3 +202,22 @@ describe("Holdfast's logins", () => {
     expect(await queryValue(`${address(fresh)} dbname=shop user=restore password=other`, 'select 1')).toBe(1)
   })
 })
+
+it('prints the option that goes on without an object that the server rejects, and then restores the rows', async () => {
+  const [old, fresh] = [await createCluster({ dbname: 'shop' }), await createCluster()]
+  onTestFinished(async () => void (await Promise.all([old.destroy(), fresh.destroy()])))
+  await old.query(
+    `create role app; alter database shop owner to app;
+     create function quiet() returns int language sql set log_min_messages = fatal as 'select 1'; alter function quiet owner to app;
+     create table item (id int default quiet()); insert into item values (7); alter table item owner to app`,
+    'shop',
+  )
+  await install({ shop: { driver: 'postgres-logical', repository: 'hot', connection: old.connection('shop') } })
+  await fresh.query('create role admin login createdb createrole')
+  const server = ['--server', `host=127.0.0.1 port=${fresh.port} user=admin`]
+  const refused = await recover(server)
+  expect(refused.output).toMatch(/FAILED.*function public\.quiet.*--skip-unrestorable/s)
+  const { code, output } = await recover([...server, '--skip-unrestorable'])
+  expect([code, await fresh.query('table item', 'shop')], output).toEqual([3, [{ id: 7 }]])
+  expect(output).toContain('lacks these objects: function public.quiet()')
+})

@@ -11,9 +11,12 @@ import type { TargetJob } from './restore-target.ts'
 export const formatNewInstanceHint = ({ source, id }: Manifest): string =>
   `restore to a new instance, and copy back what you need: holdfast restore ${source} ${id}`
 
+/** Returns true if a failed check says nothing about the rows. */
+const isAboutDefinitions = ({ name }: VerificationCheck): boolean => name === 'definitions' || name.startsWith('extension ')
+
 /** Returns true if a failed check can result from an object that the server has rejected, as opposed to rows that differ. */
 const isAboutLostObject = ({ name, actual }: VerificationCheck): boolean =>
-  actual === 'missing' || actual.startsWith('0 rows') || /^(?:columns$|definitions$|extension )/.test(name)
+  actual === 'missing' || actual.startsWith('0 rows') || name === 'columns'
 
 const formatDifference = ({ name, expected, actual }: VerificationCheck): string => `${name}: expected ${expected}, found ${actual}`
 
@@ -50,7 +53,7 @@ export function requireComplete(job: TargetJob, plan: LoadPlan, loadWarnings: re
   if (lost.length > 0) warnings.push(`left out with their extension: ${lost.map(({ name }) => name).join(', ')}`)
   if (failed.length === 0 && missing.every(isAllowed)) return warnings
 
-  const canSkip = failed.every(isAboutLostObject) && (missing.length > 0 || failed.every(({ name }) => name.startsWith('extension ')))
+  const canSkip = failed.every((check) => isAboutDefinitions(check) || (missing.length > 0 && isAboutLostObject(check)))
   if (canSkip && job.options.skipUnrestorable) {
     const dependents = missing.filter((warning) => warning.startsWith('also '))
     return [...warnings, ...dependents, ...failed.filter(({ name }) => name !== 'columns').map(formatDifference)]

@@ -211,7 +211,7 @@ async function checkAndHandOver(loaded: LoadedDatabase) {
   const versions = [await readServerVersion(load.connection), await readProgramVersion(join(load.binDir, 'pg_dump'), load.signal)]
   const isSameVersion = ['postgresql', 'pg_dump'].every((name, at) => isSameMajorVersion(manifest.versions[name], versions[at] ?? ''))
   if (contents && manifest.content && isSameVersion && !isChanged && !isIncomplete)
-    requireComplete(job, plan, [], [await checkHandedOverDefinitions({ load, plan, contents })])
+    warnings.push(...requireComplete(job, plan, [], await checkHandedOverDefinitions({ load, plan, contents })))
   return { warnings, notes }
 }
 
@@ -232,7 +232,7 @@ async function compareWithBackup({ job, load, plan, loadWarnings, contents }: Lo
     if ((hasLosses && job.options.skipUnrestorable) || loadWarnings.some((text) => NOT_VALID_WARNING.test(text))) {
       const missing = job.options.skipUnrestorable ? await listMissingObjects(staged, entries) : []
       if (missing.length > 0) warnings.push(`the restored database lacks these objects: ${missing.join(', ')}`)
-    } else requireComplete(job, plan, [], [await checkLoadedDefinitions(staged, entries)])
+    } else warnings.push(...requireComplete(job, plan, [], await checkLoadedDefinitions(staged, entries)))
   }
   if (hasLosses || plan.leftOut.size > 0 || readRecordedSource(job.manifest).unrestorable)
     warnings.push(...(await replaceMissingPolicies(load)))

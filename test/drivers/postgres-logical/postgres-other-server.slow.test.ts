@@ -53,6 +53,14 @@ describe('roles that the server lacks', () => {
     )
   })
 
+  it('leave their restrictive policy on a member that keeps its name', async () => {
+    await cluster.query('create role viewer login in role tenant')
+    await second.server.query('create role viewer login')
+    const sql = `${ITEMS_SQL}; grant select on item to viewer; create policy viewable on item to viewer using (true)`
+    await second.copy(await backUpNewDatabase('viewed', sql), 'viewed')
+    expect(await listAs(second.server, 'viewer', 'viewed', count)).toEqual([2])
+  })
+
   it('pass them on by an explicit mapping', async () => {
     await second.copy(await backUpNewDatabase('explicit', ITEMS_SQL), 'explicit', { roles: { app: 'st_app', support: 'st_app' } })
     expect(await second.listAsApp('explicit', count)).toEqual([2])

@@ -23,6 +23,14 @@ const HANDED_OVER_KINDS = ['ACL', 'DEFAULT ACL', 'COMMENT', 'EVENT TRIGGER', 'SC
 const isHandedOver = ({ type, definition }: DefinitionDifference): boolean =>
   type === 'owner' || HANDED_OVER_KINDS.includes(definition.kind)
 
+/** Returns one check for row security, which no option may waive, and one for the other definitions. */
+function toChecks(differences: readonly DefinitionDifference[]): VerificationCheck[] {
+  const { security = [], others = [] } = Object.groupBy(differences, ({ definition }) =>
+    /^POLICY$|ROW SECURITY$/.test(definition.kind) ? 'security' : 'others',
+  )
+  return [{ ...toDefinitionsCheck(security), name: 'row security' }, toDefinitionsCheck(others)]
+}
+
 async function diffWithBackup({ load, plan, contents }: StagedLoad, found: readonly TocEntry[]) {
   const { shouldSkip } = skipOutsideSelection(load)
   const entries = parseContents(rewriteContents(contents, await createRewriter(load))).filter((entry) => !shouldSkip?.(entry))
@@ -41,10 +49,10 @@ async function diffWithBackup({ load, plan, contents }: StagedLoad, found: reado
  *
  * @param found - The entries of a dump of the staging database.
  */
-export async function checkLoadedDefinitions(staged: StagedLoad, found: readonly TocEntry[]): Promise<VerificationCheck> {
+export async function checkLoadedDefinitions(staged: StagedLoad, found: readonly TocEntry[]): Promise<VerificationCheck[]> {
   const { entries, differences } = await diffWithBackup(staged, found)
   const loaded = differences.filter((difference) => !isHandedOver(difference))
-  return toDefinitionsCheck(await removePrintingDifferences(staged.load, { contents: staged.contents, entries }, loaded))
+  return toChecks(await removePrintingDifferences(staged.load, { contents: staged.contents, entries }, loaded))
 }
 
 /** Names every object that a load with known failures lacks, apart from those that the plan has named. */
@@ -56,11 +64,11 @@ export async function listMissingObjects(staged: StagedLoad, found: readonly Toc
 }
 
 /** Compares the owners, privileges and comments. The server must have the source's major version, and the roles their own names. */
-export async function checkHandedOverDefinitions(staged: StagedLoad): Promise<VerificationCheck> {
+export async function checkHandedOverDefinitions(staged: StagedLoad): Promise<VerificationCheck[]> {
   const { load } = staged
   const connection = withDatabase(load.connection, load.database)
   const options = { ...load, connection, info: await readDatabaseInfo(connection), applicationName: 'holdfast verify' }
   const dump = restoredArchiveCommand(options, readRecordedSource(load.manifest).selection)
   const { entries } = await measureDump({ ...dump, args: [...dump.args, '--schema-only'] }, load.signal)
-  return toDefinitionsCheck((await diffWithBackup(staged, entries)).differences.filter(isHandedOver))
+  return toChecks((await diffWithBackup(staged, entries)).differences.filter(isHandedOver))
 }

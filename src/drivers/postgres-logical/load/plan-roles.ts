@@ -6,7 +6,7 @@ import { collectReachable } from '../../../postgres/dependencies.ts'
 import { describeEntry, type TocEntry } from '../../../postgres/dump-toc.ts'
 import type { LoginRights } from '../../../postgres/login-rights.ts'
 import { findProvider } from '../../../postgres/providers.ts'
-import { listRoles, mapRoles, type RoleMap } from '../../../postgres/role-mapping.ts'
+import { listRoles, mapRoles, type RoleMap, type RoleMapping } from '../../../postgres/role-mapping.ts'
 import { quoteIdentifier, quoteLiteral } from '../../../postgres/sql.ts'
 import { readRecordedSource } from '../database-info.ts'
 import { findDatabaseOwner } from '../restore-target.ts'
@@ -57,7 +57,7 @@ export async function planRoles(request: PlanRequest, plan: LoadPlan): Promise<O
   const obstacles = checkMapping(wildcard === undefined ? explicit : new Map([...explicit, ['*', wildcard]]), used.owners, rights)
 
   const missing = database.roles.filter((role) => !rights.roles.includes(role) && !Object.hasOwn(requested, role))
-  const memberships = missing.length + explicit.size > 0 ? await readMemberships(job) : []
+  const memberships = target.isCopy || wildcard !== undefined || missing.length + explicit.size > 0 ? await readMemberships(job) : []
   obstacles.push(...planNewRoles(request, plan, missing, listRelatedRoles(used.all, memberships ?? [])))
 
   // At a provider, `postgres` is an ordinary role. Its functions must not pass to a superuser with the same name.
@@ -86,7 +86,9 @@ export async function planRoles(request: PlanRequest, plan: LoadPlan): Promise<O
     )
   else obstacles.push(...grantees.map(describeMissingGrantee))
 
-  plan.mapping = { roles, dropped: new Set(others), members: listMappedMembers(explicit, memberships, others) }
+  const dropped = new Set(others)
+  const kept = database.roles.filter((role) => !roles.has(role) && [...rights.roles, ...plan.newRoles].includes(role))
+  plan.mapping = { roles, dropped, members: listMappedMembers({ roles, dropped }, kept, memberships) }
   describeMapping(plan)
   plan.notes.push(...(await describeLostMemberships(request, plan, explicit, memberships ?? [])))
   leaveOutUnassignable(request, plan)
@@ -177,12 +179,23 @@ const describeMissingGrantee = (role: string): Obstacle => ({
   next: `run "create role ${quoteIdentifier(role)}", give its privileges to another role with --role ${quoteShellArg(`${role}=NEW`)}, or ${SKIP_HINT}`,
 })
 
-/** Returns, for each role of the source, the replacements of its members. Without memberships, any role may be a member of a dropped one. */
-function listMappedMembers(explicit: RoleMap, memberships: readonly Membership[] | undefined, dropped: readonly string[]) {
+/**
+ * Returns, for each role of the source, the roles that stand for its members, unless both keep their names.
+ *
+ * @param kept - The roles that keep their names.
+ * @param memberships - If they are unknown, any role may be a member of a dropped one.
+ */
+function listMappedMembers(
+  { roles, dropped }: Omit<RoleMapping, 'members'>,
+  kept: readonly string[],
+  memberships: Membership[] | undefined,
+) {
   const members = new Map<string, string[]>()
-  for (const [from, to] of explicit) {
-    const groups = memberships ? collectReachable(listGroups(from, memberships), (role) => listGroups(role, memberships)) : dropped
-    for (const group of groups) members.set(group, [...(members.get(group) ?? []), to])
+  for (const member of [...roles.keys(), ...kept]) {
+    const groups = memberships ? collectReachable(listGroups(member, memberships), (role) => listGroups(role, memberships)) : dropped
+    for (const group of groups)
+      if (roles.has(member) || roles.has(group) || dropped.has(group))
+        members.set(group, [...(members.get(group) ?? []), roles.get(member) ?? member])
   }
   return members
 }
