@@ -47,7 +47,7 @@ import { findSandboxProblem } from '../src/process/sandbox.ts'
 import { createSemaphore, type Semaphore } from '../src/concurrency/semaphore.ts'
 import { explainHiddenObjects } from '../src/storage/undelete.ts'
 import { NO_SANDBOX_RISK, NO_SANDBOX_SUFFIX } from '../src/temporal/task-queues.ts'
-import { connectionSettings, temporalUnreachableError } from '../src/network/temporal-connection.ts'
+import { connectionSettings, missingNamespace, temporalUnreachableError } from '../src/network/temporal-connection.ts'
 import { ConfigGenerations, type RunIdentity } from './config-generations.ts'
 import { startGroupWatch } from './group-watch.ts'
 import { createOutageServices, createServices, openServices, type WiredServices } from './services.ts'
@@ -128,6 +128,13 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
     throw temporalUnreachableError(config.temporal.address, error)
   })
   const client = new Client({ connection, namespace: config.temporal.namespace })
+  // Without this check, the SDK may first log a missing namespace as a network error. Creating the workers reports other failures.
+  const describeNamespace = () => connection.workflowService.describeNamespace({ namespace: config.temporal.namespace })
+  const namespaceError = await connection.withDeadline(Date.now() + 10_000, describeNamespace).then(() => undefined, missingNamespace)
+  if (namespaceError) {
+    await Promise.all([stopGroupWatch(), connection.close()])
+    throw namespaceError
+  }
   const tracing = await openTracing()
   const openGeneration = async (services: WiredServices, { data }: WorkerRoles) =>
     createGeneration(services, data ? await openScratchDisks(services) : new Map())

@@ -149,10 +149,7 @@ export const WORKFLOWS = {
             .optional()
             .describe('with server or in place: the role that replaces each role of the source; * stands for all that cannot be kept'),
           createRoles: z.literal(true).optional().describe('with server: create the roles of the source that the server lacks'),
-          skipUnrestorable: z
-            .literal(true)
-            .optional()
-            .describe('with server or in place: go on without the objects that the PostgreSQL server rejects, and list them'),
+          skipUnrestorable: z.literal(true).optional().describe('with server or in place: go on without objects that PostgreSQL rejects'),
           mode: z.enum(['empty', 'replace', 'upsert']).optional().describe('how to handle existing data'),
           time: time.optional().describe('also replay the WAL up to this time, if the driver supports it'),
           endOfLog: z.literal(true).optional().describe('also replay all archived WAL, if the driver supports it'),

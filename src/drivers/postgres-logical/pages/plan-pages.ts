@@ -38,7 +38,8 @@ export async function planPages(monitor: Client, job: DumpJob, relations: readon
   // A full backup keeps a violation in its index. A delta has no index, so it passes one on in its manifest.
   const stored = await attachment.read()
   const index = stored ? decodePageIndex(stored) : EMPTY_INDEX
-  const previous = (await job.request.readPrevious?.(({ kind }) => canBeBase(kind)))?.consistency.pages
+  // Without an index, no delta has skipped a page, and a small database saves the request.
+  const previous = stored && (await job.request.readPrevious?.(({ kind }) => canBeBase(kind)))?.consistency.pages
   const violation = index.violation ?? previous?.violation
   if (violation) {
     attachment.write?.(encodePageIndex({ ...EMPTY_INDEX, violation }))
