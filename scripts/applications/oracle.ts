@@ -100,7 +100,7 @@ const OBJECTS_SQL = `with ${PRIVILEGED_SQL}, objects(classid, objid, value) as (
   ([catalog, properties = '', condition = 'true']) =>
     `select o.tableoid, o.oid, row(${properties})::text from ${catalog} o where o.oid >= 16384 and (${condition})`,
 ).join(' union all ')})
-  select i.type || ' ' || replace(i.identity, '"', '') as key, i.type, i.identity, value, coalesce(requires, '{}') as requires,
+  select i.type || ' ' || regexp_replace(i.identity, '"|pg_catalog[.]', '', 'g') as key, i.type, i.identity, value, coalesce(requires, '{}') as requires,
     case when i.type = 'table' then (select coalesce(string_agg('t.' || quote_ident(attname), ', ' order by attname), '')
       from pg_attribute where attrelid = objid and attnum > 0 and not attisdropped) end as columns
   from objects o left join (select classid, objid, array_agg(name::text) as requires from privileged group by 1, 2) p using (classid, objid),
