@@ -53,7 +53,12 @@ const CATALOGS: [catalog: string, properties?: string, condition?: string][] = [
     `polcmd, polpermissive, array(select ${role('r')} from unnest(polroles) r order by 1),
     ${expression('pg_get_expr(polqual, polrelid)')}, ${expression('pg_get_expr(polwithcheck, polrelid)')}`,
   ],
-  ['pg_proc', `md5(prosrc), prokind, prosecdef, provolatile, proconfig, ${access('proowner', 'proacl', 'f')}`],
+  [
+    'pg_proc',
+    `md5(prosrc), prokind, prosecdef, provolatile, proconfig, ${access('proowner', 'proacl', 'f')}`,
+    // The server gives the constructors of a range type to its first superuser.
+    "not exists (select from pg_depend where (classid, objid, deptype) = (o.tableoid, o.oid, 'i'))",
+  ],
   [
     'pg_type',
     `typtype, ${role('typowner')}, array(select enumlabel from pg_enum where enumtypid = o.oid order by enumsortorder)`,
@@ -74,6 +79,7 @@ const PRIVILEGED_SQL = `recursive privileged(classid, objid, name) as (
       where exists (select from pg_available_extension_versions v where v.name = extname and v.version = extversion and superuser and not trusted)
     union select p.tableoid, p.oid, proname from pg_proc p join pg_language l on l.oid = prolang
       where p.oid >= 16384 and prokind <> 'a' and (proleakproof or not lanpltrusted)
+    union select p.tableoid, p.oid, proname from pg_proc p join pg_aggregate on aggfnoid = p.oid where p.oid >= 16384 and aggtranstype = 'internal'::regtype
     union select tableoid, oid, typname from pg_type where oid >= 16384 and typtype = 'b' and typcategory <> 'A'
     union select tableoid, oid, format_type(castsource, null)::name from pg_cast where oid >= 16384 and castmethod = 'b'
     union select tableoid, oid, pubname from pg_publication where puballtables
@@ -162,8 +168,10 @@ export function compareSnapshots(expected: Snapshot, actual: Snapshot, preview =
   for (const [key, { value, requires }] of expected) {
     const found = actual.get(key)?.value
     if (found === value) continue
-    if (found !== undefined) differences.push(`${key} is ${found}, but was ${value}`)
-    else if (requires.some(isNamed)) leftOut.push(key)
+    // A table keeps its rows, but lacks the parts that need such an object.
+    if (requires.some(isNamed) && (found === undefined ? !key.startsWith('contents of table ') : key.startsWith('table ')))
+      leftOut.push(key)
+    else if (found !== undefined) differences.push(`${key} is ${found}, but was ${value}`)
     else differences.push(`${key} is missing${requires.length > 0 ? `, and the preview did not name ${requires.join(' or ')}` : ''}`)
   }
   return { differences, leftOut }
