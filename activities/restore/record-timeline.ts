@@ -53,7 +53,8 @@ async function storeSighting(services: Services, source: string, sighting: Timel
     const { id } = findNewestPoint(markForks(points, [{ ...last, sightings: [sighting] }])) ?? last
     const hold = { source, id, held: false, actor: 'holdfast', reason: 'restore in place', at: sighting.at, sighting }
     const catalog = await services.catalog(repository, { isPresent: true })
-    await withRepositoryTimeout(catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...hold }), repository)
+    const mayBeHidden = services.config.asOf !== undefined
+    await withRepositoryTimeout(catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...hold }, { mayBeHidden }), repository)
   }
   const results = await Promise.allSettled(listSourceRepositories(getSourceConfig(services.config, source)).map(store))
   if (results.every((result) => result.status === 'rejected')) throw results[0]?.reason

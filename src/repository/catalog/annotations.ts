@@ -55,11 +55,15 @@ function defineAnnotation<T extends PointRef>(
       return mapConcurrently(await listObjects(context.store, getPrefix(source, id)), ({ key }) => read(context, source, id, key))
     },
 
-    /** Stores a record and returns its key. Idempotent. Throws NOT_FOUND if the recovery point is not published. */
-    async append(context: CatalogContext, record: T): Promise<string> {
+    /**
+     * Stores a record and returns its key. Idempotent. Throws NOT_FOUND if the recovery point is not published.
+     *
+     * @param options - With `mayBeHidden`, a delete marker may hide the manifest. The record then applies once the manifest is back.
+     */
+    async append(context: CatalogContext, record: T, { mayBeHidden = false } = {}): Promise<string> {
       const { source, id } = record
       const prefix = getPrefix(source, id)
-      if (!(await context.store.head(manifestKey(source, id)))) throw pointNotFoundError(source, id)
+      if (!mayBeHidden && !(await context.store.head(manifestKey(source, id)))) throw pointNotFoundError(source, id)
       return putAnnotation(context.store, prefix, getTimestamp(record), signRecord(context, schema, record).bytes)
     },
   }
