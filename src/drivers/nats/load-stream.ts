@@ -222,14 +222,11 @@ export function isolateStreamConfig(config: StreamConfig, marker: string): Strea
 
 /**
  * Adapts a stream's configuration for a test restore on a temporary single-node NATS server. The stream uses file storage and has no size
- * limit. Mirroring, its original subjects, schedules and message expiry are disabled, so that its content does not change. A key-value or
- * object bucket keeps its subjects, because clients find it by them, and the server itself publishes nothing there.
+ * limit. Mirroring, its original subjects, schedules and message expiry are disabled, so that its content does not change.
  */
 export function toScratchStreamConfig(config: StreamConfig): StreamConfig {
   const standalone = omitFields(config, ['mirror', 'mirror_direct', 'placement', 'allow_msg_schedules'])
-  const isBucket = /^(?:KV|OBJ)_/.test(config.name) && config.subjects?.every((subject) => /^\$(?:KV|O)\./.test(subject))
-  const subjects = isBucket && config.subjects?.length ? { subjects: config.subjects } : {}
-  return { ...isolateStreamConfig(standalone, 'scratch'), ...subjects, storage: 'file', num_replicas: 1, max_bytes: -1 }
+  return { ...isolateStreamConfig(standalone, 'scratch'), storage: 'file', num_replicas: 1, max_bytes: -1 }
 }
 
 /** Returns the names of the fields that differ between two configurations, ignoring `metadata`. */

@@ -272,17 +272,6 @@ describe('an object store', () => {
     expect(await os.getBlob('object-18')).toBeNull()
   })
 
-  it('can be found by its subjects in a restored instance, as can a key-value bucket', async () => {
-    await (await nats.js.views.os('o')).putBlob({ name: 'small' }, Buffer.from('data'))
-    await (await nats.js.views.kv('k')).put('key', 'value')
-    const expectBuckets = (dir: string) =>
-      withScratch({ dir }, async (js) => {
-        expect((await streamInfo(js, 'OBJ_o')).config.subjects).toEqual(['$O.o.C.>', '$O.o.M.>'])
-        expect((await streamInfo(js, 'KV_k')).config.subjects).toEqual(['$KV.k.>'])
-      })
-    expect(failures(await restoreAndVerify(await take(), expectBuckets))).toEqual([])
-  })
-
   it('fails the verification if the data of an object does not match its digest', async () => {
     const os = await nats.js.views.os('o')
     await os.putBlob({ name: 'empty' }, Buffer.alloc(0))
