@@ -10,7 +10,7 @@ const MAX_REASONS = 20
 const MAX_NAMES = 20
 
 /** The reason why items were left out of a backup, and how to include them. */
-export type OmissionReason = Pick<Omission, 'cause' | 'reason' | 'next'>
+export type OmissionReason = Pick<Omission, 'id' | 'cause' | 'reason' | 'next'>
 
 /** Collects the items of a source that one backup leaves out, grouped by reason. */
 export interface OmissionCollector {
@@ -31,9 +31,9 @@ export function createOmissions(): OmissionCollector {
     add(given, names, count = names.length) {
       if (count === 0) return
       const fits = groups.size < MAX_REASONS || groups.has(toGroupKey(given))
-      const { cause, reason, next }: OmissionReason = fits ? given : { cause: given.cause, reason: 'other reasons' }
+      const { id, cause, reason, next }: OmissionReason = fits ? given : { id: 'other', cause: given.cause, reason: 'other reasons' }
       const key = toGroupKey({ cause, reason })
-      const group = groups.get(key) ?? { cause, reason: printable(reason), next, count: 0, names: [] }
+      const group = groups.get(key) ?? { id, cause, reason: printable(reason), next, count: 0, names: [] }
       groups.set(key, group)
       group.count += count
       group.names.push(...names.slice(0, MAX_NAMES - group.names.length).map(printable))
