@@ -11,11 +11,8 @@ interface FailedRestore {
   manifest: Manifest
   /** The replica repository that was read, if it was not the repository of the source. */
   repository?: string
-  /**
-   * The kind of restore that failed. `plain` is a complete restore to a new instance, `point-in-time` also replays WAL to a target, and
-   * `other` is any other restore.
-   */
-  kind: 'plain' | 'point-in-time' | 'other'
+  /** True for a complete restore to a new instance, whose failure cannot be due to an option, a target or a live server. */
+  isPlain: boolean
   /** True if the driver can restore the intact part of a damaged recovery point. */
   canSkipDamaged?: boolean
 }
@@ -29,9 +26,9 @@ interface FailedRestore {
  */
 export async function markPointIfDamaged(services: Services, context: AttemptContext, error: unknown, restore: FailedRestore) {
   if (!(error instanceof HoldfastError)) return error
-  const { manifest, kind } = restore
+  const { manifest, isPlain } = restore
   const isDamaged = indicatesDamage(manifest, error)
-  if (!isDamaged && !(kind === 'plain' && error.details['isDataAtFault'] === true)) return error
+  if (!isDamaged && !(isPlain && error.details['isDataAtFault'] === true)) return error
   const { source, id } = manifest
   const salvage = isDamaged && restore.canSkipDamaged ? `To get its intact part: holdfast restore ${source} ${id} --skip-damaged. ` : ''
   const { message, next } = await recordFailure(services, context, restore, isDamaged ? 'read' : 'restore', error).then(

@@ -1,32 +1,21 @@
-/** Activities that select a base backup, recover it to a point in time, and find and discard restored instances. */
+/** Activities that select the base backup of a point-in-time recovery, and find and discard restored instances. */
 import { mapConcurrently } from '../../src/concurrency/parallel.ts'
 import type { CatalogProblem } from '../../src/repository/catalog/signed-records.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { usesPgbackrest } from '../../src/config/schema.ts'
-import type { ParsedInput, PitrTarget } from '../../src/contract/inputs.ts'
-import type { RecoveryReport } from '../../src/contract/results.ts'
+import type { PitrTarget } from '../../src/contract/inputs.ts'
 import { errors, FALLBACK_ERROR_CODES, HoldfastError } from '../../src/core/errors.ts'
 import { newestFirst, listPointWarnings } from '../../src/core/select-point.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { listDataWorkers } from '../../src/temporal/task-queues.ts'
-import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
-import { prepareCopyBack } from './copy-back.ts'
+import { withContext } from '../runtime/heartbeat-context.ts'
 import { type PointOrigin, type RepositoryListing, searchRepositories } from '../../src/storage/select-readable-replica.ts'
-import { instanceDir, listInstanceDirs, withAttemptInstance } from './instance-dirs.ts'
-import { recordInstance, recordUnfinishedInstance } from './instance-records.ts'
+import { instanceDir, listInstanceDirs } from './instance-dirs.ts'
 import { listSourceHosts } from '../backup/source-host.ts'
 import { createRepositoryRanker } from './rank-repositories.ts'
-import { markPointIfDamaged } from './mark-damaged-point.ts'
-import { getSourceConfig, openRecoveryPoint, type RepositoryDriver, type Services } from '../runtime/services.ts'
+import { getSourceConfig, type RepositoryDriver, type Services } from '../runtime/services.ts'
 import type { WindowQuery } from '../../src/contract/recovery-windows.ts'
 import { createPgbackrestInspector } from '../../src/status/recovery-windows.ts'
-
-interface RecoverToPointInput extends ParsedInput<'pointInTimeRecovery'> {
-  base: SelectedBaseBackup
-  instance: string
-  /** The person who requested the recovery. */
-  owner?: string
-}
 
 interface InstanceRef {
   source: string
@@ -58,8 +47,6 @@ export function createPitrActivities(services: Services) {
       ),
     ),
 
-    recoverToPoint: withContext((input: RecoverToPointInput, context) => recoverToPoint(services, context, input)),
-
     /**
      * Lists the hosts on which restored copies (instances) of a source may exist. For a primary and standby pair, returns both hosts,
      * because a copy stays on its host after a failover. For a source without a host, returns the data workers.
@@ -78,51 +65,6 @@ export function createPitrActivities(services: Services) {
       for (const dir of await listDirs(instance)) await driver.destroy({ dir })
     }),
   }
-}
-
-async function recoverToPoint(services: Services, context: AttemptContext, input: RecoverToPointInput): Promise<RecoveryReport> {
-  const started = Date.now()
-  const { source, target, base, repository } = input
-  const { host, signal } = context
-  const { manifest, artifacts } = await openRecoveryPoint(services, { source, id: base.id, repository }, signal)
-  const driver = await services.repositoryDriver(source, host, repository)
-  const requested = { dir: instanceDir(services, source, input.instance), instance: input.instance }
-  return withAttemptInstance(context, driver, requested, async ({ dir, instance }) => {
-    const onCreated = () => recordUnfinishedInstance(context, source, base.id, dir)
-    const request = { dir, onCreated, to: { timeline: base.timeline, ...target }, promote: input.into === 'new-instance' }
-    const restored = await driver.restore(context, manifest, artifacts, request).catch(async (error: unknown) => {
-      throw await markPointIfDamaged(services, context, error, { manifest, repository, kind: 'point-in-time' })
-    })
-    const { stoppedAt, notes } = restored
-    if (!stoppedAt)
-      throw errors.targetNotReached('Cannot confirm the recovery target: the database does not report where replay stopped', {
-        object: source,
-      })
-    const { connection, database } = restored.target
-    const preview = await prepareCopyBack(services, { source, instance, connection, tables: input.tables, signal })
-    const recoveredTo = stoppedAt.sequence === undefined ? (stoppedAt.time ?? stoppedAt.lsn) : `event ${stoppedAt.sequence}`
-    const expiresAt = await recordInstance(services, restored.target, {
-      source,
-      host,
-      recoveryPoint: base.id,
-      recoveredTo,
-      owner: input.owner,
-    })
-    const warnings = [...base.warnings, ...(restored.warnings ?? []), ...preview.warnings]
-    const recovery = { source, base: base.id, target, stoppedAt, walSwitched: base.walSwitched, seconds: (Date.now() - started) / 1000 }
-    return {
-      ...recovery,
-      ...preview,
-      dataTime: target.time ?? stoppedAt.time,
-      instance,
-      host,
-      expiresAt,
-      connection,
-      database,
-      notes,
-      warnings,
-    }
-  })
 }
 
 /** The activities for point-in-time recovery and for managing restored instances. */

@@ -1,16 +1,12 @@
 /** Activities for a restore to a named PostgreSQL server, and for a drill that uses one. */
-import { getConfigEntry } from '../../src/config/lookup.ts'
-import { resolveSecret } from '../../src/schema/secrets.ts'
+import { type ResolvedServer, resolveServerConnection, resolveServerDestination } from '../../src/config/server-destination.ts'
 import type { CheckOutcome } from '../../src/contract/drills.ts'
-import type { ServerDestination } from '../../src/contract/instances.ts'
 import { errors } from '../../src/core/errors.ts'
 import { dropDatabase } from '../../src/drivers/postgres-logical/database-swap.ts'
-import { parseConnection, withDatabase } from '../../src/postgres/conninfo.ts'
-import { isSameServer } from '../../src/postgres/login-rights.ts'
+import { withDatabase } from '../../src/postgres/conninfo.ts'
 import { runUserChecks } from '../../src/postgres/verification-checks.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, type Services } from '../runtime/services.ts'
-import { isDump } from '../../src/config/schema.ts'
 
 interface ServerRequest {
   source: string
@@ -18,10 +14,7 @@ interface ServerRequest {
 }
 
 /** The database that a restore to a server writes. */
-export interface InspectedDestination {
-  destination: ServerDestination
-  /** The server's mapping of roles. Empty if the destination is the source's own database. */
-  roles: Record<string, string>
+export interface InspectedDestination extends ResolvedServer {
   /** Set if the database does not exist, so that no person has to confirm. */
   missingFingerprint?: string
 }
@@ -32,35 +25,24 @@ const DRILL_DATABASE = /^holdfast_drill_[0-9a-f]{12}_\d+$/
 /** Creates the activities that use the entries of `servers`. */
 export function createServerActivities(services: Services) {
   const { config } = services
-  const connectTo = (server: string) => resolveSecret(getConfigEntry('server', config.servers, server).connection)
+  const connectTo = (server: string) => resolveServerConnection(config, server)
   return {
     /**
      * Finds out whether the database `into` exists on a server, and whether it is the source's own. Changes nothing.
      *
-     * @throws INPUT_INVALID if the name is unusable, or the database belongs to another source.
+     * @throws INPUT_INVALID if the source makes no dumps, the name is unusable, or the database belongs to another source.
      */
     inspectDestination: withContext(async (input: ServerRequest & { into: string }, context): Promise<InspectedDestination> => {
-      const { source, server, into: database } = input
-      if (Buffer.byteLength(database) > 63 || /^template[01]$|[\0\n\r]/.test(database))
-        throw errors.inputInvalid(`Cannot restore into ${database}: it is not a usable name for a database`, {
-          object: 'into',
-          next: 'choose a name of at most 63 bytes, other than template0 and template1',
+      const { source, server } = input
+      const { inPlace, restoreOptions } = await services.driver(source, context.host, { server })
+      if (!inPlace || !restoreOptions.includes('server'))
+        throw errors.inputInvalid(`Cannot restore ${source} to a server: only the driver postgres-logical makes dumps`, {
+          object: source,
+          next: `restore to a new instance: holdfast restore ${source}`,
         })
-      const owners = await findSourcesOfDatabase(services, await connectTo(server), database)
-      const isSource = owners.includes(source)
-      if (!isSource && owners.length > 0)
-        throw errors.inputInvalid(
-          `Cannot restore ${source} into ${database} on ${server}: it is the live database of ${owners.join(', ')}`,
-          {
-            object: 'into',
-            next: 'choose another name with --into',
-          },
-        )
-      const { roles, sqlFiles } = getConfigEntry('server', config.servers, server)
-      const destination = { name: server, database, isSource, script: isSource ? undefined : sqlFiles[source] }
-      const { inPlace } = await services.driver(source, context.host, { server })
-      const target = await inPlace?.identify(context, { server: destination })
-      return { destination, roles: isSource ? {} : roles, missingFingerprint: target?.isMissing ? target.fingerprint : undefined }
+      const resolved = await resolveServerDestination(services, input)
+      const { isMissing, fingerprint } = await inPlace.identify(context, { server: resolved.destination })
+      return { ...resolved, missingFingerprint: isMissing ? fingerprint : undefined }
     }),
 
     /** Runs the source's SQL checks in the copy of a drill. */
@@ -78,18 +60,4 @@ export function createServerActivities(services: Services) {
       await dropDatabase(await connectTo(server), database)
     }),
   }
-}
-
-/** Returns the sources whose database is `database` on the server of `connection`. Contacts only the sources with that database name. */
-async function findSourcesOfDatabase(services: Services, connection: string, database: string): Promise<string[]> {
-  const dumped = Object.entries(services.config.sources).filter(([, source]) => isDump(source))
-  const found = await Promise.all(
-    dumped.map(async ([source]) => {
-      // A worker may lack the secret of a source, and a failover group may have no primary.
-      const live = await services.liveConnection(source).catch(() => undefined)
-      const { user, dbname = user } = parseConnection(live ?? '')
-      return live !== undefined && dbname === database && (await isSameServer(connection, live)) ? [source] : []
-    }),
-  )
-  return found.flat()
 }

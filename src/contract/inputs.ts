@@ -26,7 +26,6 @@ import {
   TIMELINE,
 } from './input-fields.ts'
 import { POINT_KINDS, VERIFICATION_DEPTHS } from './queues-and-roles.ts'
-import type { ServerDestination } from './instances.ts'
 
 /** The target of a point-in-time recovery. Exactly one field must be set, apart from the optional `timeline`. */
 const pitrTarget = z
@@ -491,8 +490,3 @@ export type WorkflowInput<T extends WorkflowType> = z.input<(typeof WORKFLOWS)[T
 export type ParsedInput<T extends WorkflowType> = z.output<(typeof WORKFLOWS)[T]['schema']>
 /** The input of the workflow that copies tables from a restored instance back into the live database, and of its activity. */
 export type CopyBackInput = Omit<ParsedInput<'copyBack'>, 'review' | keyof typeof confirmable>
-/** The restore options that are passed to the driver: which parts, the destination, the mode and the replay target. */
-export type RestoreInputOptions = Pick<
-  ParsedInput<'restore'>,
-  'parts' | 'tables' | 'into' | 'mode' | 'time' | 'sequence' | 'endOfLog' | 'skipDamaged' | 'roles' | 'createRoles' | 'skipUnrestorable'
-> & { server?: ServerDestination }

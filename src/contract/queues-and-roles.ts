@@ -33,7 +33,6 @@ const LONG_ACTIVITIES = [
   'movePoints',
   'verifyPoint',
   'verifyInstance',
-  'recoverToPoint',
   'stageRestore',
   'rotateKeys',
   'snapshot',

@@ -108,6 +108,8 @@ interface InstanceReport extends LostDependents {
   /** The folder that the user chose to restore into. It is not removed with the instance. */
   destination?: string
   database: string
+  /** The shell command that connects to a new instance. If absent, use `psql` with the connection string in `connection`. */
+  connect?: string
   /** The time up to which the restored data has the writes of the source (ISO 8601). Absent if it is unknown. */
   dataTime?: string
   /** Information and follow-up actions for the operator. */
@@ -123,11 +125,11 @@ export interface RestoreReport extends InstanceReport {
   /** The name of the server that has the copy. */
   server?: string
   connection?: string
-  /** The shell command that connects to the restored instance. If absent, use `psql` with the connection string in `connection`. */
-  connect?: string
   bytes: number
   /** The restored tables, if the user requested specific tables. */
   tables?: RestoredTable[]
+  /** Set after a point-in-time recovery. */
+  stoppedAt?: ReplayEnd
   safetyBackup?: string
   keptAs?: string
 }

@@ -41,6 +41,8 @@ export interface RunTrace {
   /** The last plan that was shown for approval. */
   plan?: RunView['plan']
   readiness?: FailoverPlan['checks']
+  /** Set if a restore has compared the stored objects with the manifest. `damage` describes the objects that differ. */
+  storedObjects?: { damage?: string }
   /** The rollback actions that ran. `problem` is set if the action failed. */
   rollbacks: { name: string; problem?: string }[]
   /** The error that ended the run, and the advice for the operator. */

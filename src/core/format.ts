@@ -109,3 +109,7 @@ export function printable(text: string): string {
   // Keep the end too, because it contains the file name of a path or the cause of an error.
   return `${escaped.slice(0, MAX_TEXT_LENGTH / 2)}…${escaped.slice(-MAX_TEXT_LENGTH / 2)}`.toWellFormed()
 }
+
+/** Formats the position at which a point-in-time recovery stopped, such as `2026-01-15T12:00:00Z 0/16B3748` or `event 42`. */
+export const formatStopPosition = ({ time = '', lsn = '', sequence }: { time?: string; lsn?: string; sequence?: string }): string =>
+  sequence === undefined ? `${time} ${lsn}`.trim() : `event ${sequence}`

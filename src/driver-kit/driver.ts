@@ -194,6 +194,8 @@ export interface InPlaceCommitResult {
   dataTime?: string
   /** The name of the database, collection or directory that keeps the old data after the restore has replaced that data. */
   keptAs?: string
+  /** Names the data that the commit has overwritten without keeping it, in the singular, such as `the old data`. */
+  overwritten?: string
   /** Information and follow-up actions for the operator. */
   notes?: string[]
   /** Warnings about data that the restore could not bring back, even though it completed. */

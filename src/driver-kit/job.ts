@@ -25,8 +25,8 @@ export interface SourceContext<C> {
    * `isPresent`, they ignore `--as-of`.
    */
   archive?(name: string, options?: { includeReplicas?: boolean; isPresent?: boolean }): Promise<FetchableWalArchive>
-  /** The Temporal server and namespace that Holdfast runs on, which a restore must never overwrite. */
-  orchestrator: { address: string; namespace: string }
+  /** The Temporal server and namespace that Holdfast runs on, which a restore must never overwrite. Absent without Temporal. */
+  orchestrator?: { address: string; namespace: string }
   /** The configured repositories and scratch directories, which a backup must leave out and a restore must not change. */
   ownStorage?: OwnStorage
 }
@@ -58,6 +58,8 @@ export interface RestoreJob<C> extends ScratchJob<C> {
   promote?: boolean
   /** The depth of the verification that follows, if known. At depth `restore`, a driver may skip work that only `full` needs. */
   depth?: 'restore' | 'full'
+  /** True after a total loss. The option `into` may then name the source's own location, which has no live data. */
+  isSourceLost?: boolean
 }
 
 /** The arguments of `Driver.verify`: the restored instance, and the manifest to compare it with. */

@@ -17,6 +17,7 @@ import type {
   Job,
   ReplayStopTarget,
   RestoredInstance,
+  RestoreJob,
   SourceContext,
   VerifyJob,
 } from '../driver-kit/job.ts'
@@ -42,13 +43,10 @@ export interface InPlaceRequest {
 }
 
 /** The directory, options and point-in-time target of a restore to a new instance. */
-export interface NewInstanceRequest {
+export interface NewInstanceRequest extends Pick<RestoreJob<unknown>, 'promote' | 'depth' | 'isSourceLost'> {
   dir: string
   options?: DriverRestoreOptions
   to?: ReplayStopTarget
-  promote?: boolean
-  /** The depth of the verification that follows the restore. */
-  depth?: 'restore' | 'full'
   /** Called after the empty directory was created, before the driver runs. */
   onCreated?(): Promise<void>
 }
@@ -79,13 +77,13 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
       runLiveJob(context, (job) => driver.backup({ ...job, request, sink })),
     /** Removes the leftovers of an earlier attempt, and restores to a new instance. A failed restore leaves nothing behind. */
     async restore(context: DriverContext, manifest: Manifest, artifacts: ArtifactSource, request: NewInstanceRequest) {
-      const { dir, options = {}, to, promote, depth } = request
+      const { dir, options = {}, to, onCreated, ...flags } = request
       requireOptions(options)
       if (to && !to.endOfLog && !driver.pointInTime) throw noReplayError(manifest)
       await destroy({ dir })
       await createMarkedDir(dir)
-      await request.onCreated?.()
-      const restore = { manifest, artifacts: withSpaceCheck(artifacts), dir, options, stopAt: to, promote, depth }
+      await onCreated?.()
+      const restore = { manifest, artifacts: withSpaceCheck(artifacts), dir, options, stopAt: to, ...flags }
       return runJob(context, (job) => driver.restore({ ...job, ...restore })).catch(async (error: unknown) => {
         await destroy({ dir }).catch((cleanupError: unknown) => {
           if (!(error instanceof HoldfastError)) throw cleanupError

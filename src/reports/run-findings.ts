@@ -2,8 +2,8 @@
 import type { CheckOutcome, DrillFindings, DrillReport, RecoveryMeasurement } from '../contract/drills.ts'
 import type { FailbackReport, FailoverReport, SwitchReport } from '../contract/failover.ts'
 import type { RecoveryReport, RestoreReport, SiteRecoveryResult } from '../contract/results.ts'
-import { formatBytes, plural } from '../core/format.ts'
-import { formatStopPosition } from '../temporal/runs/format.ts'
+import { formatBytes, formatStopPosition, plural } from '../core/format.ts'
+import { describeDestination } from '../temporal/runs/format.ts'
 import type { RecordedRun } from './find-run.ts'
 
 /** A failed advisory check does not stop a failover. */
@@ -171,13 +171,11 @@ function describeFailback(report: FailbackReport): Partial<RunFindings> {
 const NOT_COMPARED = 'A comparison of the restored contents with the source. Only a verification or a restore drill makes it.'
 
 function describeRestore(report: RestoreReport): Partial<RunFindings> {
-  const { source, id, target, instance, bytes, host, safetyBackup, notes = [] } = report
+  const { source, id, target, bytes, host, safetyBackup, notes = [] } = report
   const isInPlace = target === 'in-place'
-  const copy = target === 'server' ? `to ${report.database} on ${report.server}` : `to the new instance ${instance}`
-  const destination = isInPlace ? 'over the live data' : copy
   const saved = safetyBackup ? ` The replaced data is in the recovery point ${safetyBackup}.` : ''
   return {
-    summary: `The recovery point ${id} of ${source} (${formatBytes(bytes)}) was restored ${destination}.${saved}`,
+    summary: `The recovery point ${id} of ${source} (${formatBytes(bytes)}) was restored ${describeDestination(report)}.${saved}`,
     recoveries: toRecoveries('restore', report),
     skipped: [
       ...(target === 'server' ? [] : [NOT_COMPARED]),
@@ -199,7 +197,7 @@ function describePointInTimeRecovery(report: RecoveryReport): Partial<RunFinding
         name: 'the replay reaches its target',
         ok: true,
         expected: expected.join(', '),
-        found: `stopped at ${formatStopPosition(stoppedAt).trim()}`,
+        found: `stopped at ${formatStopPosition(stoppedAt)}`,
       },
     ],
     skipped: [NOT_COMPARED],

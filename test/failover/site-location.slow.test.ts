@@ -67,7 +67,7 @@ describe("a worker for east on west's machine, while west runs", () => {
     const { previewRestore } = createRestoreActivities({ config: configureOnWest(NAT) } as Services)
     const onEast = () => {
       Object.assign(asyncLocalStorage.getStore()?.info ?? {}, { taskQueue: hostQueue('east') })
-      return previewRestore({ source: 'shop', id: 'any', safetyBackup: false, isRefresh: false })
+      return previewRestore({ source: 'shop', id: 'any', destination: { kind: 'in-place' }, safetyBackup: false, isRefresh: false })
     }
     await expect(inActivity(onEast)).rejects.toMatchObject(WRONG_HOST)
   })

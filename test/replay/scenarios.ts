@@ -149,7 +149,7 @@ function recoveries(): Scenario[] {
       ends: 'FAILED',
       type: 'pointInTimeRecovery',
       input: pitr,
-      fakes: sourceFakes({ recoverToPoint: fail }),
+      fakes: sourceFakes({ stageRestore: fail }),
     },
     {
       name: 'copyBack',
@@ -229,7 +229,7 @@ function migrations(): Scenario[] {
 function replicas(): Scenario[] {
   const copied: Fakes = { resolveSource: async () => ({ driver: 'postgres-logical', replicas: ['dr'] }) }
   const whole = (place: object) => 'repository' in place
-  const recovered = sourceFakes()['recoverToPoint'] as Fakes[string]
+  const recovered = sourceFakes()['stageRestore'] as Fakes[string]
   const damaged: Fakes = {
     findNextReplica: async () => ({ repository: 'dr' }),
     verifyPoint: async (asked) => ({
@@ -271,7 +271,7 @@ function replicas(): Scenario[] {
       input: pitr,
       fakes: sourceFakes({
         ...damaged,
-        recoverToPoint: async (asked) => {
+        stageRestore: async (asked) => {
           if (!whole(asked)) throw nonRetryableFailure('INTEGRITY', 'damaged')
           return recovered(asked)
         },

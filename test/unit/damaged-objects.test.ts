@@ -37,7 +37,7 @@ async function open() {
     },
     async failRestore(manifest: typeof base) {
       const error = await isRestorable(manifest).catch((error: unknown) => error)
-      return markPointIfDamaged(services, { workflowId: 'w', runId: 'r' } as AttemptContext, error, { manifest, kind: 'plain' })
+      return markPointIfDamaged(services, { workflowId: 'w', runId: 'r' } as AttemptContext, error, { manifest, isPlain: true })
     },
     listFailed: async () =>
       (await catalogOf('hot').listPoints(source)).flatMap(({ id, verification }) => (verification?.ok === false ? id : [])),

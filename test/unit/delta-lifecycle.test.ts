@@ -77,7 +77,7 @@ it('a restore that finds the base damaged marks it, so that the next restore ski
   const [full, , delta] = [await backUp('full'), await backUp(), await backUp()]
   await flipLastByte(hot, full.key)
   const error = await isRestorable(delta).catch((error: unknown) => error)
-  await markPointIfDamaged(services, { workflowId: 'w', runId: 'r' } as AttemptContext, error, { manifest: delta, kind: 'plain' })
+  await markPointIfDamaged(services, { workflowId: 'w', runId: 'r' } as AttemptContext, error, { manifest: delta, isPlain: true })
   expect(intact.parents).toEqual([older.id])
   expect(selectDefaultPoint(await catalogOf('hot').listPoints(source))?.id).toBe(intact.id)
 })

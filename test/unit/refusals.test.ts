@@ -46,7 +46,8 @@ describe('request validation', () => {
   })
 
   it('rejects an unsupported physical restore in place, and suggests a new instance instead of a failover', async () => {
-    const check = () => inActivity(() => createRestoreActivities(services).checkRestore({ source: 'shop', id: 'x', target: 'in-place' }))
+    const check = () =>
+      inActivity(() => createRestoreActivities(services).checkRestore({ source: 'shop', id: 'x', destination: { kind: 'in-place' } }))
     const { code, next } = await refusalOf(check)
     expect(code).toBe('INPUT_INVALID')
     expect(next).toContain('to a new instance')
@@ -62,9 +63,11 @@ describe('request validation', () => {
       inPlace: { check: async () => touched.push('check'), commit: async () => touched.push('swap') },
     })
     const { checkRestore } = createRestoreActivities({ ...services, config: own, driver, repositoryDriver: driver } as unknown as Services)
-    const over = await refusalOf(() => inActivity(() => checkRestore({ source: 'temporal', id: 'x', target: 'in-place', confirm: 'y' })))
+    const over = await refusalOf(() =>
+      inActivity(() => checkRestore({ source: 'temporal', id: 'x', destination: { kind: 'in-place' }, confirm: 'y' })),
+    )
     expect([over.code, over.next]).toEqual(['SOURCE_UNFIT', expect.stringContaining('--offline')])
-    expect(await inActivity(() => checkRestore({ source: 'temporal', id: 'x', target: 'new-instance' }))).toEqual({ fingerprint: '' })
+    expect(await inActivity(() => checkRestore({ source: 'temporal', id: 'x', destination: { kind: 'new-instance' } }))).toEqual({})
     expect(touched).toEqual([])
   })
 
@@ -77,7 +80,7 @@ describe('request validation', () => {
     })
     const { checkRestore } = createRestoreActivities({ ...services, driver, repositoryDriver: driver } as unknown as Services)
     const options = { time: '2026-12-22T10:00:00Z' }
-    await inActivity(() => checkRestore({ source: 'shop', id: 'x', target: 'in-place', confirm: 'east/1', options }))
+    await inActivity(() => checkRestore({ source: 'shop', id: 'x', destination: { kind: 'in-place' }, confirm: 'east/1', options }))
     expect(asked).toEqual(['switchWal', 'check'])
   })
 
@@ -100,7 +103,9 @@ describe('request validation', () => {
         repositoryDriver: driver,
       } as unknown as Services)
       const options = { time: '2026-12-22T10:00:00Z' }
-      expect(await refusalOf(() => inActivity(() => checkRestore({ source: 'photos', id: 'x', target, options })))).toMatchObject({
+      expect(
+        await refusalOf(() => inActivity(() => checkRestore({ source: 'photos', id: 'x', destination: { kind: target }, options }))),
+      ).toMatchObject({
         code: 'INPUT_INVALID',
         message: 'Cannot restore photos with "time": the bucket driver does not support this option',
         next: `remove the option; supported options: ${target === 'in-place' ? 'parts, into, mode' : 'parts, skipDamaged'}`,

@@ -25,7 +25,13 @@ const commitRestore = (attempt: number) =>
     const describeWorkflowExecution = async () => ({ pendingActivities: [{ activityId: 'swap', attempt: 2 }] })
     Object.assign(Context.current(), { client: { workflowService: { describeWorkflowExecution } } })
     Object.assign(Context.current().info, { activityId: 'swap' })
-    return createRestoreActivities(services).commitRestore({ source: 'orders', id: 'x', instance: 'restore-1', confirm: '' })
+    return createRestoreActivities(services).commitRestore({
+      source: 'orders',
+      id: 'x',
+      instance: 'restore-1',
+      destination: { kind: 'in-place' },
+      confirm: '',
+    })
   }, attempt)
 
 it('the current attempt commits the restore, and a stale attempt fails with CANCELLED', async () => {

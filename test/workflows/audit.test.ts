@@ -39,7 +39,7 @@ const fail = async () => {
 test.each([
   ['backup', { dump: fail }, { source: 'orders' }],
   ['restore', { stageRestore: fail }, { source: 'orders', recoveryPoint: 'latest', target: 'new-instance', requestedBy: 'ana' }],
-  ['pointInTimeRecovery', { recoverToPoint: fail }, { source: 'orders', target: { endOfLog: true } }],
+  ['pointInTimeRecovery', { stageRestore: fail }, { source: 'orders', target: { endOfLog: true } }],
   ['verifyRestore', { verifyPoint: fail }, { source: 'orders' }],
   ['deleteRecoveryPoint', { deletePoints: fail }, { source: 'orders', recoveryPoint: POINT, confirm: POINT, requestedBy: 'ana' }],
 ])('records a failed %s with its error and steps', async (workflow, fakes, input) => {

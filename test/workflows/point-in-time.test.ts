@@ -84,11 +84,11 @@ describe('a point-in-time recovery', () => {
 
   test('does not mark the base backup as failed for an INTEGRITY error of the WAL', async () => {
     const { old } = await withCopies()
-    const recoverToPoint = async (input: { repository?: string }) => {
+    const stageRestore = async (input: { repository?: string }) => {
       if (input.repository === undefined) throw nonRetryableFailure('INTEGRITY', 'a WAL segment is damaged')
-      return orders.fakes['recoverToPoint']?.(input)
+      return orders.fakes['stageRestore']?.(input)
     }
-    await stage.play({ ...orders.fakes, recoverToPoint }, async () => {
+    await stage.play({ ...orders.fakes, stageRestore }, async () => {
       expect(await recover(3)).toMatchObject({ base: old, repository: 'dr' })
       expect(await (await orders.catalog('hot')).listVerifications('orders', old)).toEqual([])
     })
@@ -154,7 +154,7 @@ describe('a point-in-time recovery', () => {
         message: expect.stringContaining('Cannot read the WAL of orders from any repository: there is no folder /srv/log'),
         next: expect.stringContaining(`holdfast restore orders ${old} --repository dr`),
       })
-      expect(stage.ran).not.toContain('recoverToPoint')
+      expect(stage.ran).not.toContain('stageRestore')
     })
   })
 })

@@ -73,8 +73,8 @@ test('uses a new instance for a member that cannot be restored in place, and war
   const restored: string[] = []
   const readTargetFingerprint = async ({ source }: { source: string }) => (source === 'db' ? NEW_INSTANCE_FINGERPRINT : `fp-${source}`)
   const asked: unknown[] = []
-  const stageRestore = async (input: Record<string, unknown>) => {
-    asked.push([input['source'], input['target'], restored.length])
+  const stageRestore = async (input: { source: string; destination: { kind: string } }) => {
+    asked.push([input.source, input.destination.kind, restored.length])
     return sourceFakes()['stageRestore']?.(input)
   }
   const checkRestore = async ({ source, confirm }: { source: string; confirm?: string }) => ({

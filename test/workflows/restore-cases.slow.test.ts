@@ -266,8 +266,8 @@ test('a cancelled restore holds the lock until its cleanup has finished', async 
 
 test('a point-in-time recovery keeps its instance and ends as degraded if a requested table is missing', async () => {
   const warnings = ['the restored database has no table nope']
-  const recoverToPoint = async () => ({ stoppedAt: { time: '2026-01-15T12:00:00Z' }, tables: [], warnings })
-  await stage.play(sourceFakes({ recoverToPoint }), async () => {
+  const stageRestore = async () => ({ stoppedAt: { time: '2026-01-15T12:00:00Z' }, tables: [], warnings })
+  await stage.play(sourceFakes({ stageRestore }), async () => {
     const run = await start('pointInTimeRecovery', { target: { endOfLog: true }, tables: ['nope'] })
     expect(await run.result()).toMatchObject({ outcome: 'degraded', warnings })
     expect(await outcomeOf(run)).toBe('degraded')

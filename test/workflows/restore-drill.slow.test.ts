@@ -50,11 +50,11 @@ test('a failed restore that cannot remove its files is reported as a failed clea
 })
 
 test('restores the end of the archive, and says so, if no commit follows the random moment', async () => {
-  const recoverToPoint = async (input: { target: { time?: string } }) => {
-    if (input.target.time) throw nonRetryableFailure('TARGET_NOT_REACHED', 'the archived WAL ends before the target')
-    return { ...input, base: POINT, stoppedAt: {} }
+  const stageRestore = async (input: { replay: { target: { time?: string } } }) => {
+    if (input.replay.target.time) throw nonRetryableFailure('TARGET_NOT_REACHED', 'the archived WAL ends before the target')
+    return { ...input, bytes: 1, stoppedAt: {} }
   }
-  const fakes = drillFakes({ recoverToPoint }, { moment: { time: '2026-01-15T12:00:00Z', timeline: 1 } })
+  const fakes = drillFakes({ stageRestore }, { moment: { time: '2026-01-15T12:00:00Z', timeline: 1 } })
   const report = await stage.play(fakes, async () => (await start()).result())
   expect(report.verdict).toBe('passed')
   expect(report.skipped).toContainEqual(expect.stringContaining('orders was restored to the end of its WAL archive'))

@@ -62,11 +62,11 @@ test('a restore in place runs its checks, the safety backup, staging and the com
 })
 
 test('says that the old data is in the safety backup only if one was taken', async () => {
-  const notes = ['the old data is in the safety backup', 'deleted objects are only in the safety backup']
-  await stage.play(sourceFakes({ commitRestore: async () => ({ database: 'shop', notes }) }), async () => {
-    expect(await (await restore(LIVE)).result()).toMatchObject({ notes })
+  const notes = ['the ACL users are in the safety backup of another server']
+  await stage.play(sourceFakes({ commitRestore: async () => ({ database: 'shop', overwritten: 'the old data', notes }) }), async () => {
+    expect(await (await restore(LIVE)).result()).toMatchObject({ notes: [...notes, 'the old data is only in the safety backup'] })
     expect(await (await restore({ ...LIVE, safetyBackup: false })).result()).toMatchObject({
-      notes: ['the old data is lost, because no safety backup was taken', 'deleted objects are lost, because no safety backup was taken'],
+      notes: [...notes, 'the old data is lost, because no safety backup was taken'],
     })
   })
 })
@@ -94,11 +94,11 @@ test('a point-in-time recovery discards its instance on failure, and keeps it on
   const target = { target: { time: '2026-01-15T12:00:00Z' } }
   const discarded: { instance: string }[] = []
   const instances: string[] = []
-  const recoverToPoint = async ({ instance }: { instance: string }) => {
+  const stageRestore = async ({ instance }: { instance: string }) => {
     instances.push(instance)
     throw nonRetryableFailure('TARGET_NOT_REACHED', 'replay ended before the target')
   }
-  await stage.play(sourceFakes({ recoverToPoint, discardInstance: async (input) => discarded.push(input) }), async () => {
+  await stage.play(sourceFakes({ stageRestore, discardInstance: async (input) => discarded.push(input) }), async () => {
     const run = await start('pointInTimeRecovery', target)
     expect((await awaitFailureDetails(run.result())).code).toBe('TARGET_NOT_REACHED')
     expect(discarded.map(({ instance }) => instance)).toEqual(instances)

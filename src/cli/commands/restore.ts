@@ -1,10 +1,14 @@
 /** Implements the commands that recover data: `restore`, `instance` and `projection rebuild`. */
+import { resolve } from 'node:path'
 import { Option } from 'commander'
+import { resolveServerConnection, resolveServerDestination } from '../../config/server-destination.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import type { Progress } from '../../core/progress.ts'
 import { SQL_FORMATS, type SqlFormat } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { isAccessiblePath } from '../../filesystem/missing-files.ts'
+import { formatAddress } from '../../postgres/login-rights.ts'
+import { resolveSecret } from '../../schema/secrets.ts'
 import { validateWorkflowInput } from '../../temporal/runs/control.ts'
 import { formatProgress } from '../../temporal/runs/describe.ts'
 import { formatCopyBackResult, formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
@@ -19,8 +23,10 @@ import {
   REASON_OPTION,
   SCENARIO_OPTION,
   withInterruptSignal,
+  withServices,
 } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
+import { createServerSteps, createUnpackSteps, type ServerRequest } from '../offline/destinations.ts'
 import { parseNameValuePairs, readOfflineDefaults, restoreOffline } from '../offline/restore.ts'
 import { addInstanceCommands, CREDENTIALS_OPTION } from './instances.ts'
 
@@ -61,6 +67,13 @@ interface RestoreCommandOptions {
   engineSetting?: string[]
 }
 
+const RESTORE_EXAMPLES = `
+Examples:
+  holdfast restore orders                                     # to a new instance
+  holdfast restore orders --in-place                          # over the live data
+  holdfast restore orders --server staging --into orders_copy # to a server
+  holdfast restore orders --offline --into /srv/restored      # to a folder`
+
 /** Registers `restore`, `instance` and `projection`. */
 export function addRestoreCommands(program: CliCommand): void {
   const restore = program
@@ -68,18 +81,16 @@ export function addRestoreCommands(program: CliCommand): void {
     // `source` is required. The parser treats it as optional so that `--offline` can print a complete example if it is missing.
     .usage('[options] <source> [recovery-point]')
     .description('restore a recovery point (by default the newest), a point in time, or a table')
+    .optionsGroup('Where to restore to (by default, a new instance):')
+    .option('--into <target>', 'folder, name, database or new table to restore into')
+    .option('--server <name>', 'PostgreSQL server: an entry of servers or, with --offline, also a connection string')
+    .option('--in-place', 'replace the live data, after a preview, a confirmation and a safety backup')
+    .optionsGroup('What to restore (by default, everything):')
     .option('--table <name>', 'restore this table, and show what a copy-back would change; repeatable', collectRepeated)
     .option('--no-related-tables', 'do not also restore the tables that refer to --table by foreign keys')
     .option('--part <name>', 'restore only this part, such as a file, a collection or a schema; repeatable', collectRepeated)
-    .option('--into <target>', 'folder, name, database or new table to restore into')
-    .addOption(new Option('--mode <mode>', 'refuse existing data (empty), replace it, or add to it (upsert)').choices(MODES))
     .option('--skip-damaged', 'restore the intact files or objects of a damaged backup; list the rest')
-    .option('--repository <name>', 'read from this repository; with --offline, also a URL such as s3://bucket/prefix')
-    .option(...AS_OF_OPTION)
-    .option(...CREDENTIALS_OPTION)
-    .option(...SCENARIO_OPTION)
-    .option(...REASON_OPTION)
-    .addOption(byOption())
+    .option('--skip-unrestorable', 'go on without the objects that a PostgreSQL server rejects; list them')
     .optionsGroup('Point-in-time recovery (choose one target):')
     .option('--time <time>', 'recover to this time, such as 2026-01-15T12:00:00Z')
     .option('--lsn <lsn>', 'recover to this WAL position, such as 16/B374D848')
@@ -88,24 +99,31 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--sequence <number>', 'recover an event store up to this event', Number)
     .option('--end-of-log', 'recover to the end of the archived WAL')
     .option('--timeline <number>', 'timeline to follow, if the target is on several', Number)
-    .optionsGroup('Restore to a PostgreSQL server, into the database --into:')
-    .option('--server <name>', 'an entry of servers; with --offline, a connection string')
-    .option('--role <old=new>', "give a role's objects to another role, also in place; repeatable", collectRepeated)
+    .optionsGroup('Replacing existing data:')
+    .option('--confirm <fingerprint>', 'do not ask: replace the data if it has this fingerprint')
+    .option('--no-safety-backup', 'do not back up the live data first')
+    .addOption(new Option('--mode <mode>', 'refuse existing data (empty), replace it, or add to it (upsert)').choices(MODES))
+    .option(...CREDENTIALS_OPTION)
+    .optionsGroup('Adapting a PostgreSQL database to its server:')
+    .option('--role <old=new>', "give a role's objects to another role; repeatable", collectRepeated)
     .option('--create-roles', 'create the roles of the source that the server lacks')
-    .option('--skip-unrestorable', 'go on without the objects that the server rejects, also in place; list them')
-    .option('--sql-file <file>', 'with --offline: run this file in the copy before it gets its name')
-    .optionsGroup('Restore in place:')
-    .option('--in-place', 'replace the live database, after a preview, a confirmation and a safety backup')
-    .option('--confirm <fingerprint>', 'do not ask: replace the live database if it has this fingerprint')
-    .option('--no-safety-backup', 'do not back up the live database first')
-    .optionsGroup('Offline restore:')
-    .option('--offline', 'restore with only a repository and keys, without Temporal')
+    .option('--sql-file <file>', 'with a connection string: run this file in the copy before it gets its name')
+    .optionsGroup('Where to read from:')
+    .option('--repository <name>', 'read from this repository; with --offline, also a URL such as s3://bucket/prefix')
+    .option(...AS_OF_OPTION)
+    .optionsGroup('Restoring without Temporal:')
+    .option('--offline', 'restore with only a repository and keys')
+    .option('--identity <file>', 'age identity to decrypt with')
+    .option('--public-key <id=base64>', 'trust records that this key signed; repeatable', collectRepeated)
     .addOption(
       new Option('--format <format>', 'write a PostgreSQL dump as SQL: all of it (plain), its schema or its data').choices(SQL_FORMATS),
     )
-    .option('--identity <file>', 'age identity to decrypt with')
-    .option('--public-key <id=base64>', 'trust records that this key signed; repeatable', collectRepeated)
     .option('--engine-setting <name=value>', 'pgBackRest option, such as repo1-path=/mnt; repeatable', collectRepeated)
+    .optionsGroup('For the audit log and the report:')
+    .option(...REASON_OPTION)
+    .addOption(byOption())
+    .option(...SCENARIO_OPTION)
+    .addHelpText('after', RESTORE_EXAMPLES)
   restore.handle<RestoreCommandOptions>(async (context, options) => {
     const usedOptions = restore.options.filter((option) => restore.getOptionValueSource(option.attributeName()) === 'cli')
     validateRestoreFlags(new Set(usedOptions.map(({ long }) => long)), options)
@@ -158,10 +176,14 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, options: Re
   if (used.has('--server')) {
     const walFlags = TARGET_FLAGS.filter((flag) => flag !== '--sequence')
     refuseCombination('--server', ['--in-place', '--table', '--credentials', '--format', ...DRIVER_FLAGS, ...walFlags])
-    if (used.has('--sql-file') && !used.has('--offline'))
-      throw refuse('--sql-file', 'needs --offline', 'name the file in servers.NAME.sqlFiles of holdfast.yaml')
+    if (used.has('--sql-file') && !isConnectionString(server ?? ''))
+      throw refuse(
+        '--sql-file',
+        'needs --offline and a connection string in --server',
+        'name the file in servers.NAME.sqlFiles of holdfast.yaml',
+      )
     // A connection string can have a password, which must not enter the history of a workflow.
-    if (!used.has('--offline') && /[=:]/.test(server ?? ''))
+    if (!used.has('--offline') && isConnectionString(server ?? ''))
       throw refuse('--server', 'takes the name of a server, unless you add --offline', 'add the connection to servers in holdfast.yaml')
   }
   const copyBackHint = ': the restore prints the command that copies the table into the live database'
@@ -257,7 +279,9 @@ async function runRestore(context: CommandContext, options: RestoreCommandOption
 
 async function runOfflineRestore(context: CommandContext, options: RestoreCommandOptions): Promise<number> {
   const { output } = context
-  const { source, recoveryPoint: point = 'latest', into } = options
+  const { source, recoveryPoint: point = 'latest', into, asOf } = options
+
+  // The configuration is read only for what the options leave open, because it may be lost or broken.
   const isUrl = /[:/]/.test(options.repository ?? '')
   const isName = options.repository !== undefined && !isUrl
   const isComplete = isUrl && options.identity && options.publicKey
@@ -270,33 +294,65 @@ async function runOfflineRestore(context: CommandContext, options: RestoreComman
     const next = `holdfast restore --offline --repository ${configured ? repository : 'folder:/backups'} --identity identity.txt --public-key <id=base64> --into /srv/restored ${source ?? 'orders'}`
     throw errors.inputInvalid('--offline needs a source, --repository, --identity, --public-key and --into', { object: '--offline', next })
   }
-  const engineSettings = [...(configured?.engineSettings ?? []), ...(options.engineSetting ?? [])]
+
+  const target = getRecoveryTarget(options)
+  const settings = {
+    ...configured?.engineSettings,
+    ...parseNameValuePairs(options.engineSetting ?? [], '--engine-setting', 'repo1-path=/mnt/backups'),
+  }
+  const steps =
+    options.server === undefined
+      ? createUnpackSteps({ into: resolve(into), format: options.format, target, settings, asOf })
+      : createServerSteps(await resolveOfflineServer(context, { ...options, source, into, server: options.server }))
   const request = {
     source,
     point,
-    target: getRecoveryTarget(options),
+    hasTarget: target !== undefined,
     repository,
     location: configured?.location,
-    into,
-    format: options.format,
-    ...getServerOptions(options),
-    sqlFile: options.sqlFile,
-    confirm: options.confirm,
-    onLimit: (limit: string) => output.note(`note: ${limit}`),
-    asOf: options.asOf,
+    identityFile,
+    publicKeys,
+    asOf,
   }
   const onProgress = (progress: Progress) => output.progress(output.live ? formatProgress(progress) : progress.phase)
-  const result = await withInterruptSignal((signal) =>
-    restoreOffline({ ...request, identityFile, publicKeys, engineSettings, signal, onProgress }),
-  )
+  const result = await withInterruptSignal((signal) => restoreOffline({ ...request, signal, onProgress }, steps))
+
   output.result(result, [
     `restored ${result.id}`,
-    ...result.files.map((file) => `  ${file}`),
+    ...[...result.files, ...result.notes].map((line) => `  ${line}`),
     ...formatWarnings(result.warnings),
     result.next.length > 0 ? 'next:' : undefined,
     ...result.next.map((line) => `  ${line}`),
   ])
   return result.warnings.length > 0 ? EXIT.degraded : EXIT.ok
+}
+
+/** A name cannot contain the characters of a connection string, a URL or a secret reference. */
+const isConnectionString = (server: string): boolean => /[=:]/.test(server)
+
+/** Resolves `--server` of an offline restore. A configured name means the same as in a workflow. A connection string always gets a copy. */
+async function resolveOfflineServer(
+  context: CommandContext,
+  options: RestoreCommandOptions & { source: string; server: string; into: string },
+): Promise<ServerRequest> {
+  const { source, server, into, sqlFile, confirm } = options
+  const request = { ...getServerOptions(options), source, confirm, onLimit: (limit: string) => context.output.note(`note: ${limit}`) }
+  if (isConnectionString(server)) {
+    const connection = await resolveSecret(server)
+    const script = sqlFile && resolve(sqlFile)
+    return { ...request, connection, server: { name: formatAddress(connection), database: into, isSource: false, script } }
+  }
+  return withServices(context, async ({ liveConnection }, config) => {
+    const { destination, roles } = await resolveServerDestination({ config, liveConnection }, options)
+    if (destination.isSource)
+      request.onLimit(`${into} on ${server} is the live database of ${source}, so this is a restore in place, without a safety backup`)
+    return {
+      ...request,
+      connection: await resolveServerConnection(config, server),
+      server: destination,
+      roles: { ...roles, ...request.roles },
+    }
+  })
 }
 
 function addProjectionCommands(program: CliCommand): void {

@@ -62,7 +62,7 @@ export async function recoverLogins(job: LoginRecovery): Promise<RecoveredLogins
     result.isReconnected = true
     await queryValue(connection, 'select 1')
     await warnOnFailure(`Holdfast cannot back up ${job.name}`, async () => {
-      const context = { source: job.name, config: source, connection, secret: resolveSecret, orchestrator: { address: '', namespace: '' } }
+      const context = { source: job.name, config: source, connection, secret: resolveSecret }
       const { checks } = await openSource(await loadDriver(source), context).preflight(job)
       for (const { required, ok, detail, next } of checks)
         if (required && !ok) result.warnings.push(`Holdfast cannot back up ${job.name}: ${detail}. Next: ${next}`)

@@ -1,27 +1,23 @@
 /** Restores one source for `recover`, and points its configuration at the restored data. */
-import { randomUUID } from 'node:crypto'
 import { mkdir, readdir } from 'node:fs/promises'
-import { tmpdir } from 'node:os'
 import { dirname, join, resolve } from 'node:path'
 import { getSourceConfig } from '../../config/lookup.ts'
 import { type Config, type SourceConfig, isDump, isFolder } from '../../config/schema.ts'
 import { resolveSecret } from '../../schema/secrets.ts'
 import { errors, FALLBACK_ERROR_CODES, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
-import { omissionWarnings } from '../../core/omissions.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records.ts'
 import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
 import { formatMissingPassword } from '../../drivers/postgres-logical/load/roles-and-database.ts'
 import { identifyDatabase } from '../../drivers/postgres-logical/restore-target.ts'
 import { loadDriver } from '../../drivers/registry.ts'
-import { openSource } from '../../drivers/source.ts'
 import { formatConnection, parseConnection, queryColumn, queryValue, withDatabase } from '../../postgres/client.ts'
 import { formatAddress } from '../../postgres/login-rights.ts'
 import { type ArtifactSource, createArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { tryRepositories } from '../../repository/try-repositories.ts'
 import type { OpenedServices } from '../../status/opened-services.ts'
-import { readOfflineDefaults, restoreOffline } from '../offline/restore.ts'
-import { restoreToServer } from '../offline/server.ts'
+import { readOfflineDefaults, restoreDirectly } from '../offline/restore.ts'
+import { createDriverFolderSteps, createServerSteps, createUnpackSteps, type DestinationSteps } from '../offline/destinations.ts'
 import { recoverLogins } from './recover-logins.ts'
 import type { RecoveredConfig } from './unpack.ts'
 
@@ -94,23 +90,32 @@ export async function recoverSource(job: SourceRecovery): Promise<SourceOutcome>
 
 async function restoreFrom(job: SourceRecovery, repository: string, id: string): Promise<RestoredSource> {
   const { name, config, services, signal, onProgress } = job
-  const source = getSourceConfig(config, name)
-  const catalog = await services.catalog(repository)
-  const { manifest } = await catalog.readManifest(name, id)
+  const opened = { store: await services.store(repository), catalog: await services.catalog(repository) }
+  const { manifest } = await opened.catalog.readManifest(name, id)
   const { identityFile = '' } = config.encryption
-  const artifacts = createArtifactSource({ store: await services.store(repository), identityFile, findHeaders: catalog.headers(), signal })
-  if (isDump(source)) return restoreDatabase(job, manifest, artifacts)
+  const request = { source: name, point: id, repository, identityFile, asOf: config.asOf, signal, onProgress }
+  const restore: Restore = (steps) => restoreDirectly(opened, request, steps)
+
+  const source = getSourceConfig(config, name)
+  if (isDump(source)) {
+    const artifacts = createArtifactSource({ store: opened.store, identityFile, findHeaders: opened.catalog.headers(), signal })
+    return restoreDatabase(job, restore, manifest, artifacts)
+  }
   const into = resolve(job.target ?? join(dirname(job.recovered.file), 'restored-data', name))
   await mkdir(dirname(into), { recursive: true })
-  if (isFolder(source)) return restoreFolder(job, source, manifest, artifacts, into)
-  // Unless a recovery point was named, a cluster with pgBackRest also replays its WAL.
-  const target = manifest.reference && job.id === undefined ? { endOfLog: true as const } : undefined
-  const request = { source: name, point: id, repository, identityFile, into, target, asOf: config.asOf, signal, onProgress }
-  const { warnings, next } = await restoreOffline({ ...(await readOfflineDefaults(config, name, repository)), ...request })
+  if (isFolder(source)) return restoreFolder(job, restore, source, into)
+
+  // Any other source is only unpacked. Unless a recovery point was named, a cluster with pgBackRest also replays its WAL.
+  const target = manifest.reference && job.id === undefined ? { endOfLog: true } : undefined
+  const { engineSettings: settings } = await readOfflineDefaults(config, name, repository)
+  const { warnings, next } = await restore(createUnpackSteps({ into, target, settings, asOf: config.asOf }))
   const inPlace = `Or start Holdfast, and restore into an empty system: holdfast restore ${name} ${id} --in-place --no-safety-backup`
   const notes = (await loadDriver(source)).inPlace ? [...next, `# ${inPlace}`] : next
   return { state: 'unpacked', location: into, warnings, notes, isLive: false }
 }
+
+/** Runs the restore sequence for the selected recovery point. */
+type Restore = (steps: DestinationSteps) => ReturnType<typeof restoreDirectly>
 
 const existsError = (name: string, location: string) =>
   errors.inputInvalid(`Cannot restore into ${location}: it is not empty, and nothing was changed`, {
@@ -119,59 +124,50 @@ const existsError = (name: string, location: string) =>
   })
 
 async function restoreFolder(
-  { name, target, recovered, signal, onProgress }: SourceRecovery,
+  { name, target, recovered, services }: SourceRecovery,
+  restore: Restore,
   source: Extract<SourceConfig, { driver: 'files' }>,
-  manifest: Manifest,
-  artifacts: ArtifactSource,
   into: string,
 ): Promise<RestoredSource> {
   if ((await readdir(into).catch(ignoreErrno('ENOENT')))?.length) throw existsError(name, into)
-  const dir = join(tmpdir(), `holdfast-offline-${randomUUID()}`)
-  // The driver refuses a target that overlaps with the root, to protect live files. This target is empty, so the root may be used.
-  const config = { ...source, root: `${dir}-root` }
-  const orchestrator = { address: '', namespace: '' }
-  const driver = openSource(await loadDriver(config), { source: name, config, connection: '', secret: resolveSecret, orchestrator })
-  const restored = await driver.restore({ signal, onProgress }, manifest, artifacts, { dir, options: { into } })
-  await driver.destroy({ dir })
+  const { warnings, notes } = await restore(createDriverFolderSteps(await services.driver(name), into))
+
   // The source that backs up Holdfast's own folder continues with the new folder.
   const isOwnFolder = source.root === dirname(recovered.file)
   const isLive = isOwnFolder || target !== undefined
   if (isLive && !isOwnFolder) await recovered.set(['sources', name, 'root'], into)
-  const warnings = [...(restored.warnings ?? []), ...omissionWarnings(manifest.omissions).map((warning) => `from the backup: ${warning}`)]
-  const next = isLive ? [] : [`next: move the files to ${source.root}, and repeat this command with --to ${name}=keep`]
-  const notes = [...(restored.notes ?? []), ...next]
+  if (!isLive) notes.push(`next: move the files to ${source.root}, and repeat this command with --to ${name}=keep`)
   return { state: 'restored', location: into, warnings, notes, isLive }
 }
-
-/** Escapes the text in a result of `formatConnection`, such as a password, that `resolveSecret` would take for a secret reference. */
-export const escapeReferences = (connection: string): string => connection.replace(/\$\{/g, () => '$\\{')
 
 const HAS_OBJECTS_SQL = 'select exists (select from pg_class where oid >= 16384) or exists (select from pg_largeobject_metadata)'
 
 /** Restores a dump under its original name, with its roles. An existing database must be empty; it is kept under another name. */
-async function restoreDatabase(job: SourceRecovery, manifest: Manifest, artifacts: ArtifactSource): Promise<RestoredSource> {
-  const { skipUnrestorable, signal, onProgress } = job
-  const server = formatConnection({ dbname: 'postgres', ...parseConnection(await resolveSecret(job.target ?? '')) })
-  const into = readRecordedSource(manifest).database.name
-  const location = `${formatAddress(server)}/${into}`
-  const existing = await identifyDatabase({ connection: server, options: { server: { name: location, database: into, isSource: true } } })
-  if (!existing.isMissing && (await queryValue<boolean>(withDatabase(server, into), HAS_OBJECTS_SQL))) throw existsError(job.name, location)
-  const existingRoles = await queryColumn(server, 'select rolname::text from pg_roles')
-  const request = {
-    server: escapeReferences(server),
-    into,
-    isSource: true,
-    confirm: existing.fingerprint,
-    skipUnrestorable,
-    signal,
-    onProgress,
-  }
-  const { files, warnings, next } = await restoreToServer(manifest, artifacts, request)
-  const logins = await recoverLogins({ ...job, server, existingRoles, manifest, artifacts })
+async function restoreDatabase(
+  job: SourceRecovery,
+  restore: Restore,
+  manifest: Manifest,
+  artifacts: ArtifactSource,
+): Promise<RestoredSource> {
+  const { name: source, skipUnrestorable } = job
+  const connection = formatConnection({ dbname: 'postgres', ...parseConnection(await resolveSecret(job.target ?? '')) })
+  const database = readRecordedSource(manifest).database.name
+  const server = { name: formatAddress(connection), database, isSource: true }
+  const location = `${server.name}/${database}`
+
+  // An empty database needs no person's confirmation. Many providers create one with the server.
+  const existing = await identifyDatabase({ connection, options: { server } })
+  if (!existing.isMissing && (await queryValue<boolean>(withDatabase(connection, database), HAS_OBJECTS_SQL)))
+    throw existsError(source, location)
+  const existingRoles = await queryColumn(connection, 'select rolname::text from pg_roles')
+  const restored = await restore(createServerSteps({ source, connection, server, confirm: existing.fingerprint, skipUnrestorable }))
+
+  // A role that gets its password from the configuration needs no advice about a missing one.
+  const logins = await recoverLogins({ ...job, server: connection, existingRoles, manifest, artifacts })
   const obsolete = logins.rolesWithPassword.map(formatMissingPassword)
   const notes = [
-    ...[...files.slice(1), ...next].filter((note) => !obsolete.includes(note)),
+    ...[...restored.notes, ...restored.next].filter((note) => !obsolete.includes(note)),
     ...logins.rolesWithPassword.map((role) => `the role ${role} got the password that Holdfast's configuration has for it`),
   ]
-  return { state: 'restored', location, warnings: [...warnings, ...logins.warnings], notes, isLive: logins.isReconnected }
+  return { state: 'restored', location, warnings: [...restored.warnings, ...logins.warnings], notes, isLive: logins.isReconnected }
 }

@@ -20,7 +20,7 @@ import { formatColumns } from '../output.ts'
 import { formatNotHeld } from './export.ts'
 import { openKit, readPassphrase } from './kit-file.ts'
 import { locateRepositories, requireUnmovedRepositories } from './locate-repositories.ts'
-import { escapeReferences, recoverSource, type SourceOutcome } from './recover-source.ts'
+import { recoverSource, type SourceOutcome } from './recover-source.ts'
 import { unpackKit } from './unpack.ts'
 
 /** The arguments of `holdfast recover`. `to`, `point` and `repository` are lists of `name=value`. */
@@ -194,6 +194,9 @@ async function askForTargets({ config, folder, plan, targets, server }: TargetRe
     targets.set(name, withPassword.get(target) ?? target)
   }
 }
+
+/** Escapes the text in a result of `formatConnection`, such as a password, that `resolveSecret` would take for a secret reference. */
+const escapeReferences = (connection: string): string => connection.replace(/\$\{/g, () => '$\\{')
 
 const PASSWORD_ATTEMPTS = 3
 

@@ -1,9 +1,8 @@
 /** Implements `restore --offline`, which needs only a repository and keys: no Temporal, configuration or worker. */
-import { mkdir, rm } from 'node:fs/promises'
 import { resolve } from 'node:path'
-import { omissionWarnings } from '../../core/omissions.ts'
 import { type Catalog, createCatalog } from '../../repository/catalog/catalog.ts'
 import { describeMissingRecords } from '../../contract/expected-records.ts'
+import { runRestoreSequence } from '../../contract/restore-sequence.ts'
 import { pointPrefix, sourcePrefix } from '../../repository/catalog/layout.ts'
 import type { Store } from '../../repository/stores/store.ts'
 import { createVerifier } from '../../repository/catalog/signing.ts'
@@ -11,36 +10,35 @@ import { readKeyFile } from '../../repository/key-files.ts'
 import { getSourceConfig, listPgbackrestRepositories, selectRepositories } from '../../config/lookup.ts'
 import { type Config, type RepositoryConfig, usesPgbackrest } from '../../config/schema.ts'
 import { readStanzaSettings } from '../../drivers/postgres-physical/pgbackrest/config-file.ts'
-import type { ReplayStopTarget } from '../../driver-kit/job.ts'
-import { mapConcurrently } from '../../concurrency/parallel.ts'
-import { listPointWarnings, requireDefaultPoint } from '../../core/select-point.ts'
+import { requireDefaultPoint } from '../../core/select-point.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
-import { errors, hasErrorCode } from '../../core/errors.ts'
+import { amendError, errors, hasErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
+import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records.ts'
 import { createArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { openStore } from '../../repository/stores/open.ts'
-import { type OfflineTarget, restoreFiles } from '../../download/plain-files.ts'
-import { type OfflineServerOptions, restoreToServer } from './server.ts'
-import { restoreCluster } from './pgbackrest-cluster.ts'
 import { describeFork } from '../../core/forked-history.ts'
+import type { DestinationSteps, OpenedPoint } from './destinations.ts'
 
-export interface OfflineRequest extends OfflineTarget, Partial<OfflineServerOptions> {
+/** Names a recovery point, and the key that decrypts it. */
+export interface PointRequest extends DriverContext {
   source: string
   /** A recovery point ID, or `latest`. */
   point: string
-  /** The target of a point-in-time recovery, which then determines the recovery point. */
-  target?: ReplayStopTarget
-  /** The URL of the repository, or its name if `location` is set. */
+  /** True for a point-in-time recovery, whose target determines the recovery point later. */
+  hasTarget?: boolean
+  /** The URL of the repository, or its name in the configuration. */
   repository: string
-  location?: RepositoryConfig
   /** Reads the repository as it was at this time (ISO 8601). */
   asOf?: string
   identityFile: string
+}
+
+interface OfflineRequest extends PointRequest {
+  /** The settings of the repository, if `repository` is a name. */
+  location?: RepositoryConfig
   /** Trusted signing keys, each as `id=base64`. */
   publicKeys: string[]
-  /** pgBackRest options, each as `name=value`, that override those stored with a physical recovery point. */
-  engineSettings: string[]
-  signal: AbortSignal
 }
 
 /**
@@ -53,74 +51,73 @@ export interface OfflineRequest extends OfflineTarget, Partial<OfflineServerOpti
 export async function readOfflineDefaults(config: Config, name: string, requested?: string | null) {
   const source = requested === null ? undefined : getSourceConfig(config, name)
   const [repository] = source ? selectRepositories(source, name, requested ?? undefined) : []
-  let settings = {}
+  let settings: Record<string, string> = {}
   if (source && usesPgbackrest(source))
     for (const found of listPgbackrestRepositories(source))
       if (found.repository === repository) settings = await readStanzaSettings(found.pgbackrestConfig, source.stanza).catch(() => ({}))
-  const toPairs = (values: object) => Object.entries(values).map((pair) => pair.join('='))
   return {
     repository,
     location: repository === undefined ? undefined : config.repositories[repository],
     identityFile: config.encryption.identityFile,
-    publicKeys: toPairs(config.signing.publicKeys),
-    engineSettings: toPairs(settings).filter((pair) => pair.startsWith('repo1-')),
+    publicKeys: Object.entries(config.signing.publicKeys).map((pair) => pair.join('=')),
+    engineSettings: Object.fromEntries(Object.entries(settings).filter(([option]) => option.startsWith('repo1-'))),
   }
 }
 
 /**
- * Restores a recovery point into a new directory, or with `server` into a database. Removes the directory if the restore fails.
+ * Opens a repository with the given keys, and restores a recovery point from it.
  *
- * @returns The ID of the recovery point, the restored files, warnings, and in `next` the commands to run, in order.
- * @throws INPUT_INVALID if an argument is malformed or the directory cannot be created.
- * @throws NOT_FOUND if the recovery point does not exist.
- * @throws SIGNATURE_INVALID if the given keys signed no recovery point of the source.
- * @throws INTEGRITY if an artifact is missing or damaged.
+ * @throws INPUT_INVALID if an argument is malformed.
+ * @see restoreDirectly
  */
-export async function restoreOffline(request: OfflineRequest) {
-  const { source, target, repository, identityFile, signal } = request
-  const into = resolve(request.into)
-  const settings = parseNameValuePairs(request.engineSettings, '--engine-setting', 'repo1-path=/mnt/backups')
+export async function restoreOffline(request: OfflineRequest, steps: DestinationSteps) {
+  const { repository, location, asOf } = request
   const verifier = createVerifier(parsePublicKeys(request.publicKeys))
-  await readKeyFile('identity', identityFile)
-  const store = await openStore(repository, { ...(request.location ?? parseRepository(repository)), asOf: request.asOf })
+  await readKeyFile('identity', request.identityFile)
+  const store = await openStore(repository, { ...(location ?? parseRepository(repository)), asOf })
   try {
-    const catalog = createCatalog({ store, verifier })
-    const { manifest, warnings } = await selectManifest(catalog, store, request)
-    if (target && !manifest.reference)
-      throw errors.inputInvalid(`Cannot recover ${source} to a point in time with --offline: it was not backed up with pgBackRest`, {
-        object: source,
-        next: 'leave the target out, and follow the commands that the restore prints',
-      })
-    const points = target ? await catalog.listPoints(source) : []
-    const manifests = await mapConcurrently(points, async ({ id }) => (await catalog.readManifest(source, id)).manifest)
-    const artifacts = createArtifactSource({ store, identityFile, findHeaders: catalog.headers(), signal })
-    if (request.server !== undefined) {
-      const restored = await restoreToServer(manifest, artifacts, { ...request, server: request.server })
-      return { ...restored, id: manifest.id, warnings: [...warnings, ...restored.warnings] }
-    }
-    await mkdir(into, { mode: 0o700 }).catch((cause: NodeJS.ErrnoException) => {
-      const reason = cause.code === 'EEXIST' ? 'it already exists' : cause.message
-      throw errors.inputInvalid(`Cannot create ${into}: ${reason}`, { object: into, next: 'name a new folder with --into', cause })
-    })
-    try {
-      const { manifest: used, ...restored } =
-        manifest.reference && !request.format
-          ? await restoreCluster(manifest, artifacts, { ...request, into, settings, recovery: target && { target, manifests } })
-          : { manifest, ...(await restoreFiles(manifest, artifacts, { ...request, into })) }
-      const base = points.find(({ id }) => id === used.id)
-      const recorded = [...used.warnings, ...omissionWarnings(used.omissions)]
-      return {
-        id: used.id,
-        warnings: [...(base ? listPointWarnings(base, points) : warnings), ...recorded.map((warning) => `from the backup: ${warning}`)],
-        ...restored,
-      }
-    } catch (error) {
-      await rm(into, { recursive: true, force: true, maxRetries: 5 })
-      if (!hasErrorCode(error, 'NOT_FOUND')) throw error
-      throw errors.integrity(`Cannot restore ${source} ${manifest.id}: ${error.message}`, { object: error.object, cause: error })
-    }
+    return await restoreDirectly({ store, catalog: createCatalog({ store, verifier }) }, request, steps)
   } finally {
     store.close()
+  }
+}
+
+/**
+ * Runs the restore sequence in this process. A failed restore is rolled back.
+ *
+ * @returns The ID of the recovery point, the written files, notes, warnings, and in `next` the commands to run, in order.
+ * @throws NOT_FOUND if the recovery point does not exist.
+ * @throws SIGNATURE_INVALID if the trusted keys signed no recovery point of the source.
+ * @throws INTEGRITY if an artifact is missing or damaged.
+ */
+export async function restoreDirectly(
+  { store, catalog }: { store: Store; catalog: Catalog },
+  request: PointRequest,
+  steps: DestinationSteps,
+) {
+  const { identityFile, signal, onProgress } = request
+  const select = async (): Promise<OpenedPoint> => ({
+    ...(await selectManifest(catalog, store, request)),
+    context: { signal, onProgress },
+    catalog,
+    artifacts: createArtifactSource({ store, identityFile, findHeaders: catalog.headers(), signal }),
+  })
+  const { point, staged, committed = {} } = await runRestoreSequence(steps.destination, { ...steps, select, withRollback })
+
+  const { files = [], notes = [], next = committed.notes ?? [] } = staged
+  const { id, warnings } = staged.base ?? { id: point.manifest.id, warnings: point.warnings }
+  return { id, files, notes, next, warnings: [...warnings, ...(staged.warnings ?? []), ...(committed.warnings ?? [])] }
+}
+
+/** Runs `undo` if `body` fails. If that fails too, the error says so, because staged data may remain. */
+async function withRollback<T>(undo: () => Promise<unknown>, body: () => Promise<T>): Promise<T> {
+  try {
+    return await body()
+  } catch (error) {
+    await undo().catch((cause: unknown) => {
+      if (error instanceof HoldfastError) throw amendError(error, { message: `${error.message}. Rollback failed: ${messageOf(cause)}` })
+    })
+    throw error
   }
 }
 
@@ -190,11 +187,7 @@ const MAX_SUGGESTED_IDS = 5
  * Reads the manifest of the requested recovery point, given as an ID or as `latest`. `latest` considers only recovery points that are
  * signed with a trusted key, and `chooseForRestore` picks among them.
  */
-async function selectManifest(
-  catalog: Catalog,
-  store: Store,
-  request: OfflineRequest,
-): Promise<{ manifest: Manifest; warnings: string[] }> {
+async function selectManifest(catalog: Catalog, store: Store, request: PointRequest): Promise<{ manifest: Manifest; warnings: string[] }> {
   const { source, point, repository } = request
   if (point !== 'latest') {
     const manifest = await readManifestById(catalog, request)
@@ -204,7 +197,7 @@ async function selectManifest(
   }
   const { points, problems } = await catalog.scan(source)
   // A point-in-time recovery selects its own base backup, and needs this one only to find the pgBackRest repository.
-  const candidates = request.target ? points.map((listed) => ({ ...listed, fork: undefined })) : points
+  const candidates = request.hasTarget ? points.map((listed) => ({ ...listed, fork: undefined })) : points
   requireDefaultPoint(candidates)
   const found = chooseForRestore(candidates, Date.now())
   if (found) {
@@ -236,7 +229,7 @@ async function listHiddenKeys({ versions }: Store, source: string): Promise<stri
  * Reads the manifest of the recovery point with the requested ID. If the ID is unknown, the error suggests existing IDs, because `holdfast
  * point list` does not work without a configuration.
  */
-async function readManifestById(catalog: Catalog, { source, point, repository }: OfflineRequest): Promise<Manifest> {
+async function readManifestById(catalog: Catalog, { source, point, repository }: PointRequest): Promise<Manifest> {
   try {
     return (await catalog.readManifest(source, point)).manifest
   } catch (error) {

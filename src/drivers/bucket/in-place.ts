@@ -158,12 +158,15 @@ async function applyRestore(job: InPlaceJob, bucket: BucketClient, applyOnce: Ap
   const differences = await applyOnce(apply, () => requireRestored(job, bucket, mode === 'replace'))
   const warnings = [...(differences ?? []), ...attributes.listWarnings()]
 
-  const withoutVersions = job.options.into === undefined ? 'are only in the safety backup' : 'are lost'
-  const outcome = (await getVersioningStatus(bucket)) === 'Enabled' ? 'are kept in the bucket as older versions' : withoutVersions
+  // The safety backup has the source's own bucket, and so does not help if `into` names another one.
+  const isVersioned = (await getVersioningStatus(bucket)) === 'Enabled'
+  const isOwnBucket = job.options.into === undefined
+  const outcome = isVersioned ? 'are kept in the bucket as older versions' : !isOwnBucket && 'are lost'
   const grants = omissionLines(job.manifest.omissions?.filter(({ names }) => names.includes(OBJECT_GRANTS)))
   return {
     database: bucket.name,
-    notes: [`objects that were replaced or deleted ${outcome}`, ...grants, ...attributes.listNotes()],
+    overwritten: outcome ? undefined : 'the old content of replaced and deleted objects',
+    notes: [...(outcome ? [`objects that were replaced or deleted ${outcome}`] : []), ...grants, ...attributes.listNotes()],
     warnings: warnings.length > 0 ? warnings : undefined,
   }
 }

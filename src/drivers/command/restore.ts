@@ -106,7 +106,7 @@ export const inPlace = commitOnce<CommandSourceConfig, undefined>({
       return requireVerified(job, { target: 'source', depth: 'restore' }, 'restored in place')
     }
     const warnings = await applyOnce(() => runRestoreCommand(job, { target: 'source' }), check)
-    return { database: job.source, notes: ['the old data is only in the safety backup'], warnings }
+    return { database: job.source, overwritten: 'the old data', warnings }
   },
 
   rollback: removeTestRestore,

@@ -56,10 +56,13 @@ async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string, own
       object: into,
       next: 'give the absolute path of another folder; to replace the live folder, use --in-place',
     })
-  // Overwriting the live tree requires a restore in place, with confirmation and a safety backup.
-  const live = (await inspectDestination(job.config.root)).root
   if (!into.startsWith('/')) throw invalid('is not an absolute path')
-  if (isWithin(root, live) || isWithin(live, root)) throw invalid(`overlaps with the live folder ${live}`)
+
+  // Overwriting the live tree requires a restore in place, with confirmation and a safety backup.
+  if (!job.isSourceLost) {
+    const live = (await inspectDestination(job.config.root)).root
+    if (isWithin(root, live) || isWithin(live, root)) throw invalid(`overlaps with the live folder ${live}`)
+  }
 
   await requireSpace(destination.workDir, job.manifest)
   const comparison = await createComparison(job, root, SELECT_ALL, () => streamIndex(job))

@@ -318,7 +318,7 @@ async function switchAliases(server: QdrantServer, plan: readonly CollectionPlan
 async function describeOldData(
   server: QdrantServer,
   plan: readonly CollectionPlan[],
-): Promise<Pick<InPlaceCommitResult, 'keptAs' | 'notes'>> {
+): Promise<Pick<InPlaceCommitResult, 'keptAs' | 'overwritten' | 'notes'>> {
   const switched = plan.filter(({ staging, final }) => staging === final)
   const notes = switched.map(({ collection, final, aliases }) =>
     aliases.length > 0
@@ -333,6 +333,6 @@ async function describeOldData(
     const url = `${server.url}/collections/${encodeURIComponent(name)}`
     notes.push(`the old collection is kept as ${name}. To delete it: curl -X DELETE ${quoteShellArg(url)}`)
   }
-  if (plan.length > switched.length) notes.push('the old data of collections without an alias is only in the safety backup')
-  return { keptAs: kept.join(', ') || undefined, notes }
+  const overwritten = plan.length > switched.length ? 'the old data of collections without an alias' : undefined
+  return { keptAs: kept.join(', ') || undefined, overwritten, notes }
 }

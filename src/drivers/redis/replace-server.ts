@@ -203,14 +203,15 @@ async function promoteScratch(client: RedisClient, dir: string): Promise<string>
 
 export function commitServer(job: ConfirmedJob<RedisSourceConfig>, replicationId: string | null): Promise<InPlaceCommitResult> {
   const { dir } = job
-  const notes = ['the ACL users were not changed. To restore them: --part acl', 'the old data is in the safety backup']
+  const notes = ['the ACL users were not changed. To restore them: --part acl']
+  const overwritten = 'the old data'
   return withLiveServer(job, async (client, address) => {
     const info = await readInfo(client, 'replication')
     // A promoted server keeps its former master's ID in `master_replid2`. A match means that an earlier attempt finished the commit.
     if (info['role'] === 'master' && info['master_replid2'] === replicationId) {
       await stopReplication(client)
       await awaitAppendOnlyRewrite(job, client)
-      return { database: address, notes }
+      return { database: address, overwritten, notes }
     }
     const next = 'start the restore again'
     const master = await readScratchMaster(dir).catch((cause: unknown) => {
@@ -230,7 +231,7 @@ export function commitServer(job: ConfirmedJob<RedisSourceConfig>, replicationId
     await awaitAppendOnlyRewrite(job, client)
     // A failed Sentinel lookup must not fail the completed restore.
     notes.push(...(await buildSentinelReminders(job, client).catch(() => [])))
-    return { database: address, notes, warnings: warnings.length > 0 ? warnings : undefined }
+    return { database: address, overwritten, notes, warnings: warnings.length > 0 ? warnings : undefined }
   })
 }
 

@@ -93,6 +93,7 @@ async function commit(job: CommitJob, session: NamespaceSession): Promise<InPlac
  * one namespace can be reachable at several addresses.
  */
 async function rejectOwnNamespace({ orchestrator, signal }: TemporalJob, session: NamespaceSession): Promise<void> {
+  if (!orchestrator) return
   const endpoint = { ...orchestrator, options: async () => connectionSettings(orchestrator.address) }
   const [own, live] = [await withNamespaceSession(endpoint, signal, findNamespace), await findNamespace(session)]
   if (!live || own?.namespaceInfo.id !== live.namespaceInfo.id) return

@@ -1,11 +1,11 @@
 /** Renders the results of restores to a new instance and of copy-backs, with the forms for the next steps. */
 import { html } from 'ghtml'
 import type { CopyBackResult, LostDependents, RecoveryReport, RestoreReport } from '../../contract/results.ts'
-import { plural } from '../../core/format.ts'
+import { formatStopPosition, plural } from '../../core/format.ts'
 import { formatMeasurement, type RecoveryMeasurement } from '../../core/measurement.ts'
 import { formatConnectCommand } from '../../core/shell.ts'
 import type { RunDescription } from '../../temporal/runs/describe.ts'
-import { describeCopiedObjects, formatStopPosition } from '../../temporal/runs/format.ts'
+import { describeCopiedObjects } from '../../temporal/runs/format.ts'
 import { badge, bulletList, figureList, notice, panel, paragraphs, renderTime } from './components.ts'
 import { type FormContext, inputField, optionalCredentials, selectField, startForm } from './forms.ts'
 import { renderConnectCommand, renderDestinationNote, renderInstanceActions } from './instances.ts'
@@ -34,7 +34,7 @@ function renderInstanceReport(report: InstanceReport, context: FormContext): str
       html`<code>${'base' in report ? report.base : report.id}</code>!${repository && html` <span class="quiet">in ${repository}</span>`}`,
     ],
   ]
-  if ('stoppedAt' in report) figures.push(['Recovered to', html`${formatStopPosition(report.stoppedAt)}`])
+  if (report.stoppedAt) figures.push(['Recovered to', html`${formatStopPosition(report.stoppedAt)}`])
   if (expiresAt && !destination) figures.push(['Expires unless it is kept', renderTime(expiresAt)])
   return panel('Restored instance', [
     figureList(figures),

@@ -16,7 +16,7 @@ import type {
   VerificationResult,
   WorkflowResults,
 } from '../../contract/results.ts'
-import { capitalize, formatBytes, formatDuration, plural } from '../../core/format.ts'
+import { capitalize, formatBytes, formatDuration, formatStopPosition, plural } from '../../core/format.ts'
 import { formatMeasurement, type RecoveryMeasurement } from '../../core/measurement.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import { formatConnectCommand, formatCopyBackCommand } from '../../core/shell.ts'
@@ -29,7 +29,7 @@ const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) =>
   backup: formatBackupResult,
   verifyRestore: formatVerificationResult,
   restore: formatRestoreReport,
-  pointInTimeRecovery: formatRecoveryReport,
+  pointInTimeRecovery: formatRestoreReport,
   copyBack: (result) => [...formatCopyBackResult(result), formatDiscardHint(result)],
   recoverSite: formatSiteRecovery,
   deleteRecoveryPoint: formatDeletion,
@@ -102,18 +102,27 @@ function formatVerificationResult(result: VerificationResult): string[] {
   ]
 }
 
-function formatRestoreReport(result: RestoreReport): Lines {
-  const { source, id, target, repository, warnings, host, connection, connect, safetyBackup, notes = [], instance } = result
-  const places = { 'in-place': 'in place', 'new-instance': 'to a new instance', server: `to ${result.database} on ${result.server}` }
+/** Says where a restore has put the data, such as `in place`. The terminal, the page and the report share this phrase. */
+export function describeDestination({ target, database, server }: RestoreReport): string {
+  if (target === 'server') return `to ${database} on ${server}`
+  return target === 'in-place' ? 'in place' : 'to a new instance'
+}
+
+/** Formats the report of a restore or of a point-in-time recovery. */
+export function formatRestoreReport(report: RestoreReport | RecoveryReport): Lines {
+  const { repository, warnings, host, connection, connect, notes = [] } = report
+  const isRecovery = 'base' in report
   return [
-    `restored ${id} ${repository ? `from ${repository} ` : ''}${places[target]}`,
+    isRecovery
+      ? `recovered from ${report.base} ${repository ? `in ${repository} ` : ''}to ${formatStopPosition(report.stoppedAt)} in ${report.seconds.toFixed(1)} s`
+      : `restored ${report.id} ${repository ? `from ${repository} ` : ''}${describeDestination(report)}`,
     ...formatWarnings(warnings),
     connection && `connect${formatHostSuffix(host)}: ${formatConnectCommand({ connect, connection })}`,
-    ...formatRestoredTables(result),
-    safetyBackup && `safety backup ${safetyBackup}`,
+    ...formatRestoredTables(report),
+    isRecovery ? undefined : report.safetyBackup && `safety backup ${report.safetyBackup}`,
     ...notes,
-    formatKeepHint(result),
-    target === 'new-instance' && instance ? formatDiscardHint({ source, instance }) : undefined,
+    formatKeepHint(report),
+    isRecovery || report.target === 'new-instance' ? formatDiscardHint(report) : undefined,
   ]
 }
 
@@ -173,24 +182,6 @@ const formatKeepHint = ({ source, instance, expiresAt, destination }: RestoreRep
 
 /** Returns ` on <host>`, or an empty string. Restored instances listen only on a Unix socket, so the user needs the host name. */
 export const formatHostSuffix = (host: string | undefined) => (host === undefined ? '' : ` on ${host}`)
-
-/** Formats the report of a point-in-time recovery. */
-export function formatRecoveryReport(recovered: RecoveryReport): Lines {
-  const { source, base, repository, stoppedAt, seconds, connection, notes = [], warnings, instance, host } = recovered
-  return [
-    `recovered from ${base} ${repository ? `in ${repository} ` : ''}to ${formatStopPosition(stoppedAt)} in ${seconds.toFixed(1)} s`,
-    `connect${formatHostSuffix(host)}: ${formatConnectCommand({ connection })}`,
-    ...formatRestoredTables(recovered),
-    ...notes,
-    ...formatWarnings(warnings),
-    formatKeepHint(recovered),
-    formatDiscardHint({ source, instance }),
-  ].filter((line) => line !== undefined)
-}
-
-/** Formats the position at which a point-in-time recovery stopped. */
-export const formatStopPosition = ({ time = '', lsn = '', sequence }: RecoveryReport['stoppedAt']) =>
-  sequence === undefined ? `${time} ${lsn}` : `event ${sequence}`
 
 function formatSiteRecovery({ recoverySet, seconds, members, warnings }: SiteRecoveryResult): string[] {
   return [

@@ -14,7 +14,6 @@ const STEP_TITLES = new Map(
     discard: 'Remove the unfinished backup',
     rollBackRestore: 'Remove the staged data',
     verifyPoint: 'Verify the recovery point',
-    recoverToPoint: 'Restore and replay the WAL',
     discardInstance: 'Remove the restored instance',
     prepareStop: 'Prepare the primary for a quick stop',
     fenceOldPrimary: 'Fence the old primary',

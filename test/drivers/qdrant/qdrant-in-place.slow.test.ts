@@ -46,7 +46,7 @@ describe('collections without aliases', () => {
     await client.deleteCollection(IMAGES)
     const swapped = await restore(manifest)
     expect(swapped.warnings).toBeUndefined()
-    expect(swapped.notes).toContain('the old data of collections without an alias is only in the safety backup')
+    expect(swapped.overwritten).toBe('the old data of collections without an alias')
     expect(await contents()).toBe(before)
     expect(await leftOn(client, PREFIX)).toEqual([])
   })

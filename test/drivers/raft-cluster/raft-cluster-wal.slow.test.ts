@@ -4,6 +4,7 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { createReplicationActivities } from '../../../activities/replicas/replicate.ts'
 import { createPitrActivities } from '../../../activities/restore/point-in-time.ts'
+import { createRestoreActivities } from '../../../activities/restore/restore.ts'
 import { initFolderRepository } from '../../../scripts/toolbox/repositories.ts'
 import { configSchema } from '../../../src/config/schema.ts'
 import type { PitrTarget } from '../../../src/contract/inputs.ts'
@@ -250,26 +251,20 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     await rename(join(dir, 'hot'), join(dir, 'hot-gone'))
 
     // Create new services, like a worker that starts after the primary repository was lost.
-    const later = createPitrActivities(createServices(config, {} as never))
-    const recover = async (to: PitrTarget) => {
-      const { repository, ...base } = await inActivity(() => later.planRecovery({ source: 'orders', target: to }))
-      const input = {
-        source: 'orders',
-        target: to,
-        into: 'new-instance' as const,
-        tables: [],
-        base,
-        instance: 'pitr-copy',
-      }
-      return inActivity(() => later.recoverToPoint({ ...input, ...(repository !== undefined && { repository }) }))
+    const later = createServices(config, {} as never)
+    const recover = async (target: PitrTarget) => {
+      const { id, repository, timeline } = await inActivity(() => createPitrActivities(later).planRecovery({ source: 'orders', target }))
+      const replay = { target, timeline, promote: true, tables: [] }
+      const input = { source: 'orders', id, repository, destination: { kind: 'new-instance' }, instance: 'pitr-copy' } as const
+      return inActivity(() => createRestoreActivities(later).stageRestore({ ...input, replay }))
     }
     const report = await recover({ time })
     expect(report).toMatchObject({
-      base: manifest.id,
+      id: manifest.id,
       stoppedAt: { time },
       notes: [expect.stringContaining('read from its replica in dr')],
     })
-    const instanceDir = join(report.connection, '../..')
+    const instanceDir = join(report.connection ?? '', '../..')
     const addr = await readFile(join(instanceDir, 'node.json'), 'utf8')
     expect(await source.contents({ url: `http://${addr}` })).toBe(wanted.contents)
     await driver.destroy({ dir: instanceDir })

@@ -49,20 +49,23 @@ export function sourceFakes(own: Fakes = {}): Fakes {
     }),
     checkKeys: async ({ source }) => ({ source, point: POINT, part: 'database', extent: 'whole' }),
     switchWal: async () => ({ segment: '000000010000000000000003' }),
-    checkRestore: async ({ target, confirm }) => {
-      if (target === 'in-place' && confirm !== FINGERPRINT)
+    checkRestore: async ({ destination, confirm }) => {
+      if (destination.kind === 'in-place' && confirm !== FINGERPRINT)
         throw nonRetryableFailure(
           'CONFIRM_MISMATCH',
           `confirm is "${confirm ?? ''}", the live target is ${FINGERPRINT}`,
           `if so: ${CONFIRMED}`,
           { fingerprint: FINGERPRINT },
         )
-      return { fingerprint: target === 'in-place' ? FINGERPRINT : '' }
+      return {}
     },
     previewRestore: async ({ id }) => ({ action: `Restore ${id}`, loss: ['All changes.'], fingerprint: FINGERPRINT }),
     previewDeletion: async ({ id }) => ({ action: `Delete ${id}`, loss: ['This backup.'], fingerprint: id }),
     previewCopyBack: async () => ({ action: 'Copy back', loss: ['Nothing.'] }),
-    stageRestore: async ({ source, id, target, instance }) => ({ source, id, target, instance, database: 'shop', bytes: 1000 }),
+    stageRestore: async ({ source, id, destination, instance, replay }) => ({
+      ...{ source, id, target: destination.kind, instance, database: 'shop', bytes: 1000 },
+      ...(replay && { stoppedAt: { time: '2026-01-15T12:00:00Z', paused: false }, connection: 'host=/tmp', tables: [] }),
+    }),
     commitRestore: async () => ({ database: 'shop', keptAs: 'shop_pre_restore' }),
     rollBackRestore: async () => undefined,
     planMigration: async () => ({ checked: true }),
@@ -71,18 +74,6 @@ export function sourceFakes(own: Fakes = {}): Fakes {
     endMigration: async () => undefined,
     liveFingerprint: async () => ({ fingerprint: FINGERPRINT }),
     planRecovery: async () => ({ id: POINT, timeline: 1, walSwitched: true, warnings: [] }),
-    recoverToPoint: async ({ source, target, instance }) => ({
-      source,
-      instance,
-      target,
-      base: POINT,
-      stoppedAt: { time: '2026-01-15T12:00:00Z', paused: false },
-      connection: 'host=/tmp',
-      database: 'shop',
-      tables: [],
-      seconds: 1,
-      walSwitched: true,
-    }),
     copyBack: async ({ source, instance }) => ({ source, instance, tables: [], warnings: [] }),
     listInstanceHosts: async () => ({ hosts: [] }),
     findInstance: async () => ({ found: true }),

@@ -1,9 +1,9 @@
 import { expect, it } from 'vitest'
-import { formatRecoveryReport } from '../../../src/temporal/runs/format.ts'
+import { formatRestoreReport } from '../../../src/temporal/runs/format.ts'
 
 it('a recovery report prints runnable commands, and only a warning for a table that did not exist', () => {
   const copyBack = 'holdfast instance copy-back shop pitr-1 --table public.kept'
-  const lines = formatRecoveryReport({
+  const lines = formatRestoreReport({
     source: 'shop',
     target: { endOfLog: true },
     database: 'shop',

@@ -2,7 +2,7 @@
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { SampleSource } from '../../../../scripts/sources/sample.ts'
-import type { RestoreInputOptions } from '../../../../src/contract/inputs.ts'
+import type { WorkflowInput } from '../../../../src/contract/inputs.ts'
 import type { RestoreReport } from '../../../../src/contract/results.ts'
 import type { Scenario } from '../scenario.ts'
 import type { CrashStage } from '../stage.ts'
@@ -45,7 +45,7 @@ export async function openSampleLane(stage: CrashStage, name: string): Promise<S
 }
 
 /** Restore options that a source needs in order to overwrite existing data, keyed by source name. */
-const OVERWRITE_OPTIONS: Readonly<Record<string, Pick<RestoreInputOptions, 'mode'>>> = { temporal: { mode: 'replace' } }
+const OVERWRITE_OPTIONS: Readonly<Record<string, Pick<WorkflowInput<'restore'>, 'mode'>>> = { temporal: { mode: 'replace' } }
 
 /** Crash scenario for a restore in place. It must undo the changes made after the backup, and take exactly one safety backup. */
 function restoreInPlace(subject: SourceUnderTest, sample: SampleSource): Scenario {

@@ -1,0 +1,97 @@
+/** Restores a recovery point to a new instance or into a folder, and records the instance so that it can be listed and can expire. */
+import { resolveRestorePath } from '../../src/config/allowed-paths.ts'
+import type { PitrTarget } from '../../src/contract/inputs.ts'
+import type { RestoreReport } from '../../src/contract/results.ts'
+import { amendError, errors, hasErrorCode } from '../../src/core/errors.ts'
+import type { Manifest } from '../../src/core/records.ts'
+import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
+import type { InPlaceRequest } from '../../src/drivers/source.ts'
+import type { AttemptContext } from '../runtime/heartbeat-context.ts'
+import type { RecoveryPointRef, Services } from '../runtime/services.ts'
+import { listRelatedTables, prepareCopyBack } from './copy-back.ts'
+import { withAttemptInstance } from './instance-dirs.ts'
+import { recordInstance, recordUnfinishedInstance } from './instance-records.ts'
+
+/** Requests that a restore replays the WAL after its recovery point, up to a target. */
+export interface ReplayRequest {
+  target: PitrTarget
+  /** The timeline to follow if the target names none. */
+  timeline?: number
+  /** If false, the instance stays paused at the target. */
+  promote: boolean
+  /** The tables to compare with the live database. An empty list selects all tables. */
+  tables: string[]
+}
+
+/** The fields of a restore's input that concern a new instance. */
+export interface NewInstanceInput extends RecoveryPointRef {
+  instance: string
+  /** If false, the tables that refer to the requested tables are not restored. */
+  relatedTables?: boolean
+  /** The person who requested the restore. */
+  owner?: string
+  replay?: ReplayRequest
+}
+
+/**
+ * Restores a recovery point to a new instance. The instance keeps running until it expires or is discarded.
+ *
+ * @throws TARGET_NOT_REACHED if the instance does not report where a requested replay has stopped.
+ */
+export async function restoreToNewInstance(
+  services: Services,
+  input: NewInstanceInput,
+  { context, manifest, artifacts, options: requested, dir: baseDir }: Required<InPlaceRequest> & { context: AttemptContext },
+): Promise<RestoreReport> {
+  const { source, id, replay, owner } = input
+  const { host, signal } = context
+  const { tables, into } = requested
+  const driver = await services.repositoryDriver(source, host, input.repository)
+
+  // A copy-back also needs the tables that lost rows by cascade. A folder must be one that the configuration allows.
+  const options = { ...requested }
+  const relatedTables = tables && input.relatedTables !== false ? await listRelatedTables(services, manifest, tables, signal) : []
+  if (tables) options.tables = [...tables, ...relatedTables]
+  if (into !== undefined && !driver.isIntoName) options.into = await resolveRestorePath(services.config, into)
+
+  return withAttemptInstance(context, driver, { dir: baseDir, instance: input.instance }, async ({ dir, instance }) => {
+    const onCreated = () => recordUnfinishedInstance(context, source, id, dir)
+    const to = replay && { timeline: replay.timeline, ...replay.target }
+    const restored = await driver
+      .restore(context, manifest, artifacts, { dir, onCreated, options, to, promote: replay?.promote ?? true })
+      .catch((error: unknown) => {
+        if (relatedTables.length === 0 || !hasErrorCode(error, 'SPACE_SHORT')) throw error
+        throw amendError(error, { next: `${error.next}. To skip the tables that refer to the requested ones, add --no-related-tables` })
+      })
+    const { target, bytes, notes, warnings = [] } = restored
+    const stoppedAt = replay && restored.stoppedAt
+    if (replay && !stoppedAt)
+      throw errors.targetNotReached('Cannot confirm the recovery target: the database does not report where replay stopped', {
+        object: source,
+      })
+
+    // The report shows what a copy-back of the requested tables would change.
+    const { connection, database, connect } = target
+    const compared = replay?.tables ?? tables
+    const preview = await prepareCopyBack(services, { source, instance, connection, tables: compared, relatedTables, signal })
+
+    // The record makes the instance appear in listings, and starts its time to live.
+    const destination = target.kind === 'new-instance' && into !== undefined ? connection : undefined
+    const recoveredTo = stoppedAt?.sequence === undefined ? (stoppedAt?.time ?? stoppedAt?.lsn) : `event ${stoppedAt.sequence}`
+    const expiresAt = await recordInstance(services, target, { source, host, recoveryPoint: id, owner, destination, recoveredTo })
+    return {
+      ...preview,
+      ...{ source, id, instance, host, expiresAt, destination, connection, connect, database, bytes, stoppedAt, notes },
+      target: 'new-instance',
+      dataTime: replay ? (replay.target.time ?? stoppedAt?.time) : getRestoredDataTime(manifest, options, restored.stoppedAt?.time),
+      tables: compared && preview.tables,
+      warnings: [...warnings, ...preview.warnings],
+    }
+  })
+}
+
+/** Returns the time up to which a restore contains the writes of the source, or undefined if the restore stops at an unknown time. */
+export function getRestoredDataTime({ consistency }: Manifest, options: DriverRestoreOptions, lastCommit?: string): string | undefined {
+  if (options.sequence !== undefined) return undefined
+  return options.endOfLog ? lastCommit : (options.time ?? consistency.dataTime ?? consistency.time)
+}

@@ -1,0 +1,183 @@
+/** The steps that write a recovery point to a server or a folder, for restores that run without Temporal. */
+import { randomUUID } from 'node:crypto'
+import { mkdir, rm } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { mapConcurrently } from '../../concurrency/parallel.ts'
+import type { ServerDestination } from '../../contract/instances.ts'
+import { type RestoreDestination, type RestoreSteps, toServerDestination } from '../../contract/restore-sequence.ts'
+import { amendError, errors, hasErrorCode } from '../../core/errors.ts'
+import { omissionWarnings } from '../../core/omissions.ts'
+import { createSilentContext, type DriverContext } from '../../core/progress.ts'
+import type { Manifest } from '../../core/records.ts'
+import { listPointWarnings } from '../../core/select-point.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import { restoreFiles } from '../../download/plain-files.ts'
+import type { DriverRestoreOptions, ReplayStopTarget } from '../../driver-kit/job.ts'
+import { logicalSource } from '../../drivers/postgres-logical/config.ts'
+import { driver as logicalDriver } from '../../drivers/postgres-logical/driver.ts'
+import { openSource, type Source } from '../../drivers/source.ts'
+import type { Catalog } from '../../repository/catalog/catalog.ts'
+import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
+import { resolveSecret } from '../../schema/secrets.ts'
+import { type OfflineClusterOptions, restoreCluster } from './pgbackrest-cluster.ts'
+
+/** A selected recovery point, ready to be read. `warnings` are those of its selection. */
+export interface OpenedPoint {
+  context: DriverContext
+  catalog: Catalog
+  manifest: Manifest
+  artifacts: ArtifactSource
+  warnings: string[]
+}
+
+/** The result of a step that writes data. */
+export interface WrittenData {
+  /** The recovery point that was restored, if a recovery target has replaced the selected one. */
+  base?: { id: string; warnings: string[] }
+  /** The files or the database that were written. */
+  files?: string[]
+  /** The commands to run afterwards, in order. */
+  next?: string[]
+  notes?: string[]
+  warnings?: string[]
+  /** The value by which the driver recognizes the staged data. */
+  staged?: unknown
+}
+
+/** A destination, and the steps of the restore sequence that depend on it. */
+export interface DestinationSteps
+  extends Pick<RestoreSteps<OpenedPoint, WrittenData, WrittenData>, 'check' | 'stage' | 'commit' | 'rollBack'> {
+  destination: RestoreDestination
+}
+
+const nameScratchDir = (): string => join(tmpdir(), `holdfast-offline-${randomUUID()}`)
+const listBackupWarnings = (warnings: string[]): string[] => warnings.map((warning) => `from the backup: ${warning}`)
+
+/** A database on a PostgreSQL server, and the options of its restore. */
+export interface ServerRequest extends Pick<DriverRestoreOptions, 'roles' | 'createRoles' | 'skipUnrestorable'> {
+  source: string
+  /** A libpq connection string to any database of the server, with its password. */
+  connection: string
+  server: ServerDestination
+  /** The fingerprint of the database to replace, if it exists. */
+  confirm?: string
+  /** Receives each limit of the restore before the load begins. */
+  onLimit?(limit: string): void
+}
+
+/**
+ * Returns the steps that load a dump into a database. They need no settings of the source, which may not fit this machine.
+ * `check` throws CONFIRM_MISMATCH if the database exists and `confirm` is not its fingerprint.
+ */
+export function createServerSteps({ source, connection, confirm: given, onLimit, ...options }: ServerRequest): DestinationSteps {
+  const config = logicalSource.parse({ driver: 'postgres-logical', connection: 'x', repository: 'offline' })
+  const inPlace = openSource(logicalDriver(config), { source, config, connection, secret: resolveSecret }).inPlace as NonNullable<
+    Source['inPlace']
+  >
+  const dir = nameScratchDir()
+  let confirm = given ?? ''
+  let name = ''
+  return {
+    destination: toServerDestination(options.server),
+    async check(point) {
+      if (point.manifest.driver !== config.driver)
+        throw errors.inputInvalid(`Cannot restore ${source} to a server: it is not a PostgreSQL dump`, {
+          object: source,
+          next: 'leave --server out',
+        })
+      const { target, limits = [] } = await inPlace.preview({ ...point, options })
+      for (const limit of limits) onLimit?.(limit)
+      name = target.name
+
+      // A missing database has no data to lose, and so needs no confirmation.
+      if (given === undefined && target.isMissing) confirm = target.fingerprint
+      await inPlace.check({ ...point, options }, confirm).catch((error: unknown) => {
+        if (!hasErrorCode(error, 'CONFIRM_MISMATCH')) throw error
+        const message = `Nothing was changed. ${given ? 'The confirmation is wrong for' : 'This restore would replace'} ${name}`
+        throw amendError(error, { message, next: `if ${target.condition}, add --confirm ${quoteShellArg(target.fingerprint)}` })
+      })
+      return point
+    },
+    stage: async (point) => ({ ...(await inPlace.stage({ ...point, options, dir })), files: [`into ${name}`] }),
+    commit: (point, { staged }) => inPlace.commit({ ...point, options, dir }, confirm, staged),
+    // The rollback must also run after an interrupt.
+    rollBack: (point) => inPlace.rollback({ ...point, options, dir, context: createSilentContext() }),
+  }
+}
+
+/** Returns the steps with which a driver restores a lost source into a new or empty folder. The driver removes its own partial data. */
+export function createDriverFolderSteps(driver: Source, path: string): DestinationSteps {
+  const dir = nameScratchDir()
+  return {
+    destination: { kind: 'folder', path },
+    async stage({ context, manifest, artifacts }) {
+      const request = { dir, options: { into: path }, isSourceLost: true }
+      const { notes, warnings = [] } = await driver.restore(context, manifest, artifacts, request)
+      await driver.destroy({ dir })
+      return { notes, warnings: [...warnings, ...listBackupWarnings(omissionWarnings(manifest.omissions))] }
+    },
+    rollBack: () => driver.destroy({ dir }),
+  }
+}
+
+/** A new folder, and the options of the files that it receives. */
+export interface UnpackRequest extends Pick<OfflineClusterOptions, 'into' | 'format' | 'settings' | 'asOf'> {
+  /** The target of a point-in-time recovery, which then determines the recovery point. */
+  target?: ReplayStopTarget
+}
+
+/** Returns the steps that write the decrypted files of a recovery point to a new folder. `next` has the commands that load them. */
+export function createUnpackSteps(request: UnpackRequest): DestinationSteps {
+  const { into, target } = request
+  let isCreated = false
+  return {
+    destination: { kind: 'folder', path: into },
+    async check(point) {
+      const { source, reference } = point.manifest
+      if (!target || reference) return point
+      throw errors.inputInvalid(`Cannot recover ${source} to a point in time with --offline: it was not backed up with pgBackRest`, {
+        object: source,
+        next: 'leave the target out, and follow the commands that the restore prints',
+      })
+    },
+    async stage(point) {
+      await mkdir(into, { mode: 0o700 }).catch((cause: NodeJS.ErrnoException) => {
+        const reason = cause.code === 'EEXIST' ? 'it already exists' : cause.message
+        throw errors.inputInvalid(`Cannot create ${into}: ${reason}`, { object: into, next: 'name a new folder with --into', cause })
+      })
+      isCreated = true
+      return unpackPoint(point, request).catch((error: unknown) => {
+        if (!hasErrorCode(error, 'NOT_FOUND')) throw error
+        const { source, id } = point.manifest
+        throw errors.integrity(`Cannot restore ${source} ${id}: ${error.message}`, { object: error.object, cause: error })
+      })
+    },
+    // A folder that existed before belongs to the user.
+    rollBack: async () => isCreated && rm(into, { recursive: true, force: true, maxRetries: 5 }),
+  }
+}
+
+async function unpackPoint(
+  { context, catalog, manifest, artifacts }: OpenedPoint,
+  { target, ...folder }: UnpackRequest,
+): Promise<WrittenData> {
+  const { source } = manifest
+  const options = { ...folder, ...context }
+
+  // A point-in-time recovery chooses its base backup among all recovery points.
+  const points = target ? await catalog.listPoints(source) : []
+  const manifests = await mapConcurrently(points, async ({ id }) => (await catalog.readManifest(source, id)).manifest)
+
+  // The data of a pgBackRest backup is not in Holdfast's repository.
+  const { manifest: used, ...written } =
+    manifest.reference && !folder.format
+      ? await restoreCluster(manifest, artifacts, { ...options, recovery: target && { target, manifests } })
+      : { manifest, ...(await restoreFiles(manifest, artifacts, options)) }
+  const base = points.find(({ id }) => id === used.id)
+  return {
+    ...written,
+    base: base && { id: base.id, warnings: listPointWarnings(base, points) },
+    warnings: listBackupWarnings([...used.warnings, ...omissionWarnings(used.omissions)]),
+  }
+}

@@ -1,0 +1,69 @@
+/** Resolves the name of a server and of a database to the destination of a restore. */
+import type { ServerDestination } from '../contract/instances.ts'
+import { errors } from '../core/errors.ts'
+import { parseConnection } from '../postgres/conninfo.ts'
+import { isSameServer } from '../postgres/login-rights.ts'
+import { resolveSecret } from '../schema/secrets.ts'
+import { getConfigEntry } from './lookup.ts'
+import { type Config, isDump } from './schema.ts'
+
+interface SourceConnections {
+  config: Config
+  liveConnection(source: string): Promise<string>
+}
+
+/** The database that a restore to a server writes, and the server's mapping of roles. The mapping is empty for the source's own database. */
+export interface ResolvedServer {
+  destination: ServerDestination
+  roles: Record<string, string>
+}
+
+/** Returns the connection string of an entry of `servers`, with its password. Throws NOT_FOUND or SECRET_MISSING. */
+export const resolveServerConnection = (config: Config, server: string): Promise<string> =>
+  resolveSecret(getConfigEntry('server', config.servers, server).connection)
+
+/**
+ * Finds out whether the database `into` on an entry of `servers` is the source's own. Changes nothing.
+ *
+ * @throws INPUT_INVALID if the name is unusable, or the database belongs to another source.
+ */
+export async function resolveServerDestination(
+  services: SourceConnections,
+  { source, server, into: database }: { source: string; server: string; into: string },
+): Promise<ResolvedServer> {
+  const refuse = (message: string, next: string) => errors.inputInvalid(message, { object: 'into', next })
+  if (Buffer.byteLength(database) > 63 || /^template[01]$|[\0\n\r]/.test(database))
+    throw refuse(
+      `Cannot restore into ${database}: it is not a usable name for a database`,
+      'choose a name of at most 63 bytes, other than template0 and template1',
+    )
+
+  // A copy must never replace the live database of another source.
+  const owners = await findSourcesOfDatabase(services, await resolveServerConnection(services.config, server), database)
+  const isSource = owners.includes(source)
+  if (!isSource && owners.length > 0)
+    throw refuse(
+      `Cannot restore ${source} into ${database} on ${server}: it is the live database of ${owners.join(', ')}`,
+      'choose another name with --into',
+    )
+
+  // The server's roles and SQL files are meant for copies. A script that masks data would destroy the live data.
+  const destination = { name: server, database, isSource }
+  if (isSource) return { destination, roles: {} }
+  const { roles, sqlFiles } = getConfigEntry('server', services.config.servers, server)
+  return { destination: { ...destination, script: sqlFiles[source] }, roles }
+}
+
+/** Returns the sources whose database is `database` on the server of `connection`. Contacts only the sources with that database name. */
+async function findSourcesOfDatabase(services: SourceConnections, connection: string, database: string): Promise<string[]> {
+  const dumped = Object.entries(services.config.sources).filter(([, source]) => isDump(source))
+  const found = await Promise.all(
+    dumped.map(async ([source]) => {
+      // A worker may lack the secret of a source, and a failover group may have no primary.
+      const live = await services.liveConnection(source).catch(() => undefined)
+      const { user, dbname = user } = parseConnection(live ?? '')
+      return live !== undefined && dbname === database && (await isSameServer(connection, live)) ? [source] : []
+    }),
+  )
+  return found.flat()
+}

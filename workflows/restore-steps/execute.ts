@@ -1,0 +1,104 @@
+/** Runs the restore sequence in a workflow: under the locks of the source, with activities as its steps. */
+import { isLiveDestination, type RestoreSteps, runRestoreSequence } from '../../src/contract/restore-sequence.ts'
+import { prepareStandbyForRestore } from '../failover-steps/standby-during-restore.ts'
+import { dataWorker } from '../lib/activity-options.ts'
+import { withLocksAndRetrieval } from '../lib/await-retrieval.ts'
+import { measureRestore, measureRestoreLoss } from '../lib/measure-restore.ts'
+import { withWorkerFallback } from '../lib/retry-on-worker.ts'
+import type { Run } from '../lib/run-state.ts'
+import { deferPreemption, withLocks } from '../lib/with-locks.ts'
+import { runStepAfterCommit, stopApplications, takeSafetyBackup } from './protect-source.ts'
+import { resolveRestoreJob, type RestoreJob, type RestoreRequest } from './request.ts'
+import { checkRequest, checkStoredObjects, type RestorePoint, selectPoint } from './select-and-check.ts'
+import {
+  commitData,
+  getCleanupActivity,
+  requireNoGreaterLoss,
+  rollBackData,
+  type StagedData,
+  stageData,
+  type StagingArea,
+} from './stage-and-commit.ts'
+
+/** Runs a restore. Returns its report and its recovery point. The warnings and notes are in `run`. */
+export function executeRestore(run: Run, request: RestoreRequest) {
+  const { source, destination, replay } = request
+
+  // The first lock keeps retention from pruning the recovery point. The second blocks backups and other restores of the destination.
+  const lock = { operation: 'restore', wait: true, description: `${replay ? 'point-in-time recovery' : 'restore'} of ${source}` } as const
+  const resources = [`points/${source}`]
+  if (destination.kind === 'in-place') resources.push(`source/${source}`)
+  if (destination.kind === 'server') resources.push(`server/${destination.server.name}/${destination.server.database}`)
+
+  return withLocksAndRetrieval(run, { ...lock, resources }, async (recoveryPoint = request.recoveryPoint) => {
+    const job = await resolveRestoreJob(run, { ...request, recoveryPoint })
+    if (destination.kind !== 'in-place' || job.group === undefined) return runSteps(job)
+    return withLocks(run, { ...lock, resources: [`group/${job.group}`] }, () => runSteps(job))
+  })
+}
+
+async function runSteps(job: RestoreJob) {
+  const { run, request, host, group } = job
+  const { source, destination, credentials } = request
+
+  // The state that earlier steps leave for later ones.
+  let area: StagingArea = { host, restarts: 0 }
+  let standby: Awaited<ReturnType<typeof prepareStandbyForRestore>> | undefined
+  let restartApplications: (() => Promise<void>) | undefined
+  let safetyBackup: string | undefined
+  let allowPreemption: (() => string | undefined) | undefined
+
+  const steps: RestoreSteps<RestorePoint, StagedData, Awaited<ReturnType<typeof commitData>>> = {
+    select: () => selectPoint(job),
+
+    // The selection of a base backup has checked the request already.
+    check: request.replay ? undefined : async (point) => checkStoredObjects(job, await checkRequest(job, point)),
+
+    async protectSource({ id, dependents }) {
+      if (group !== undefined) standby = await prepareStandbyForRestore(run, group, host)
+      // Applications stop before the safety backup, so that it contains their last writes.
+      if (dependents) restartApplications = await stopApplications(run, dependents)
+      if (request.safetyBackup) safetyBackup = await takeSafetyBackup(job, id)
+    },
+
+    stage: (point) => stageData(job, point, area),
+
+    async commit(point, staged) {
+      await requireNoGreaterLoss(job, point, area)
+      await standby?.fence()
+      // A cancelled commit could leave the data replaced, but the server only half set up.
+      allowPreemption = deferPreemption()
+      return commitData(job, point, area, staged).catch((error: unknown) => {
+        allowPreemption?.()
+        throw error
+      })
+    },
+
+    rollBack: (point) => rollBackData(job, point, area),
+
+    async resumeSource({ postChecks = [] }) {
+      standby?.markCommitted()
+      await restartApplications?.()
+      for (const name of postChecks)
+        await runStepAfterCommit(run, name, () => dataWorker(host, 'restore').runPostCheck({ source, credentials, name }, name))
+
+      const preemptedBy = allowPreemption?.()
+      if (preemptedBy)
+        run.warn(`the ${preemptedBy} began during the commit, which was finished: check that the current primary has the restored data`)
+      await standby?.rebuild(request.requestedBy ?? '')
+    },
+
+    // The run executes the rollback actions if it fails, also after a cancellation.
+    withRollback: (undo, body) =>
+      withWorkerFallback(run, host, (placement) => {
+        area = placement
+        run.onRollback(getCleanupActivity(job), undo)
+        return body()
+      }),
+  }
+  const { point, staged, committed } = await runRestoreSequence(destination, steps)
+
+  // The host matters only to the user of a new instance.
+  const report = { ...staged.report, ...committed, safetyBackup, ...(isLiveDestination(destination) && { host: undefined }) }
+  return { point, report: { ...report, measurement: measureRestore(run, job.objectives, measureRestoreLoss(run, report.dataTime)) } }
+}

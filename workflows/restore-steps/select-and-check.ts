@@ -1,0 +1,90 @@
+/** The first steps of a restore, which change no data: they select the recovery point, and check it and the request. */
+import { workflowInfo } from '@temporalio/workflow'
+import type { ResolvedPoint } from '../../activities/restore/resolve-point.ts'
+import type { RestorePreconditions } from '../../activities/restore/restore.ts'
+import { dataWorker } from '../lib/activity-options.ts'
+import { describeMissingRecord } from '../lib/audit.ts'
+import { requireReadable } from '../lib/await-retrieval.ts'
+import { workflowFailure } from '../lib/failure.ts'
+import { type PointLocation, resolvePoint, withReplicaFallback } from '../lib/retry-on-replica.ts'
+import { safetyBackupError } from './protect-source.ts'
+import { type RestoreJob, toActivityInput } from './request.ts'
+
+/** The recovery point of a restore, with the results of its selection and checks. */
+export interface RestorePoint extends PointLocation, RestorePreconditions {
+  /** The timeline that a point-in-time recovery follows. */
+  timeline?: number
+  /** True if the live server archived its current WAL segment for a point-in-time recovery. */
+  walSwitched?: boolean
+}
+
+/** Selects the requested recovery point or, for a point-in-time recovery, the base backup that leads to the target. */
+export async function selectPoint(job: RestoreJob): Promise<RestorePoint> {
+  const { run, request, host } = job
+  const { source, recoveryPoint, repository, time, endOfLog, replay } = request
+  const selection: Promise<ResolvedPoint> = replay
+    ? dataWorker(host, 'restore').planRecovery(
+        { source, repository, target: replay.target, switchWal: replay.switchWal },
+        JSON.stringify(replay.target),
+      )
+    : resolvePoint(job, { source, recoveryPoint, usable: true, repository, replaysWal: endOfLog ?? time !== undefined })
+  const { fallbackWarning, warnings = [], note, ...selected } = await selection
+  await requireReadable({ source, ...selected })
+
+  run.warn(fallbackWarning, ...warnings)
+  if (note) run.notes.push(note)
+  return { ...selected, source, isFixed: repository !== undefined }
+}
+
+/** Checks the options, the preconditions of the driver and the confirmation. */
+export async function checkRequest({ run, request, host }: RestoreJob, point: RestorePoint): Promise<RestorePoint> {
+  const { id } = point
+  run.phase('check')
+  run.setStep('check the request', 'running', id)
+  const { result, repository } = await withReplicaFallback(run, point, (repository) =>
+    dataWorker(host, 'restore').checkRestore({ ...toActivityInput(request, { id, repository }), confirm: request.confirm }, id),
+  )
+  run.setStep('check the request', 'done', id)
+
+  // A preview has shown the limits already.
+  const limits = request.confirmedPreview ? [] : (result.limits ?? [])
+  for (const [index, limit] of limits.entries()) run.setStep(`note ${index + 1}`, 'done', limit)
+  return { ...point, ...result, repository }
+}
+
+/**
+ * Finds a repository with an intact copy of the recovery point. A copy counts as intact if every object has the expected size and checksum.
+ *
+ * @throws INTEGRITY if no copy is intact, unless the request accepts the intact part of a damaged copy.
+ */
+export async function checkStoredObjects(
+  { run, request, host, repositories = [] }: RestoreJob,
+  point: RestorePoint,
+): Promise<RestorePoint> {
+  const { source, id } = point
+  const { workflowId, runId } = workflowInfo()
+  run.phase('verify')
+  run.setStep('check the stored objects', 'running')
+  const verifyIn = (repository?: string) =>
+    dataWorker(host, 'restore').verifyPoint({ source, id, repository, depth: 'list', keep: false, workflowId, runId }, `${id} list`)
+  const { result, repository } = await withReplicaFallback(run, point, verifyIn, ({ ok, failures }) =>
+    ok ? undefined : failures.join('; '),
+  )
+
+  // The step ends as done even if the request accepts the damage, so the report needs the result itself.
+  const damage = result.ok ? undefined : result.failures.join('; ')
+  run.trace.storedObjects = { damage }
+  if (damage !== undefined && !request.skipDamaged)
+    throw workflowFailure('INTEGRITY', `Cannot restore ${id}: ${damage}`, {
+      object: id,
+      next: `restore another recovery point: holdfast point list ${source}. To get the intact part of a folder or a bucket, add --skip-damaged`,
+    })
+  run.setStep('check the stored objects', 'done', damage && 'damaged: only the intact part is restored')
+
+  // Without replicas, the safety backup goes to the repository that has just refused a record. Refusing here keeps the applications running.
+  const { notRecorded } = result
+  run.warn(describeMissingRecord(result))
+  if (notRecorded && repositories.length <= 1 && request.safetyBackup)
+    throw safetyBackupError(request, id, { code: notRecorded.code, reason: notRecorded.message })
+  return { ...point, repository }
+}
