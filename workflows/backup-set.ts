@@ -63,5 +63,7 @@ function backUpMember(run: Run, member: SetMemberBackup, kind: ParsedInput<'back
     run.warn(...[...warnings, ...omissionWarnings(omissions)].map((warning) => `${source}: ${warning}`))
     return { ...member, id, storedIn }
   }
-  return run.step(source, backUp, { describe: ({ id }) => id }).catch(tolerate(({ message }) => ({ ...member, problem: message })))
+  return run
+    .step(['named', source], backUp, { describe: ({ id }) => id })
+    .catch(tolerate(({ message }) => ({ ...member, problem: message })))
 }

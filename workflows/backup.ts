@@ -4,6 +4,7 @@ import type { ResolvedSource } from '../activities/backup/backup.ts'
 import type { OperationKind } from '../src/contract/queues-and-roles.ts'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { BackupResult, PruneSummary } from '../src/contract/results.ts'
+import type { StepId } from '../src/contract/steps.ts'
 import { formatBytes } from '../src/core/format.ts'
 import { FALLBACK_TAG, type PointKind } from '../src/core/ids.ts'
 import { isDegrading } from '../src/core/omissions.ts'
@@ -15,7 +16,7 @@ import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { rootFailure, toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
 import { isWorkerLost, type Placement, withWorkerFallback } from './lib/retry-on-worker.ts'
 import { withLocks } from './lib/with-locks.ts'
-import { type Run, unlessEmpty } from './lib/run-state.ts'
+import { type Run, type StepOptions, unlessEmpty } from './lib/run-state.ts'
 import { listPruned } from './retention.ts'
 
 /**
@@ -80,9 +81,6 @@ const isScheduledRun = (): boolean => workflowInfo().searchAttributes['TemporalS
 /** Returns true if a restore or migration waits for a backup of this kind. Such a backup is stored in only one repository. */
 const isAwaited = (kind: PointKind): boolean => kind === 'pre_restore' || kind === 'pre_migration'
 
-/** Names a step for the progress display. Steps in the source's own repository have no suffix. */
-const nameStep = (step: string, repository: string | undefined): string => (repository ? `${step} in ${repository}` : step)
-
 const nameChild = (child: string, repository: string | undefined): string => (repository ? `${repository}/${child}` : child)
 
 /**
@@ -129,6 +127,8 @@ function combineFailures(failures: RepositoryFailure[]): unknown {
   return workflowFailure(toErrorCode(first.code, 'UNEXPECTED'), `The backup failed ${reasons}`, first)
 }
 
+const formatLocation = (repository: string | undefined): string => (repository ? ` in ${repository}` : '')
+
 /**
  * Creates a recovery point, and discards its partial data if the backup fails. A failed cleanup does not change the run's error, because
  * later backups remove the leftovers.
@@ -138,8 +138,7 @@ async function backUpOrDiscard(run: Run, input: ParsedInput<'backup'>, resolved:
     return await withWorkerFallback(run, resolved.host, (placement) => createRecoveryPoint(run, input, resolved, placement, hasAlternative))
   } catch (error) {
     const failures = (await run.rollBack()).map(({ name, message }) => `${name} failed: ${message}`)
-    if (failures.length > 0)
-      run.setStep(nameStep('backup', input.repository), 'failed', [rootFailure(error).message, ...failures].join('; '))
+    if (failures.length > 0) run.setStep(['backup', input.repository], 'failed', [rootFailure(error).message, ...failures].join('; '))
     throw error
   }
 }
@@ -155,7 +154,7 @@ async function createRecoveryPoint(
   const { workflowId, runId } = workflowInfo()
   const workersOn = (name: string | undefined) => backupWorkers(name, PRIORITY_BY_KIND[kind] ?? 'backup', hasAlternative)
   const { control, worker: sourceWorker, cleanup, controlCleanup } = workersOn(host)
-  const step: Run['step'] = (name, ...args) => run.step(nameStep(name, repository), ...args)
+  const step = <T>(id: StepId, ...args: [() => Promise<T>, StepOptions<T>?]) => run.step([id, repository], ...args)
 
   const { id } = await control.reserveId({ source, repository, kind, at: new Date().toISOString() }, `${source} ${kind}`)
   const point = { source, id, repository }
@@ -213,15 +212,20 @@ async function verify(run: Run, points: PublishedPoint[], depth: VerificationDep
   let ok = true
   let isComplete = true
   for (const { source, id, repository } of points) {
-    const step = nameStep('verification', repository)
     const result = await run
-      .step(step, () => runChild('verifyRestore', nameChild('verification', repository), { source, recoveryPoint: id, depth, repository }))
+      .step(['verification', repository], () =>
+        runChild('verifyRestore', nameChild('verification', repository), { source, recoveryPoint: id, depth, repository }),
+      )
       .catch(
         tolerate(({ code, message }) => {
           const isUnverifiable = code === 'NOT_VERIFIABLE'
           isComplete = false
           ok &&= isUnverifiable
-          run.warn(isUnverifiable ? `${id} is stored, but not verified: ${message}` : `the ${step} failed: ${message}`)
+          run.warn(
+            isUnverifiable
+              ? `${id} is stored, but not verified: ${message}`
+              : `the verification${formatLocation(repository)} failed: ${message}`,
+          )
         }),
       )
     if (result) run.warn(describeMissingRecord(result))
@@ -238,7 +242,7 @@ async function replicate(run: Run, { source, id }: PublishedPoint, repositories:
   const pruned: PruneSummary[] = []
   for (const to of repositories) {
     run.phase('replicas')
-    const step = `replicate to ${to}`
+    const step = ['replicate', to] as const
     const report = await run
       .step(step, () => runChild('replicate', `replicas/${to}`, { source, to }))
       .catch(
@@ -256,7 +260,7 @@ async function replicate(run: Run, { source, id }: PublishedPoint, repositories:
 }
 
 async function applyRetention(run: Run, source: string, repository: string | undefined): Promise<PruneSummary[]> {
-  const step = nameStep('retention', repository)
+  const step = ['retention', repository] as const
   run.phase('retention')
   try {
     const prune = () =>
@@ -267,7 +271,7 @@ async function applyRetention(run: Run, source: string, repository: string | und
   } catch (error) {
     const { code, message } = rootFailure(error)
     if (code === 'BUSY') run.setStep(step, 'skipped', `postponed to the next run: ${message}`)
-    else run.warn(`${step}: ${message}`)
+    else run.warn(`retention${formatLocation(repository)}: ${message}`)
     return []
   }
 }

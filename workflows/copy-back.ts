@@ -21,7 +21,7 @@ export const copyBack = defineWorkflow('copyBack', {
     const lock = { resources: [`source/${source}`], operation: 'restore' as const, wait: true, description: `copy-back to ${source}` }
     return withLocks(run, lock, async () => {
       run.phase('copy back')
-      const result = await run.step('copy the tables back', () => worker.copyBack(input, tables.join(', ')))
+      const result = await run.step('copyBack', () => worker.copyBack(input, tables.join(', ')))
       run.warn(...result.warnings)
       return result
     })

@@ -26,7 +26,7 @@ export const dropKeptDatabase = defineWorkflow('dropKeptDatabase', {
     const { fingerprint = '' } = await (confirm ? run.step('preview', preview) : awaitConfirmation(run, input, preview))
     run.phase('commit')
     run.passPointOfNoReturn()
-    await run.step('drop the database', () => worker.dropKeptDatabase({ ...request, fingerprint }, database))
+    await run.step('dropDatabase', () => worker.dropKeptDatabase({ ...request, fingerprint }, database))
     return { source, database }
   },
 })

@@ -56,6 +56,6 @@ async function importBackup(run: Run, worker: DataWorker, source: string, backup
     const { attempt, digest } = await worker.importBackup({ source, id, backup })
     await control.publish({ source, id, kind, attempt, digest, workflowId, runId, tags, description, schemaVersion })
   }
-  await run.step(id, storeAndPublish, { detail: from, describe: () => from })
+  await run.step(['named', id], storeAndPublish, { detail: from, describe: () => from })
   return id
 }

@@ -84,7 +84,7 @@ async function forEachSource<T>(run: Run, sources: string[], action: (source: st
   const failures: unknown[] = []
   for (const source of sources) {
     try {
-      results.push(await run.step(source, () => action(source), { describe }))
+      results.push(await run.step(['named', source], () => action(source), { describe }))
     } catch (error) {
       if (isCancellation(error)) throw error
       failures.push(error)

@@ -83,7 +83,7 @@ async function rollBackMigration(
   run.phase('restore')
   run.passPointOfNoReturn()
   try {
-    await run.step('restore', restore, { detail: recoveryPoint, describe: () => recoveryPoint })
+    await run.step(['restore', recoveryPoint], restore)
   } catch (restoreError) {
     const message = `${problem}. Restoring ${source} from ${recoveryPoint} FAILED, too: ${rootFailure(restoreError).reason}`
     return workflowFailure('MIGRATION_FAILED', message, {

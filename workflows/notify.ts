@@ -60,7 +60,7 @@ async function checkAndSend(run: Run, before: NotifyState | null): Promise<{ sta
   const channels = [...Map.groupBy(messages, ({ channel }) => channel).values()]
   const deliveries = [...channels.map((queue) => sendToChannel(state, queue)), ...pings.map((due) => sendSourcePing(state, due))]
   const deliveryFailures = (await Promise.all(deliveries)).flat()
-  for (const { to, title, error } of deliveryFailures) run.setStep(`${to}: ${title}`, 'failed', error)
+  for (const { to, title, error } of deliveryFailures) run.setStep(['notify', `${to}: ${title}`], 'failed', error)
   if (heartbeat) {
     // The heartbeat reports undelivered messages, so that an external monitor notices when notifications fail.
     const signal = deliveryFailures.length > 0 ? 'fail' : 'success'

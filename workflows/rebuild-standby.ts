@@ -59,12 +59,12 @@ async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<
   const fenceStandby = () => siteWorker(toHost).fenceStandby({ group, site, epoch }, `${site}, epoch ${epoch}`)
   const fence = async () => {
     // The fence fails if the site has become a primary. An automatic retry could then fence that primary while it restarts.
-    await steps.required(`fence ${site}`, fenceStandby, undefined, { needsOperator: true })
+    await steps.required(['fence', site], fenceStandby, undefined, { needsOperator: true })
     // Only after the stop, which invalidates the evidence that the standby confirms every commit.
     await liftSynchronous(job, primary, fromHost)
   }
   if (checks.every(({ ok }) => ok)) {
-    if (plan.synchronous?.isLifted) await steps.required(`awaitStreaming ${site}`, () => awaitStreaming(job, { site, primary }, fromHost))
+    if (plan.synchronous?.isLifted) await steps.required(['awaitStreaming', site], () => awaitStreaming(job, { site, primary }, fromHost))
     return finishWithoutRebuild(job, 'none')
   }
   const unreachable = checks.find(({ name, ok }) => !ok && name === 'host answers')
@@ -78,7 +78,7 @@ async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<
   await fence()
   if (discardOldData) return rebuildSite(job, { isDisposable: true })
   const data = await steps.skippable(
-    `check ${site}`,
+    ['check', site],
     'data that only this site has is exported if possible; otherwise its old data is kept',
     () => siteWorker(toHost).classifySiteData({ group, site, primary }, site),
     ({ kind }) => DATA_KIND_LABELS[kind],
@@ -101,7 +101,7 @@ function tryRestartStandby(job: GroupJob): Promise<boolean> {
     await awaitStreaming(job, { site, primary, timeoutMs: RESTART_TIMEOUT_MS }, fromHost)
     return true
   }
-  return job.run.step(`start ${site}`, restart, { describe: () => 'streaming' }).catch(tolerate(() => false))
+  return job.run.step(['start', site], restart, { describe: () => 'streaming' }).catch(tolerate(() => false))
 }
 
 /** Ends the workflow for a standby that needs no rebuild. Deletes any old data directory left by an interrupted rebuild. */

@@ -116,7 +116,7 @@ async function restoreMember(
   input: Omit<WorkflowInput<'restore'>, 'source' | 'recoveryPoint'>,
 ): Promise<RecoveredMember> {
   const skip = (reason: string) => {
-    run.setStep(source, 'skipped', reason)
+    run.setStep(['named', source], 'skipped', reason)
     return { source, seconds: 0, warnings: [], problem: reason }
   }
   const missing = after.find((name) => earlier.some((member) => member.source === name && member.problem !== undefined))
@@ -139,7 +139,7 @@ async function restoreMember(
     return { warnings, recoveryPoint: report.id, measurement: report.measurement }
   }
   const outcome = await run
-    .step(source, restore, { detail: id, describe: () => id })
+    .step(['named', source], restore, { detail: id, describe: () => id })
     .catch(tolerate(({ message }) => ({ warnings: [], problem: message })))
   return { source, recoveryPoint: id, seconds: (Date.now() - started) / 1000, ...outcome }
 }

@@ -37,7 +37,7 @@ export const replicate = defineWorkflow('replicate', {
     const recordFailure = ({ to }: ReplicaTarget, error: unknown): ArchivedPoint[] => {
       if (isCancellation(error)) throw error
       const { message } = rootFailure(error)
-      run.setStep(to, 'failed', message)
+      run.setStep(['named', to], 'failed', message)
       run.warn(`${to}: ${message}`)
       failures.push(error)
       return []
@@ -87,7 +87,7 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
   const warn = (...warnings: (string | undefined)[]) => run.warn(...warnings.map((warning) => warning && `${to}: ${warning}`))
   const warnOnFailure = (prefix: string) => tolerate(({ message }) => warn(`${prefix}: ${message}`))
   run.phase('replicas')
-  run.setStep(to, 'running')
+  run.setStep(['named', to], 'running')
   const {
     points,
     unverified,
@@ -118,7 +118,7 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
     summary.replicated.push(id)
     summary.bytes += sent.bytes
     warn(...sent.problems)
-    run.setStep(to, 'running', `${copied.length} of ${points.length}`)
+    run.setStep(['named', to], 'running', `${copied.length} of ${points.length}`)
   }
 
   // The WAL follows the recovery points, because they determine which segments the replica needs.
@@ -151,6 +151,6 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
   if (reports) summary.pruned = unlessEmpty([...(summary.pruned ?? []), ...listPruned(reports)])
 
   await worker.removeIncompleteReplicas({ source, to }, to)
-  run.setStep(to, 'done', `${summary.replicated.length} replicated, ${summary.verified} verified`)
+  run.setStep(['named', to], 'done', `${summary.replicated.length} replicated, ${summary.verified} verified`)
   return toRetrieve.map((point) => ({ source, ...point }))
 }

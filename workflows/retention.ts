@@ -26,7 +26,7 @@ export const retention = defineWorkflow('retention', {
           pruneSource(run, source, input),
         )
       try {
-        reports.push(await run.step(source, prune, { describe: (report) => describeReport(report, input.dryRun) }))
+        reports.push(await run.step(['named', source], prune, { describe: (report) => describeReport(report, input.dryRun) }))
       } catch (error) {
         if (isCancellation(error)) throw error
         failures.push(error)

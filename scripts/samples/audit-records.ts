@@ -9,11 +9,11 @@ const trace: RunTrace = {
   plan: { hash: '5d1c09ab', text: ['Fence east', 'Promote west', 'Point db.example.com to west'], approvals: ['bo'], requiredApprovals: 1 },
   readiness: [{ name: 'standby is healthy', ok: true, blocking: true, detail: 'west is a standby on timeline 1' }],
   steps: [
-    { name: 'fenceOldPrimary', status: 'done', startedAt: at(131), seconds: 4, detail: 'verified' },
-    { name: 'promoteReplica', status: 'done', startedAt: at(135), seconds: 1, detail: 'timeline 2' },
-    { name: 'updateDns', status: 'failed', startedAt: at(136), seconds: 30, detail: 'The DNS server refused the update' },
-    { name: 'updateDns', status: 'done', startedAt: at(366), seconds: 2, detail: 'confirmed by ns1.example.com' },
-    { name: 'checks', status: 'done', startedAt: at(368), seconds: 1 },
+    { id: 'fenceOldPrimary', name: 'fenceOldPrimary', status: 'done', startedAt: at(131), seconds: 4, detail: 'verified' },
+    { id: 'promoteReplica', name: 'promoteReplica', status: 'done', startedAt: at(135), seconds: 1, detail: 'timeline 2' },
+    { id: 'updateDns', name: 'updateDns', status: 'failed', startedAt: at(136), seconds: 30, detail: 'The DNS server refused the update' },
+    { id: 'updateDns', name: 'updateDns', status: 'done', startedAt: at(366), seconds: 2, detail: 'confirmed by ns1.example.com' },
+    { id: 'checks', name: 'checks', status: 'done', startedAt: at(368), seconds: 1 },
   ],
   waits: [
     { cause: 'approval', startedAt: at(1), seconds: 130 },

@@ -22,8 +22,9 @@ const INSTANCE = {
   connect: 'psql "host=/var/tmp/holdfast/restore-0a1b2c3d4e5f dbname=orders"',
 }
 
-const step = (name: string, status: StepView['status'], start: number, seconds?: number): StepView => ({
-  name,
+const step = (id: StepView['id'], status: StepView['status'], start: number, seconds?: number): StepView => ({
+  id,
+  name: id,
   status,
   startedAt: secondsAgo(200 - start),
   seconds,
@@ -116,9 +117,9 @@ export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
       { progress: [{ bytes: 19e9, totalBytes: 48e9, secondsLeft: 210 }] },
       {
         steps: [
-          step('check the request', 'done', 0, 2),
-          step('check the stored objects', 'done', 2, 58),
-          step('restore the data', 'running', 60),
+          step('checkRequest', 'done', 0, 2),
+          step('checkObjects', 'done', 2, 58),
+          step('stage', 'running', 60),
         ],
       },
     ),
@@ -140,7 +141,7 @@ export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
     renderRun(
       context,
       { status: 'COMPLETED', endedAt: secondsAgo(150), result: RESTORED_TABLES },
-      { steps: [step('restore the data', 'done', 0, 50)] },
+      { steps: [step('stage', 'done', 0, 50)] },
     ),
   restore: (context) => restorePage({ ...RESTORE_FORM, servers: ['staging'] }, atSampleTime(context)),
   'restore-time': (context) =>

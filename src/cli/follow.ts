@@ -4,6 +4,7 @@ import { ServiceError, type WorkflowHandle } from '@temporalio/client'
 import { readTemporalEndpoint } from '../config/temporal-endpoint.ts'
 import { DRILL_WAITING_PHASES } from '../contract/drills.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
+import { getStepTitle } from '../contract/steps.ts'
 import { type RunCompletion, type RunView, type StepView, viewQuery } from '../contract/updates-and-signals.ts'
 import { listRunCommands } from '../contract/run-commands.ts'
 import type { WorkflowResult } from '../contract/results.ts'
@@ -176,8 +177,8 @@ function showFinishedSteps(output: CommandOutput, view: Pick<RunView, 'steps'>):
 }
 
 /** Formats one step of a run, with its duration and detail. */
-export function formatStep({ name, status, seconds, detail }: StepView): string {
-  return `  ${status.padEnd(8)} ${name}${seconds === undefined ? '' : ` ${seconds.toFixed(1)} s`}${detail ? `: ${detail}` : ''}`
+export function formatStep({ status, seconds, detail, ...step }: StepView): string {
+  return `  ${status.padEnd(8)} ${getStepTitle(step)}${seconds === undefined ? '' : ` ${seconds.toFixed(1)} s`}${detail ? `: ${detail}` : ''}`
 }
 
 /** Formats the commands that a run accepts now. Returns no lines if there are none. */
@@ -193,6 +194,6 @@ export function formatRunPhase(view: RunView): string {
   }
   if (view.blockedBy) return `${view.phase}: waiting for ${view.blockedBy}`
   const running = view.steps.findLast((step) => step.status === 'running')
-  if (running?.detail && DRILL_WAITING_PHASES.includes(view.phase)) return `${running.name}: ${running.detail}`
-  return [view.paused ? 'paused' : view.phase, running?.name].filter(Boolean).join(': ')
+  if (running?.detail && DRILL_WAITING_PHASES.includes(view.phase)) return `${getStepTitle(running)}: ${running.detail}`
+  return [view.paused ? 'paused' : view.phase, running && getStepTitle(running)].filter(Boolean).join(': ')
 }

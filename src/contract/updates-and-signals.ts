@@ -4,6 +4,7 @@ import { z } from 'zod'
 import type { Authentication } from '../core/person-names.ts'
 import { actorFields, type PendingDecision } from './decisions.ts'
 import type { RunPhase } from './search-attributes.ts'
+import type { StepIdentity } from './steps.ts'
 
 const actionInput = z.strictObject({ ...actorFields, reason: z.string().min(1) })
 const approveInput = actionInput.extend({ planHash: z.string().min(1) })
@@ -67,8 +68,7 @@ export const UPDATES = {
 /** `stopped` is the status of a step that was running when its run was cancelled or ended. */
 export type StepStatus = 'waiting' | 'running' | 'done' | 'failed' | 'stopped' | 'skipped' | 'undone'
 /** One step of a run, as operators see it. */
-export interface StepView {
-  name: string
+export interface StepView extends StepIdentity {
   status: StepStatus
   /** The start of the step (ISO 8601). Absent for a step that never ran. */
   startedAt?: string

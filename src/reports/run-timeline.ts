@@ -1,8 +1,9 @@
 /** Merges the steps, waits and operator actions of a run and of its child runs into one timeline. */
 import type { TracedStep, TracedWait } from '../contract/run-trace.ts'
+import { getStepTitle } from '../contract/steps.ts'
 import type { RunView, StepStatus } from '../contract/updates-and-signals.ts'
+import { capitalize } from '../core/format.ts'
 import { runName } from '../temporal/runs/format.ts'
-import { getStepTitle } from '../temporal/runs/step-titles.ts'
 import type { RecordedRun } from './find-run.ts'
 
 export interface TimelineEvent {
@@ -27,7 +28,7 @@ export function buildTimeline(run: RecordedRun): TimelineEvent[] {
   const { irreversibleAt } = trace
   // Events of one workflow task have the same time. They keep this order, in which an action precedes its effects.
   const events: TimelineEvent[] = [
-    ...(report.actions ?? []).map(describeAction),
+    ...(report.actions ?? []).map((action) => describeAction(run, action)),
     ...(irreversibleAt ? [{ at: irreversibleAt, type: 'milestone', title: 'Point of no return' } as const] : []),
     ...trace.steps.map((step) => describeStep(run, step)),
     ...trace.waits.map((wait) => describeWait(run, wait)),
@@ -43,17 +44,25 @@ export function buildTimeline(run: RecordedRun): TimelineEvent[] {
 /** Returns the seconds from a time to the end of a run. */
 export const secondsUntilEnd = ({ at: end }: RecordedRun, start: string): number => Math.max(0, Date.parse(end) - Date.parse(start)) / 1000
 
-function describeStep(run: RecordedRun, { name, status, startedAt: at, seconds, detail, failures }: TracedStep): TimelineEvent {
-  const step = { at, type: 'step', title: getStepTitle(name) } as const
+function describeStep(run: RecordedRun, { status, startedAt: at, seconds, detail, failures, ...identity }: TracedStep): TimelineEvent {
+  const step = { at, type: 'step', title: getStepTitle(identity) } as const
   if (status !== 'running') return { ...step, status, seconds, detail: failures ? `${failures} times; last: ${detail}` : detail }
   return { ...step, status: run.outcome === 'failed' ? 'failed' : 'stopped', seconds: secondsUntilEnd(run, at), detail }
+}
+
+/** Returns the title of the step that an operator has named. */
+function findStepTitle({ trace }: RecordedRun, name: string): string {
+  const step = trace.steps.find((traced) => traced.name === name)
+  return step ? getStepTitle(step) : name
 }
 
 function describeWait(run: RecordedRun, { cause, subject = '', startedAt: at, seconds }: TracedWait): TimelineEvent {
   const wait = { at, type: 'wait', seconds: seconds ?? secondsUntilEnd(run, at) } as const
   if (cause === 'approval') return { ...wait, title: 'Wait for approval' }
   if (cause === 'lock') return { ...wait, title: 'Wait for another run', detail: subject }
-  return subject === 'pause' ? { ...wait, title: 'Paused' } : { ...wait, title: 'Wait for an operator', detail: getStepTitle(subject) }
+  return subject === 'pause'
+    ? { ...wait, title: 'Paused' }
+    : { ...wait, title: 'Wait for an operator', detail: findStepTitle(run, subject) }
 }
 
 /** The titles of the actions of operators. An action that is not listed is shown by its name. */
@@ -70,8 +79,11 @@ const ACTION_TITLES: Record<string, string> = {
   postpone: 'Postponement',
 }
 
-function describeAction({ at, actor, action, reason, step, secondPerson, refused }: RunView['log'][number]): TimelineEvent {
+function describeAction(
+  run: RecordedRun,
+  { at, actor, action, reason, step, secondPerson, refused }: RunView['log'][number],
+): TimelineEvent {
   const people = secondPerson ? `${actor} and ${secondPerson}` : actor
-  const title = `${ACTION_TITLES[action] ?? getStepTitle(action)}${step ? ` of “${getStepTitle(step)}”` : ''} by ${people}`
+  const title = `${ACTION_TITLES[action] ?? capitalize(action)}${step ? ` of “${findStepTitle(run, step)}”` : ''} by ${people}`
   return { at, type: 'action', title, actor, action, status: refused ? 'refused' : undefined, detail: refused ?? reason }
 }

@@ -147,7 +147,15 @@ const decision = z.object({
 const runView = z.object({
   phase: text,
   steps: z.array(
-    z.object({ name: text, status: text, startedAt: isoTime.optional(), seconds: z.number().optional(), detail: text.optional() }),
+    z.object({
+      id: text.describe('the stable ID of this kind of step'),
+      subject: text.optional(),
+      name: text,
+      status: text,
+      startedAt: isoTime.optional(),
+      seconds: z.number().optional(),
+      detail: text.optional(),
+    }),
   ),
   paused: z.boolean(),
   isIrreversible: z.boolean(),

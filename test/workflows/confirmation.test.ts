@@ -59,7 +59,7 @@ test('a restore in place waits without a lock, restores the recovery point that 
     const actions = [{ actor: 'bo', authentication: 'declared', action: 'confirm' }]
     expect(audit.at(-1)).toMatchObject({ report: { requestedBy: 'ana', authentication: 'declared', reason: 'bad deploy', actions } })
     const { steps, isIrreversible } = await run.query(viewQuery)
-    expect(steps.map(({ name }) => name).slice(-3)).toEqual(['safety backup', 'restore the data', 'replace the live data'])
+    expect(steps.map(({ id }) => id).slice(-3)).toEqual(['safetyBackup', 'stage', 'commit'])
     expect(isIrreversible).toBe(true)
   })
 })

@@ -261,7 +261,7 @@ test('removes the clone after a cancellation, and records that', async () => {
 
 test('yields to a real failover of the group', async () => {
   const handle = await startRehearsal()
-  await awaitStep(handle, 'clone the group')
+  await awaitStep(handle, 'clone')
   const failover = await stack.client.workflow.start('failover', {
     taskQueue: 'holdfast',
     workflowId: 'failover/shop',

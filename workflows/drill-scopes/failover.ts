@@ -122,7 +122,7 @@ function recordSwitch(findings: DrillFindings, name: string, report: SwitchRepor
 function recordFailure(run: Run, findings: DrillFindings, error: unknown): void {
   const { code, reason, message, details } = rootFailure(error)
   const { phase } = run.view
-  if (code === 'PREEMPTED') run.setStep(phase, 'stopped')
+  if (code === 'PREEMPTED' && (phase === 'failover' || phase === 'stay' || phase === 'failback')) run.setStep(phase, 'stopped')
   if (code === 'PREEMPTED' && details.object === CANCELLATION) return
   if (code === 'PREEMPTED' || code === 'BUSY') findings.interruptedBy = (details as { holder?: string }).holder ?? String(details.object)
   else if (phase === 'failover' && ['REJECTED', 'ABORTED'].includes(code)) findings.cancelledBy = reason.replace(/^\w+ by /, '')

@@ -6,6 +6,7 @@ import type { CheckOutcome, DrillFindings } from '../../src/contract/drills.ts'
 import type { SwitchReport } from '../../src/contract/failover.ts'
 import type { WorkflowInput } from '../../src/contract/inputs.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
+import { getStepTitle } from '../../src/contract/steps.ts'
 import { plural } from '../../src/core/format.ts'
 import { measureRecovery, type RecoveryMeasurement } from '../../src/core/measurement.ts'
 import { precheckStep } from '../failover-steps/plan-steps.ts'
@@ -54,13 +55,14 @@ export async function runRehearsalDrill(
   const rehearse = async () => {
     run.phase('restore')
     const clone = () => worker.cloneGroup({ ...point, group, settings, instance: requested.instance, replaysWal: hasOutage }, id)
-    const { instance } = await run.step('clone the group', clone, { detail: id, describe: () => `from ${id}, on ${host}` })
+    const { instance } = await run.step('clone', clone, { detail: id, describe: () => `from ${id}, on ${host}` })
     await switchUnderWriter({ run, plan, request, findings }, { ...requested, instance })
   }
   try {
     await yieldToRealFailover(group, findings, rehearse)
   } catch (error) {
-    const step = run.view.steps.findLast(({ status }) => status !== 'done')?.name ?? 'unknown'
+    const last = run.view.steps.findLast(({ status }) => status !== 'done')
+    const step = last ? getStepTitle(last) : 'unknown'
     findings.summary = `The rehearsal on ${subject} ended early, at the step "${step}".`
     if (!run.isCancelled && findings.interruptedBy === undefined)
       findings.checks.push({ name: `${step} completes`, ok: false, expected: 'no error', found: rootFailure(error).message })
@@ -114,11 +116,11 @@ async function crashAndFailOver(rehearsal: Rehearsal, scratch: ScratchGroupRef):
   const group = scratch.instance
   run.phase('recover')
   // A synchronous group must show that nothing is lost. As in production, a readiness check records the evidence for that.
-  if (!acceptLoss) await run.step('check the readiness', () => runOnScratchGroup(scratch, 'evaluateReadiness', { group }))
-  const { at } = await run.step(`crash ${primary}`, () => scratchWorker(scratch).crash({ group, site: primary }))
+  if (!acceptLoss) await run.step('readiness', () => runOnScratchGroup(scratch, 'evaluateReadiness', { group }))
+  const { at } = await run.step(['crash', primary], () => scratchWorker(scratch).crash({ group, site: primary }))
   const failover = { ...request, group, mode: 'unplanned', failedAt: new Date(at).toISOString(), acceptLoss } as const
   const report = await run.step('failover', () => runOnScratchGroup(scratch, 'failover', failover), { describe: describePhases })
-  const seen = await run.step('check the failover', () => scratchWorker(scratch).observeSwitch({ group, site: standby, since: 0 }))
+  const seen = await run.step('checkFailover', () => scratchWorker(scratch).observeSwitch({ group, site: standby, since: 0 }))
   recordSwitch(rehearsal, 'failover', report, seen)
   if (!acceptLoss) findings.checks.push(checkNoLoss('failover', seen))
   return seen
@@ -132,7 +134,7 @@ async function failBack(rehearsal: Rehearsal, scratch: ScratchGroupRef, afterCra
       [`${result.method} of ${plan.primary}, then ${describePhases(result.switch)}`, result.methodReason].filter(Boolean).join('. '),
   })
   const observe = () => scratchWorker(scratch).observeSwitch({ group, site: plan.primary, since: afterCrash.resumedAt })
-  const seen = await run.step('check the failback', observe)
+  const seen = await run.step('checkFailback', observe)
   const exported = report.lostWrites.tables.find(({ name }) => name.endsWith('.holdfast_rehearsal.writes'))?.rows ?? 0
   findings.checks.push({
     name: 'failback: the writes that the crash lost are exported',
@@ -204,7 +206,7 @@ async function removeScratchGroup(run: Run, { host, source, instance }: ScratchG
     await worker.discardInstance({ source, instance }, instance)
     return worker.findInstance({ source, instance }, instance)
   }
-  const problem = await run.step('remove the clone', remove).then(
+  const problem = await run.step('removeClone', remove).then(
     ({ found }) => (found ? 'its folder still exists' : undefined),
     (error: unknown) => rootFailure(error).reason,
   )

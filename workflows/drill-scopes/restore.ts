@@ -43,7 +43,7 @@ export async function runRestoreDrill(run: Run, settings: RestoreDrillConfig, re
   const target = settings.source ?? settings.set ?? ''
   run.phase('check')
   const { sources, objectives } = await control.listDrillSources(settings)
-  const plan = await run.step('choose the state to restore', () => planDrill(settings, sources), { describe: (plan) => plan.description })
+  const plan = await run.step('choosePoint', () => planDrill(settings, sources), { describe: (plan) => plan.description })
 
   const findings = { checks: [], skipped: [...(plan.warnings ?? [])], removed: [], abandoned: [], cleanupProblems: [] }
   const drill: RestoreDrill = { run, settings, request, ...findings, measurements: new Map(), hosts: new Set() }
@@ -105,13 +105,13 @@ async function testSource(drill: RestoreDrill, choice: DrillChoice, liveServerHi
     if (liveServerHint) {
       skipped.push(`${source} was only read, because a restore would write to its live server: ${liveServerHint}`)
       attempted = { name: `${source}: stored objects`, expected: 'intact' }
-      await run.step(`read ${source}`, () => runChild('verifyRestore', source, { source, recoveryPoint: id, depth: 'read' }))
+      await run.step(['read', source], () => runChild('verifyRestore', source, { source, recoveryPoint: id, depth: 'read' }))
       return void checks.push({ ...attempted, ok: true, found: 'intact' })
     }
     run.phase('restore')
     attempted = restoreCheck
     if (await testOnServer(drill, choice, restoreCheck)) return
-    const restored = await run.step(`restore ${source}`, () => restoreSource(drill, choice), { describe: ({ instance }) => instance })
+    const restored = await run.step(['restore', source], () => restoreSource(drill, choice), { describe: ({ instance }) => instance })
     const checkCount = checks.length
     try {
       drill.measurements.set(source, restored.measurement)
@@ -158,16 +158,16 @@ async function testOnServer(drill: RestoreDrill, { source, id = '' }: DrillChoic
   const name = `${copy.database} on ${server}`
   try {
     const restore = () => runChild('restore', source, { ...request, source, scenario, recoveryPoint: id, server, into: copy.database })
-    const { measurement, warnings = [], notes = [] } = await run.step(`restore ${source}`, restore, { describe: () => name })
+    const { measurement, warnings = [], notes = [] } = await run.step(['restore', source], restore, { describe: () => name })
     drill.measurements.set(source, measurement)
     drill.skipped.push(...warnings.map((warning) => `${source}: ${warning}`))
     checks.push({ ...restoreCheck, ok: true, found: notes.join('; ') })
     run.phase('verification')
-    const results = await run.step(`check ${source}`, () => dataWorker(host, 'restore').checkDrillCopy(copy, name))
+    const results = await run.step(['check', source], () => dataWorker(host, 'restore').checkDrillCopy(copy, name))
     checks.push(...results.map((check) => ({ ...check, name: `${source}: ${check.name}` })))
     drill.hosts.add(server)
   } finally {
-    await CancellationScope.nonCancellable(() => run.step(`remove ${source}`, () => cleanupWorker(host).dropDrillCopy(copy, name))).then(
+    await CancellationScope.nonCancellable(() => run.step(['remove', source], () => cleanupWorker(host).dropDrillCopy(copy, name))).then(
       () => drill.removed.push(name),
       (error: unknown) =>
         drill.cleanupProblems.push(`${name} may remain: ${rootFailure(error).reason}. Run: drop database ${copy.database}`),
@@ -206,7 +206,7 @@ async function checkInstance({ run, checks, skipped, hosts }: RestoreDrill, choi
   run.phase('verification')
   const verify = () =>
     dataWorker(host, 'verify').verifyInstance({ source, id, repository, instance, connection, database, isReplayed }, instance)
-  const result = await run.step(`check ${source}`, verify, { describe: ({ passed, total }) => `${passed} of ${total} checks passed` })
+  const result = await run.step(['check', source], verify, { describe: ({ passed, total }) => `${passed} of ${total} checks passed` })
   checks.push(...result.checks.map((check) => ({ ...check, name: `${source}: ${check.name}` })))
   hosts.add(result.location)
 }
@@ -221,7 +221,7 @@ async function removeInstance(
     if (found) throw workflowFailure('PROCESS_FAILED', 'its directory still exists', { object: instance })
   }
   try {
-    await CancellationScope.nonCancellable(() => run.step(`remove ${source}`, remove))
+    await CancellationScope.nonCancellable(() => run.step(['remove', source], remove))
     removed.push(instance)
   } catch (error) {
     if (isWorkerLost(error)) return void abandoned.push(`${instance} on ${host}`)

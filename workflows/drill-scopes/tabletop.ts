@@ -52,7 +52,8 @@ export async function runTabletopDrill(
 async function askQuestion(run: Run, { questions, announce }: Exercise, number: number, within: string): Promise<TabletopAnswer> {
   const { ask, to, channels } = questions[number - 1] as Exercise['questions'][number]
   const result: TabletopAnswer = { question: ask, askedOf: to }
-  const [step, people] = [`question ${number}`, to.join(' or ')]
+  const step = ['question', String(number)] as const
+  const people = to.join(' or ')
   const askedAt = Date.now()
   let deadline = Number.POSITIVE_INFINITY
   handleDrillUpdate(

@@ -54,7 +54,7 @@ export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary>
         // Retries once without an operator. Fencing is idempotent, and the second attempt may succeed.
         canAutoRetry = false
       } else {
-        const step = { name: STEP_NAME, action: () => finishFence(job, problem), describe: describeFence, canContinue: true }
+        const step = { name: STEP_NAME, action: () => finishFence(job, problem), describe: describeFence, canContinue: true } as const
         const outcome = await steps.park(step, error)
         if (typeof outcome === 'object') return outcome.result
       }

@@ -1,6 +1,7 @@
 /** Runs the user's own steps of a failover plan: their prechecks, the steps before the fence, and the steps after the promotion. */
 import { type ActivityOptions, CancellationScope, sleep } from '@temporalio/workflow'
 import type { FailoverPlan, PlanStep, ReadinessCheck } from '../../src/contract/failover.ts'
+import type { Step } from '../../src/contract/steps.ts'
 import { controlWith, siteWorker } from '../lib/activity-options.ts'
 import { isActivityTimeout, tolerate } from '../lib/failure.ts'
 import type { SwitchJob } from './step-runner.ts'
@@ -10,7 +11,7 @@ type SwitchDirection = Pick<FailoverPlan, 'group' | 'from' | 'to'>
 
 /** A task of the timeline. `action` returns the text to show when it has succeeded. */
 interface StepTask {
-  name: string
+  name: Step
   lostIfSkipped: string
   /** If true, a failed task is not retried automatically, because a repetition may disturb clients or have side effects. */
   needsOperator?: boolean
@@ -109,7 +110,7 @@ export class PlanSteps {
     const tasks = [...this.#holds]
       .filter(([step]) => !this.#isLeftOut(step))
       .map(([step, { input, releaseAt, timer }]) => ({
-        name: `resume ${step.name}`,
+        name: ['resume', step.name] as const,
         lostIfSkipped: 'clients of this pooler may not reach the new primary',
         action: async () => {
           const times = { releaseAt, dnsCacheExpiresAt: Date.parse(dnsCacheExpiresAt) || 0 }
@@ -142,13 +143,13 @@ export class PlanSteps {
     let needsUndo = step.hasUndo
     const action = async () => {
       if (this.#isLeftOut(step) || (step.mode ?? this.#job.mode) !== this.#job.mode) {
-        steps.waive(step.name, lostIfSkipped)
+        steps.waive(['named', step.name], lostIfSkipped)
         return 'left out'
       }
       const input = toStepRef(plan, step, this.#job.mode)
       if (needsUndo) {
         const state = step.hasState ? await stepWorker(step).inspectPlanStep(input, step.name) : undefined
-        run.onRollback(step.name, () => this.#undo(step, input, state))
+        run.onRollback(['named', step.name], () => this.#undo(step, input, state))
         needsUndo = false
       }
       if (step.instructions) return `completed by ${await operator.awaitCompletion(step.name, step.instructions, step.timeoutSeconds)}`
@@ -158,7 +159,7 @@ export class PlanSteps {
       if (step.maxPauseSeconds !== undefined) this.#limitHold(step, input, (await attempt.catch(() => undefined))?.releaseAt)
       return (await attempt).detail
     }
-    return { name: step.name, lostIfSkipped, needsOperator: true, canContinue: step.phase === 'before', action }
+    return { name: ['named', step.name], lostIfSkipped, needsOperator: true, canContinue: step.phase === 'before', action }
   }
 
   /** Returns true if the host of a step is lost. The job's plan is newer than the step if the switch has continued as unplanned. */
@@ -181,8 +182,11 @@ export class PlanSteps {
     this.#holds.set(step, { input, releaseAt, timer })
     const resumeLater = async () => {
       await sleep(maxPauseSeconds * 1000)
-      steps.waive(name, `clients were released after ${maxPauseSeconds} s, before the switch had finished, and may have seen errors`)
-      await this.#undo(step, input).catch(tolerate(({ message }) => steps.waive(name, `it may still be paused: ${message}`)))
+      steps.waive(
+        ['named', name],
+        `clients were released after ${maxPauseSeconds} s, before the switch had finished, and may have seen errors`,
+      )
+      await this.#undo(step, input).catch(tolerate(({ message }) => steps.waive(['named', name], `it may still be paused: ${message}`)))
     }
     // Only a cancellation rejects.
     timer.run(resumeLater).catch(() => {})

@@ -1,6 +1,7 @@
 /** Protects a new primary that has no standby: archives one WAL segment and takes one backup. */
 import { CancellationScope, condition, upsertMemo } from '@temporalio/workflow'
 import type { FailoverReport, UnprotectedSource } from '../../src/contract/failover.ts'
+import type { StepId } from '../../src/contract/steps.ts'
 import { isRehearsal } from '../lib/activity-options.ts'
 import { startChildRun } from '../lib/define-workflow.ts'
 import { rootFailure } from '../lib/failure.ts'
@@ -26,8 +27,8 @@ export async function protectNewPrimary({ run, steps, plan, isUnprotected }: Swi
   if (source === undefined || !isUnprotected) return undefined
   run.phase('backup')
   const protection: FailoverReport['protection'] = {}
-  const pending = new Set<string>()
-  const start = <T>(name: string, startChild: (id: string) => Promise<{ result(): Promise<T> }>, record: (result: T) => string) => {
+  const pending = new Set<StepId>()
+  const start = <T>(name: StepId, startChild: (id: string) => Promise<{ result(): Promise<T> }>, record: (result: T) => string) => {
     pending.add(name)
     // The epoch makes the ID unique, because the child of an earlier failover may still run.
     const execute = async () => (await startChild(`${name}-${epoch}`)).result()

@@ -1,6 +1,7 @@
 /** Makes the old primary a standby after a switch, and lifts and restores synchronous replication while no standby can confirm commits. */
 import { CancellationScope, sleep } from '@temporalio/workflow'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
+import type { Step } from '../../src/contract/steps.ts'
 import { siteWorker } from '../lib/activity-options.ts'
 import { isActivityTimeout, rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
@@ -20,7 +21,7 @@ const STREAMING_TIMEOUT_MS = 30_000
  */
 export function runOnOldHost<T>(
   job: SwitchJob,
-  name: string,
+  name: Step,
   lostIfSkipped: string,
   action: () => Promise<T>,
   { describe, needsApproval }: { describe?: (result: T) => string; needsApproval?: boolean },
@@ -63,14 +64,14 @@ export function beginRejoin(job: SwitchJob): () => Promise<RejoinOutcome> {
 
   return async () => {
     run.phase('rejoin')
-    const started = await runOnOldHost(job, `rejoin ${site}`, lostIfSkipped, () => firstAttempt.pop() ?? rejoin(), { needsApproval })
-    if (started?.notClosed) steps.waive(`rejoin ${site}`, `clients with a cached address may connect to ${site}: ${started.notClosed}`)
+    const started = await runOnOldHost(job, ['rejoin', site], lostIfSkipped, () => firstAttempt.pop() ?? rejoin(), { needsApproval })
+    if (started?.notClosed) steps.waive(['rejoin', site], `clients with a cached address may connect to ${site}: ${started.notClosed}`)
     // If the start was skipped, another wait would only keep the clients of a synchronous primary blocked.
     const isPointless = started === undefined && (needsApproval || job.isOldHostLost)
     const awaitStream = () => awaitStreaming(job, { site, primary, timeoutMs: STREAMING_TIMEOUT_MS }, toHost)
     const stream = isPointless
       ? undefined
-      : await runOnOldHost(job, `awaitStreaming ${site}`, lostIfSkipped, awaitStream, {
+      : await runOnOldHost(job, ['awaitStreaming', site], lostIfSkipped, awaitStream, {
           describe: ({ slot }) => `slot ${slot}`,
           needsApproval,
         })
@@ -92,7 +93,7 @@ export async function awaitStreaming(
   const result = await siteWorker(primaryHost, REJOIN_OPTIONS).awaitStreaming({ group, epoch, ...sites }, sites.site)
   if (result.liftedNames)
     steps.waive(
-      `awaitStreaming ${sites.site}`,
+      ['awaitStreaming', sites.site],
       `synchronous_standby_names = '${result.liftedNames}' stays lifted on ${sites.primary}, because too few of those standbys stream`,
     )
   return result
@@ -138,10 +139,10 @@ export async function openOldSite(job: SwitchJob, expiresAt: string | undefined)
   await run.waitCancellably(() => awaitDnsExpiry(run, site, expiresAt))
   // Waits for a worker that has crashed to come back.
   const worker = siteWorker(fromHost, { scheduleToStartTimeout: '30s' })
-  await CancellationScope.nonCancellable(() => run.step(`open ${site}`, () => worker.openToClients({ group, site, epoch }, site))).catch(
+  await CancellationScope.nonCancellable(() => run.step(['open', site], () => worker.openToClients({ group, site, epoch }, site))).catch(
     (error: unknown) => {
       steps.waive(
-        `open ${site}`,
+        ['open', site],
         `it rejects clients until Holdfast's lines are removed from its pg_hba.conf: ${rootFailure(error).message}`,
       )
       if (isActivityTimeout(error)) markUnprotected(job)

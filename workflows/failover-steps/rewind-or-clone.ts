@@ -45,7 +45,7 @@ export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) 
   }
   const getMethod = (): 'rewind' | 'reclone' => (methodReason === undefined ? 'rewind' : 'reclone')
   const rebuilt = await steps.required('rebuildStandby', rewindOrClone, getMethod, EXPENSIVE_STEP)
-  await steps.required(`awaitStreaming ${site}`, () => awaitStreaming(job, { site, primary }, fromHost))
+  await steps.required(['awaitStreaming', site], () => awaitStreaming(job, { site, primary }, fromHost))
   await recordEvidence(plan, site, toHost)
 
   // Deletes the old data as soon as the site streams. If a later step ended the run first, the leftover would block the next rebuild.

@@ -36,7 +36,7 @@ export async function prepareStandbyForRestore(run: Run, group: string, host: st
   const epoch = 1 + Math.max(...Object.values(facts).map((siteFacts) => siteFacts.epoch))
   const worker = siteWorker(sites[site] ?? '', { startToCloseTimeout: '10m' })
   let stage: StandbyStage = 'serving'
-  run.onRollback(`fence ${site}`, async () => {
+  run.onRollback(['fence', site], async () => {
     // A site that was down or fenced before is not started, because it may be a former primary.
     if (facts[site]?.role !== 'standby' || stage === 'serving' || stage === 'committed') return
     if (stage === 'fenced') await requireNotDiverged(worker.checkDivergence({ group, site, primary }), { group, primary, site })

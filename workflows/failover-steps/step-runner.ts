@@ -2,6 +2,7 @@
 import { CancellationScope, condition, isCancellation, sleep } from '@temporalio/workflow'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
 import type { Continuation } from '../../src/contract/updates-and-signals.ts'
+import { identifyStep, type Step } from '../../src/contract/steps.ts'
 import type { RecoveryObjectives } from '../../src/core/measurement.ts'
 import { isActivityTimeout, rootFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
@@ -49,8 +50,8 @@ export interface RetryOptions {
 /** The options of a step that copies data. Repeating it unattended would load the primary or fill the repository. */
 export const EXPENSIVE_STEP: RetryOptions = { needsOperator: true }
 
-interface Step<T> extends RetryOptions {
-  name: string
+interface ParkedStep<T> extends RetryOptions {
+  name: Step
   action(): Promise<T>
   describe?(result: T): string
   isSkippable?: boolean
@@ -76,8 +77,8 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
   }
 
   /** Records that the failover no longer provides a guarantee, such as zero data loss. The run then ends as degraded. */
-  function waive(step: string, guarantee: string): void {
-    guaranteesLost.push(`${step}: ${guarantee}`)
+  function waive(step: Step, guarantee: string): void {
+    guaranteesLost.push(`${identifyStep(step).name}: ${guarantee}`)
     run.degradeIf(true)
   }
 
@@ -88,10 +89,10 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
    * @param refusal - Explains why the last request to continue as an unplanned failover had no effect.
    * @returns The result of an automatic retry, or the operator's decision.
    */
-  async function park<T>(step: Step<T>, error: unknown, refusal = ''): Promise<{ result: T } | 'retry' | 'skip'> {
+  async function park<T>(step: ParkedStep<T>, error: unknown, refusal = ''): Promise<{ result: T } | 'retry' | 'skip'> {
     if (!operator || isCancellation(error)) throw error
-    const { name, isSkippable } = step
-    const choices = isSkippable ? ['retryStep', 'skipStep'] : ['retryStep']
+    const { name } = identifyStep(step.name)
+    const choices = step.isSkippable ? ['retryStep', 'skipStep'] : ['retryStep']
     if (step.canContinue && continueUnplanned) choices[isActivityTimeout(error) ? 'unshift' : 'push']('continueUnplanned')
     const needsOperator = step.needsOperator || isLeftToOperator(error)
     let success: { result: T } | undefined
@@ -129,7 +130,7 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
    * @param describe - Summarizes the result for the progress display.
    */
   async function skippable<T>(
-    name: string,
+    name: Step,
     lostIfSkipped: string | undefined,
     action: () => Promise<T>,
     describe?: (result: T) => string,
@@ -152,7 +153,7 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
   }
 
   /** Runs a step that an operator can retry, but not skip. */
-  const required = <T>(name: string, action: () => Promise<T>, describe?: (result: T) => string, options?: RetryOptions) =>
+  const required = <T>(name: Step, action: () => Promise<T>, describe?: (result: T) => string, options?: RetryOptions) =>
     skippable(name, undefined, action, describe, options) as Promise<T>
 
   return { guaranteesLost, waive, onContinue, park, skippable, required }
@@ -162,7 +163,7 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
  * Repeats a parked step until it succeeds, and shows its latest error. Waits while the run is paused. Returns undefined if all retries
  * failed, or after a failure with `needsOperator` in its details.
  */
-async function retryWithBackoff<T>(run: Run, { name, action, describe }: Step<T>, showProblem: (problem: string) => void) {
+async function retryWithBackoff<T>(run: Run, { name, action, describe }: ParkedStep<T>, showProblem: (problem: string) => void) {
   for (const [index, delayMs] of RETRY_DELAYS_MS.entries()) {
     await sleep(delayMs)
     await condition(() => !run.view.paused)

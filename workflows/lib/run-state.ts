@@ -13,6 +13,7 @@ import {
 import { type RunCompletion, type RunView, type StepStatus, type StepView, viewQuery } from '../../src/contract/updates-and-signals.ts'
 import type { RunTrace } from '../../src/contract/run-trace.ts'
 import { type RunOutcome, type RunPhase, SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
+import { identifyStep, type Step } from '../../src/contract/steps.ts'
 import { asFailure, type ErrorCode } from '../../src/core/errors.ts'
 import { fillAdvice, rootFailure } from './failure.ts'
 import { startTrace, traceProgress, traceStep } from './trace-recorder.ts'
@@ -20,7 +21,8 @@ import { startTrace, traceProgress, traceStep } from './trace-recorder.ts'
 /** Temporal logs a warning for a memo of more than 2 kB. */
 const MAX_MEMO_LENGTH = 1_500
 
-interface StepOptions<T> {
+/** The texts that the progress display shows for a step. */
+export interface StepOptions<T> {
   /** Text that the progress display shows while the step runs. */
   detail?: string
   /** Returns the text that the progress display shows after the step has succeeded. */
@@ -28,7 +30,7 @@ interface StepOptions<T> {
 }
 
 interface RollbackAction {
-  name: string
+  step: Step
   undo: () => Promise<unknown>
   failureCode?: ErrorCode
 }
@@ -98,38 +100,40 @@ export class Run {
   }
 
   /** Runs `action` as a named step, and shows the step's status in the progress display. Rethrows any error of `action`. */
-  async step<T>(name: string, action: () => Promise<T>, { detail, describe }: StepOptions<T> = {}): Promise<T> {
-    this.setStep(name, 'running', detail)
+  async step<T>(step: Step, action: () => Promise<T>, { detail, describe }: StepOptions<T> = {}): Promise<T> {
+    this.setStep(step, 'running', detail)
     try {
       const result = await action()
-      this.setStep(name, 'done', describe?.(result))
+      this.setStep(step, 'done', describe?.(result))
       return result
     } catch (error) {
-      if (isCancellation(error)) this.setStep(name, 'stopped')
-      else this.setStep(name, 'failed', rootFailure(error).message)
+      if (isCancellation(error)) this.setStep(step, 'stopped')
+      else this.setStep(step, 'failed', rootFailure(error).message)
       throw error
     }
   }
 
   /** Sets the status of a step in the progress display. Use this method if the step is not run through the `step` method. */
-  setStep(name: string, status: StepStatus, text?: string): void {
+  setStep(step: Step, status: StepStatus, text?: string): void {
+    const identity = identifyStep(step)
+    const { name } = identity
     const detail = text && fillAdvice(text, name)
     if (status === 'running' && !this.#stepStarts.has(name)) this.#stepStarts.set(name, Date.now())
     const start = this.#stepStarts.get(name)
     const seconds = start !== undefined && status !== 'running' ? (Date.now() - start) / 1000 : undefined
     const startedAt = start === undefined ? undefined : new Date(start).toISOString()
     const { steps } = this.view
-    const index = steps.findIndex((step) => step.name === name)
-    steps[index < 0 ? steps.length : index] = { name, status, startedAt, seconds, detail }
-    traceStep(this.trace, { name, status, detail })
+    const index = steps.findIndex((shown) => shown.name === name)
+    steps[index < 0 ? steps.length : index] = { ...identity, status, startedAt, seconds, detail }
+    traceStep(this.trace, { ...identity, status, detail })
     this.refresh()
   }
 
   /** Sets the search attribute that shows how the run ended, or that it waits for an operator. */
   showOutcome(outcome: RunOutcome): void {
     const hasEnded = outcome !== 'running' && outcome !== 'awaiting-operator'
-    for (const { name, status, detail } of this.view.steps)
-      if (hasEnded && status === 'running') this.setStep(name, outcome === 'failed' ? 'failed' : 'stopped', detail)
+    for (const { id, subject, status, detail } of this.view.steps)
+      if (hasEnded && status === 'running') this.setStep([id, subject], outcome === 'failed' ? 'failed' : 'stopped', detail)
     upsertSearchAttributes([{ key: SEARCH_ATTRIBUTES.outcome, value: outcome }])
     // The command line reads the final steps from the memo, because a query of an ended run replays its whole history.
     const { steps } = this.view
@@ -175,8 +179,8 @@ export class Run {
    *
    * @param failureCode - If this action fails, the run ends with this error code and with the action's advice.
    */
-  onRollback(name: string, undo: () => Promise<unknown>, failureCode?: ErrorCode): void {
-    this.#rollbacks.push({ name, undo, failureCode })
+  onRollback(step: Step, undo: () => Promise<unknown>, failureCode?: ErrorCode): void {
+    this.#rollbacks.push({ step, undo, failureCode })
   }
 
   /** The number of registered rollback actions. */
@@ -214,10 +218,11 @@ export class Run {
   rollBack(first = 0): Promise<RollbackFailure[]> {
     return CancellationScope.nonCancellable(async () => {
       const failures: RollbackFailure[] = []
-      for (const { name, undo, failureCode } of this.#rollbacks.splice(first).reverse()) {
+      for (const { step, undo, failureCode } of this.#rollbacks.splice(first).reverse()) {
+        const { name } = identifyStep(step)
         try {
           await undo()
-          this.setStep(name, 'undone')
+          this.setStep(step, 'undone')
           this.trace.rollbacks.push({ name })
         } catch (error) {
           const { message, reason, next } = rootFailure(error)
@@ -234,7 +239,7 @@ export class Run {
 /** Returns the list, or undefined if the list is empty. Used to omit empty lists from results. */
 export const unlessEmpty = <T>(list: T[]): T[] | undefined => (list.length > 0 ? list : undefined)
 
-type RollbackFailure = Omit<RollbackAction, 'undo'> & { message: string; next?: string }
+type RollbackFailure = Pick<RollbackAction, 'failureCode'> & { name: string; message: string; next?: string }
 
 function addRollbackFailures(error: unknown, failures: RollbackFailure[]): ApplicationFailure {
   const { code, reason, next, details } = rootFailure(error)

@@ -22,13 +22,14 @@ export function startTrace(labels: Pick<RunTrace, 'subject' | 'kind'>): RunTrace
 }
 
 /** Records the new status of a step. Consecutive failures of a step share one entry, so that retries cannot grow the trace. */
-export function traceStep({ steps }: RunTrace, { name, status, detail }: StepView): void {
+export function traceStep({ steps }: RunTrace, { status, detail, ...identity }: StepView): void {
+  const { name } = identity
   const open = steps.find((step) => step.name === name && step.status === 'running')
   const previous = steps.findLast((step) => step.name === name && step !== open)
   if (!open) {
     // The workflow has recognized the step's error as a cancellation or preemption.
     if (status === 'stopped' && previous?.status === 'failed') Object.assign(previous, { status, detail })
-    else if (status !== 'waiting') steps.push({ name, status, startedAt: now(), detail })
+    else if (status !== 'waiting') steps.push({ ...identity, status, startedAt: now(), detail })
     return
   }
   const isRepeatedFailure = status === 'failed' && previous?.status === 'failed'

@@ -80,7 +80,7 @@ async function runSteps(job: RestoreJob) {
       standby?.markCommitted()
       await restartApplications?.()
       for (const name of postChecks)
-        await runStepAfterCommit(run, name, () => dataWorker(host, 'restore').runPostCheck({ source, credentials, name }, name))
+        await runStepAfterCommit(run, ['named', name], () => dataWorker(host, 'restore').runPostCheck({ source, credentials, name }, name))
 
       const preemptedBy = allowPreemption?.()
       if (preemptedBy)

@@ -1,4 +1,5 @@
 /** The steps around a restore in place: they stop and start the applications of the source, and back up its live data. */
+import { identifyStep, type Step } from '../../src/contract/steps.ts'
 import type { SourceDependents } from '../../activities/restore/applications.ts'
 import { formatInPlaceCommand } from '../../src/core/shell.ts'
 import { dataWorker, rollbackWorker } from '../lib/activity-options.ts'
@@ -19,19 +20,19 @@ export async function stopApplications(run: Run, { applications, projections }: 
     const worker = dataWorker(host, 'restore')
     const stop = async () => {
       const state = await worker.inspectApplication({ application }, application)
-      run.onRollback(`start ${application}`, () => rollbackWorker(host).startApplication({ application, state }))
-      restarts.unshift(() => runStepAfterCommit(run, `start ${application}`, () => worker.startApplication({ application, state })))
+      run.onRollback(['start', application], () => rollbackWorker(host).startApplication({ application, state }))
+      restarts.unshift(() => runStepAfterCommit(run, ['start', application], () => worker.startApplication({ application, state })))
       await worker.stopApplication({ application }, application)
       return state.replicas === undefined ? undefined : `${state.replicas} replicas before`
     }
-    await run.step(`stop ${application}`, stop, { describe: (detail) => detail })
+    await run.step(['stop', application], stop, { describe: (detail) => detail })
   }
 
   return async () => {
     run.phase('applications')
     for (const restart of restarts) await restart()
     for (const { name: projection, host } of projections)
-      await runStepAfterCommit(run, `rebuild ${projection}`, async () => {
+      await runStepAfterCommit(run, ['rebuild', projection], async () => {
         const { warnings = [] } = await dataWorker(host, 'restore').rebuildProjection({ projection }, projection)
         run.warn(...warnings)
       })
@@ -39,8 +40,8 @@ export async function stopApplications(run: Run, { applications, projections }: 
 }
 
 /** Runs a step that follows the commit of a restore. A failure becomes a warning, because the restore itself has succeeded. */
-export async function runStepAfterCommit(run: Run, name: string, action: () => Promise<unknown>): Promise<void> {
-  await run.step(name, action).catch(tolerate(({ message }) => run.warn(`${name} failed: ${message}`)))
+export async function runStepAfterCommit(run: Run, step: Step, action: () => Promise<unknown>): Promise<void> {
+  await run.step(step, action).catch(tolerate(({ message }) => run.warn(`${identifyStep(step).name} failed: ${message}`)))
 }
 
 /** Backs up the live data that is about to be replaced, and returns the id of that recovery point. */
@@ -48,7 +49,7 @@ export async function takeSafetyBackup({ run, request }: RestoreJob, id: string)
   run.phase('safety backup')
   const description = `before the restore of ${id} by ${request.requestedBy}`
   const backUp = () => runChild('backup', 'safety', { source: request.source, kind: 'pre_restore', description })
-  const backup = await run.step('safety backup', backUp, { describe: ({ id }) => id }).catch(
+  const backup = await run.step('safetyBackup', backUp, { describe: ({ id }) => id }).catch(
     tolerate((failure) => {
       throw safetyBackupError(request, id, failure)
     }),

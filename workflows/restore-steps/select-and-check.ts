@@ -40,15 +40,15 @@ export async function selectPoint(job: RestoreJob): Promise<RestorePoint> {
 export async function checkRequest({ run, request, host }: RestoreJob, point: RestorePoint): Promise<RestorePoint> {
   const { id } = point
   run.phase('check')
-  run.setStep('check the request', 'running', id)
+  run.setStep('checkRequest', 'running', id)
   const { result, repository } = await withReplicaFallback(run, point, (repository) =>
     dataWorker(host, 'restore').checkRestore({ ...toActivityInput(request, { id, repository }), confirm: request.confirm }, id),
   )
-  run.setStep('check the request', 'done', id)
+  run.setStep('checkRequest', 'done', id)
 
   // A preview has shown the limits already.
   const limits = request.confirmedPreview ? [] : (result.limits ?? [])
-  for (const [index, limit] of limits.entries()) run.setStep(`note ${index + 1}`, 'done', limit)
+  for (const [index, limit] of limits.entries()) run.setStep(['note', String(index + 1)], 'done', limit)
   return { ...point, ...result, repository }
 }
 
@@ -64,7 +64,7 @@ export async function checkStoredObjects(
   const { source, id } = point
   const { workflowId, runId } = workflowInfo()
   run.phase('verify')
-  run.setStep('check the stored objects', 'running')
+  run.setStep('checkObjects', 'running')
   const verifyIn = (repository?: string) =>
     dataWorker(host, 'restore').verifyPoint({ source, id, repository, depth: 'list', keep: false, workflowId, runId }, `${id} list`)
   const { result, repository } = await withReplicaFallback(run, point, verifyIn, ({ ok, failures }) =>
@@ -79,7 +79,7 @@ export async function checkStoredObjects(
       object: id,
       next: `restore another recovery point: holdfast point list ${source}. To get the intact part of a folder or a bucket, add --skip-damaged`,
     })
-  run.setStep('check the stored objects', 'done', damage && 'damaged: only the intact part is restored')
+  run.setStep('checkObjects', 'done', damage && 'damaged: only the intact part is restored')
 
   // Without replicas, the safety backup goes to the repository that has just refused a record. Refusing here keeps the applications running.
   const { notRecorded } = result

@@ -54,7 +54,7 @@ export async function stageData(job: RestoreJob, point: RestorePoint, area: Stag
     return dataWorker(host, 'restore').stageRestore(input, replay ? JSON.stringify(replay.target) : `${point.id} ${destination.kind}`)
   }
   run.phase('restore')
-  const { result, repository } = await run.step('restore the data', () => withReplicaFallback(run, point, stageFrom), {
+  const { result, repository } = await run.step('stage', () => withReplicaFallback(run, point, stageFrom), {
     describe: ({ result: { stoppedAt, bytes } }) => (stoppedAt ? `stopped at ${formatStopPosition(stoppedAt)}` : formatBytes(bytes)),
   })
 
@@ -88,7 +88,7 @@ export async function commitData(job: RestoreJob, point: RestorePoint, area: Sta
   const { run, request } = job
   const { confirm = '', destination } = request
   const input = { ...locateStagedData(job, point, area), confirm, staged: token }
-  const step = destination.kind === 'server' ? 'give the copy its name' : 'replace the live data'
+  const step = destination.kind === 'server' ? 'commitCopy' : 'commit'
 
   // The rollback actions stay registered, because they undo a commit that fails part-way.
   run.phase('commit')

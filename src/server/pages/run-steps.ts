@@ -1,9 +1,9 @@
 /** Renders the progress of a run: a bar for each running activity, and the steps on a time axis. */
 import { html } from 'ghtml'
+import { getStepTitle } from '../../contract/steps.ts'
 import type { StepStatus, StepView } from '../../contract/updates-and-signals.ts'
-import { formatDuration, formatLocalTime } from '../../core/format.ts'
+import { capitalize, formatDuration, formatLocalTime } from '../../core/format.ts'
 import { formatAmount, type RunDescription } from '../../temporal/runs/describe.ts'
-import { getStepTitle } from '../../temporal/runs/step-titles.ts'
 import { badge, panel, progressBar, type Tone } from './components.ts'
 
 const STEP_BADGES: Record<StepStatus, readonly [Tone, label: string]> = {
@@ -19,7 +19,8 @@ const STEP_BADGES: Record<StepStatus, readonly [Tone, label: string]> = {
 /** Renders the progress of the running activities, or what the run is waiting for. */
 export function renderProgress({ view, progress = [] }: RunDescription): string {
   if (view?.blockedBy) return panel(undefined, progressBar(`Waiting for ${view.blockedBy}`, undefined))
-  const title = getStepTitle(view?.steps.findLast(({ status }) => status === 'running')?.name ?? view?.phase ?? 'starting')
+  const running = view?.steps.findLast(({ status }) => status === 'running')
+  const title = running ? getStepTitle(running) : capitalize(view?.phase ?? 'starting')
   const bars = (progress.length > 0 ? progress : [{}]).map((activity) => {
     const { phase, bytes, totalBytes, behind } = activity
     const fraction = bytes !== undefined && totalBytes ? Math.min(1, bytes / totalBytes) : undefined
@@ -44,7 +45,7 @@ export function renderSteps({ startedAt, endedAt, view }: RunDescription, now: n
   const toPercent = (seconds: number) => `${Math.max(0, (seconds * 25) / tick).toFixed(2)}%`
   const grid = TICKS.map((at) => html`<line x1="${at * 25}%" x2="${at * 25}%" y2="100%"/>`)
 
-  const renderStep = ({ name, status, startedAt, seconds, detail }: StepView) => {
+  const renderStep = ({ status, startedAt, seconds, detail, ...step }: StepView) => {
     const [tone, label] = STEP_BADGES[status] ?? STEP_BADGES.waiting
     const offset = startedAt === undefined ? undefined : (Date.parse(startedAt) - start) / 1000
     const length = seconds ?? Math.max(0, elapsed - (offset ?? 0))
@@ -53,7 +54,7 @@ export function renderSteps({ startedAt, endedAt, view }: RunDescription, now: n
       offset !== undefined &&
       html`<rect x="${toPercent(offset)}" y="25%" width="${toPercent(Math.max(length, tick / 50))}" height="50%" rx="2"/>`
     const times = startedAt && `${formatLocalTime(startedAt, 'seconds')}, ${formatSeconds(length)}`
-    return html`<li class="${tone}"><div><b>${getStepTitle(name)}</b> !${badge(tone, label)}<p class="quiet">${[times, detail].filter(Boolean).join(' · ')}</p></div>
+    return html`<li class="${tone}"><div><b>${getStepTitle(step)}</b> !${badge(tone, label)}<p class="quiet">${[times, detail].filter(Boolean).join(' · ')}</p></div>
 <svg aria-hidden="true">!${grid}!${bar || ''}</svg></li>`
   }
   const axis = TICKS.map((at) => html`<text x="${at * 25}%" y="75%">${formatSeconds(at * tick)}</text>`)

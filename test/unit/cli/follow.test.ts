@@ -6,9 +6,9 @@ import { followRun } from '../../../src/cli/follow.ts'
 import { createOutput } from '../../../src/cli/output.ts'
 import { catchStreams } from './support.ts'
 
-const view = (status: string) => ({ phase: 'capture', steps: [{ name: 'publish', status, seconds: 0.2 }] })
+const view = (status: string) => ({ phase: 'capture', steps: [{ id: 'backup', name: 'backup', status, seconds: 0.2 }] })
 
-/** Returns a run that ends during the first query. `publish` is running in that answer and done in the next. */
+/** Returns a run that ends during the first query. The step is running in that answer and done in the next. */
 function runThatEnds(): WorkflowHandle {
   const end = Promise.withResolvers<string>()
   let looked = 0
@@ -29,5 +29,5 @@ test('prints the final steps even if the run ends between two polls', async () =
   const streams = catchStreams()
   const context = { output: createOutput(false, streams) } as CommandContext
   expect(await followRun(context, runThatEnds())).toBe('a point')
-  expect(streams.stderr).toBe('capture: publish\n  done     publish 0.2 s\n')
+  expect(streams.stderr).toBe('capture: Backup\n  done     Backup 0.2 s\n')
 })

@@ -77,15 +77,15 @@ describe('the progress of a run', () => {
 
   it('shows the phase and the running step', () => {
     const steps = [
-      { name: 'stop', status: 'done' as const },
-      { name: 'pin', status: 'running' as const },
+      { id: 'prepareStop', name: 'prepareStop', status: 'done' } as const,
+      { id: 'fence', subject: 'east', name: 'fence east', status: 'running' } as const,
     ]
-    expect(formatRunPhase({ ...view, steps })).toBe('fence: pin')
-    expect(formatRunPhase({ ...view, steps, paused: true })).toBe('paused: pin')
+    expect(formatRunPhase({ ...view, steps })).toBe('fence: Fence east')
+    expect(formatRunPhase({ ...view, steps, paused: true })).toBe('paused: Fence east')
   })
 
   it('shows steps with duration and detail, and bytes with an estimated total', () => {
-    expect(formatStep({ name: 'dump', status: 'done', seconds: 1.26, detail: '3 objects' })).toBe('  done     dump 1.3 s: 3 objects')
+    expect(formatStep({ id: 'snapshot', name: 'snapshot', status: 'done', seconds: 1.26, detail: '3 objects' })).toBe('  done     Take a snapshot 1.3 s: 3 objects')
     expect(formatProgress({ phase: 'dump', bytes: 1_500_000, totalBytes: 30_000_000 })).toBe('dump 1.5 MB of about 30.0 MB')
   })
 })
