@@ -67,7 +67,7 @@ async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<
     if (plan.synchronous?.isLifted) await steps.required(['awaitStreaming', site], () => awaitStreaming(job, { site, primary }, fromHost))
     return finishWithoutRebuild(job, 'none')
   }
-  const unreachable = checks.find(({ name, ok }) => !ok && name === 'host answers')
+  const unreachable = checks.find(({ id, ok }) => !ok && id === 'host-answers')
   if (unreachable)
     throw workflowFailure('NOT_READY', `${group}: ${unreachable.detail}`, {
       object: site,

@@ -30,7 +30,7 @@ export function getFailoverGroup(config: Config, name: string): FailoverGroupCon
     known.length > 0 ? `choose one of ${known.join(', ')}` : 'add one to failoverGroups in holdfast.yaml: docs/failover.md shows how'
   throw errors.notFound(
     `There is no failover group "${name}"; ${known.length > 0 ? `the configuration has ${known.join(', ')}` : 'failoverGroups is empty'}`,
-    { object: name, next },
+    { object: name, next, details: { isUnknownName: true } },
   )
 }
 
@@ -42,7 +42,10 @@ export function getFailoverGroup(config: Config, name: string): FailoverGroupCon
 export async function resolveSite(group: FailoverGroupConfig, name: string, signal?: AbortSignal): Promise<Site> {
   const site = group.sites[name]
   if (!site)
-    throw errors.notFound(`There is no site "${name}"; the failover group has ${Object.keys(group.sites).join(', ')}`, { object: name })
+    throw errors.notFound(`There is no site "${name}"; the failover group has ${Object.keys(group.sites).join(', ')}`, {
+      object: name,
+      details: { isUnknownName: true },
+    })
   const binDir = await resolveSiteBinDir(site)
   const password = group.database.password && (await resolveSecret(group.database.password))
   const replicationPassword = group.database.replicationPassword && (await resolveSecret(group.database.replicationPassword))

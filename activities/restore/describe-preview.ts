@@ -8,7 +8,6 @@ import type { LiveTarget, RestoreDiff } from '../../src/driver-kit/driver.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import { formatChangeLines } from '../../src/driver-kit/confirm-in-place.ts'
 import type { TablesPreview } from '../../src/table-restore/preview.ts'
-import { getFormat } from '../../src/drivers/registry.ts'
 
 interface InPlaceFacts {
   manifest: Manifest
@@ -31,14 +30,19 @@ export function describeRestorePreview({ manifest, options, safetyBackup, target
   // The safety backup contains the source, which is not the destination if `into` is set.
   const isBackedUp = safetyBackup && options.into === undefined
   const omitted = omissions.map((omission) =>
-    getFormat(manifest) === 'dump' && omission.names.includes('role passwords')
+    omission.id === 'role-passwords'
       ? 'Existing roles keep their passwords. The backup has none, so a role that the restore has to recreate needs a new one.'
       : `Not in the backup, and so not restored: ${omittedNames(omission)} (${omission.reason}).`,
   )
   const preview = {
     action: `Restore ${id}, taken ${age} ago, over ${target.name}${choices.length > 0 ? ` (${choices.join('; ')})` : ''}`,
     fingerprint: target.fingerprint,
-    notes: [`Confirm only if ${target.condition}.`, ...limits.map((limit) => `Note: ${limit}.`), ...omitted],
+    notes: [
+      `Confirm only if ${target.condition}.`,
+      ...(target.effects ?? []).map((effect) => `Effect: ${effect}.`),
+      ...limits.map((limit) => `Note: ${limit}.`),
+      ...omitted,
+    ],
   }
   const protection = isBackedUp
     ? 'A safety backup of the live data is taken first. It does not contain writes that arrive after it.'

@@ -28,6 +28,7 @@ export function createKeptDatabaseActivities(services: Services) {
       throw errors.sourceUnfit(`Cannot drop ${object}: the login lacks the rights of its owner, ${kept.owner}`, {
         object,
         next: formatRestoreLoginHint(kept.owner, source),
+        details: { needsLogin: true },
       })
     // A plain DROP SUBSCRIPTION would also drop the slot on the publisher, which the restored database uses.
     if (kept.subscriptions.length > 0)

@@ -13,7 +13,7 @@ import type { Hold, PointSummary } from '../../src/core/records.ts'
 import { isFallbackPoint } from '../../src/core/replication-policy.ts'
 import { tryRepositories } from '../../src/repository/try-repositories.ts'
 import { listPointsToReturn } from '../replicas/replicate.ts'
-import { AGE_SUSPENDED_REASON, planRetention } from '../../src/core/retention-policy.ts'
+import { planRetention } from '../../src/core/retention-policy.ts'
 import {
   acceptShrinkCommand,
   describeShrink,
@@ -265,7 +265,7 @@ function toRetentionReport(
     isAgeSuspended: gap !== undefined,
   }
   const plan = planRetention(points, rules, now, { healthy })
-  const isSuspended = gap && plan.keep.some(({ reasons }) => reasons.includes(AGE_SUSPENDED_REASON))
+  const isSuspended = gap && planRetention(points, { ...rules, isAgeSuspended: false }, now, { healthy }).keep.length < plan.keep.length
   const keptPoints = points.filter((point) => plan.keep.some(({ id }) => id === point.id))
   const { transitions, skippedTransitions } = planTransitions(keptPoints, getTransitions(config, repository), now, { healthy })
   const labels = new Map(points.map(({ id, label }) => [id, label]))

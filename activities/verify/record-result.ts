@@ -78,7 +78,8 @@ export async function recordPageViolation(
 ): Promise<void> {
   const checks = [
     {
-      name: SKIPPED_PAGES_CHECK,
+      id: SKIPPED_PAGES_CHECK,
+      name: 'skipped pages',
       ok: false,
       expected: 'unchanged rows',
       actual: `${describeHiddenChanges(violation)} (by ${violation.foundBy})`,
@@ -95,5 +96,5 @@ export async function recordPageViolation(
 /** Returns the failed check with which `recordPageViolation` has marked a delta, if any. A restore of that delta would show no fault. */
 export async function findPageViolation(catalog: Catalog, source: string, id: string): Promise<VerificationRecord['checks']> {
   const checks = (await catalog.listVerifications(source, id)).flatMap((record) => record.checks)
-  return checks.filter(({ name }) => name === SKIPPED_PAGES_CHECK).slice(0, 1)
+  return checks.filter((check) => check.id === SKIPPED_PAGES_CHECK).slice(0, 1)
 }

@@ -1,11 +1,13 @@
-/** Checks all sources for forbidden imports and import cycles, including cycles through type imports. Exits with 1 if it finds any. */
+/** Checks all sources for forbidden imports and import cycles, and the production code for decisions by wording. Exits with 1 if it finds any. */
 import { globSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { resolveImport, checkImport } from './import-rules.ts'
 import { findCycles } from './cycles.ts'
 import { parseImports } from './imports.ts'
+import { findWordingDecisions } from './wording.ts'
 
-const FOLDERS = ['src', 'workflows', 'activities', 'workers', 'scripts', 'test']
+const PRODUCTION_FOLDERS = ['src', 'workflows', 'activities', 'workers']
+const FOLDERS = [...PRODUCTION_FOLDERS, 'scripts', 'test']
 
 /** Returns one message per violation in the project at `root`. */
 export function lintImports(root: string): string[] {
@@ -25,8 +27,15 @@ export function lintImports(root: string): string[] {
   return [...findings, ...findCycles(graph).map((cycle) => `${cycle[0]}: import cycle: ${cycle.join(' → ')}`)]
 }
 
+/** Returns one message per decision by the wording of a message in the project at `root`. */
+export function lintWording(root: string): string[] {
+  const files = globSync(`{${PRODUCTION_FOLDERS.join(',')}}/**/*.ts`, { cwd: root }).sort()
+  return findWordingDecisions(new Map(files.map((file) => [file, readFileSync(join(root, file), 'utf8')])))
+}
+
 if (import.meta.main) {
-  const findings = lintImports(join(import.meta.dirname, '..', '..'))
+  const root = join(import.meta.dirname, '..', '..')
+  const findings = [...lintImports(root), ...lintWording(root)]
   for (const line of findings) process.stdout.write(`${line}\n`)
   process.exitCode = findings.length ? 1 : 0
 }

@@ -36,7 +36,7 @@ export const SAMPLE_FAILOVER_RECORD = {
       trace,
     },
     fence: { verified: true, method: 'command' },
-    firstWrite: { at: at(369), checks: [{ name: 'GET https://shop.example.com/health', ok: true, detail: 'status 200' }] },
+    firstWrite: { at: at(369), checks: [{ kind: 'http', name: 'GET https://shop.example.com/health', ok: true, detail: 'status 200' }] },
     guaranteesLost: [],
     actions: [
       { at: at(131), actor: 'bo', authentication: 'oidc', action: 'approve', reason: 'east does not answer' },

@@ -58,7 +58,10 @@ const RESTORE_PREVIEW: Preview = {
     'A safety backup of the live data is taken first. It does not contain writes that arrive after it.',
   ],
   notes: [
-    'Confirm only if this is the database to replace (it loses all writes since the backup; its clients are disconnected once; the old database is kept under another name).',
+    'Confirm only if this is the database to replace.',
+    'Effect: it loses all writes since the backup.',
+    'Effect: its clients are disconnected once.',
+    'Effect: the old database is kept under another name.',
     'Existing roles keep their passwords.',
   ],
   fingerprint: '7412930571823645101/orders/16384',
@@ -116,11 +119,7 @@ export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
       context,
       { progress: [{ bytes: 19e9, totalBytes: 48e9, secondsLeft: 210 }] },
       {
-        steps: [
-          step('checkRequest', 'done', 0, 2),
-          step('checkObjects', 'done', 2, 58),
-          step('stage', 'running', 60),
-        ],
+        steps: [step('checkRequest', 'done', 0, 2), step('checkObjects', 'done', 2, 58), step('stage', 'running', 60)],
       },
     ),
   'run-failed': (context) =>

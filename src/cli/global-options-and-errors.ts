@@ -133,7 +133,8 @@ async function toFailure(error: unknown, program: Command): Promise<Failure> {
   if (error instanceof HoldfastError) return createFailure(error.code, error.message, error)
   // Imported lazily, because loading the Temporal client takes longer than most commands run.
   if (!(error instanceof CommanderError)) return (await import('../temporal/runs/convert-failure.ts')).toFailure(error)
-  const message = error.code === 'commander.help' ? 'a command is missing' : error.message.replace(/^error: /, '')
+  const commanderText = error.message
+  const message = error.code === 'commander.help' ? 'a command is missing' : commanderText.replace(/^error: /, '')
   return createFailure('INPUT_INVALID', message, { next: `${getInvokedCommandPath(program)} --help` })
 }
 

@@ -19,7 +19,11 @@ export function getConfigEntry<T>(noun: string, all: Readonly<Record<string, T>>
   const found = Object.hasOwn(all, name) ? all[name] : undefined
   if (found !== undefined) return found
   const message = `There is no ${noun} "${name}"; the configuration has ${Object.keys(all).join(', ') || 'none'}`
-  throw errors.notFound(message, { object: name, next: next ?? `correct the name, or add the ${noun} to holdfast.yaml` })
+  throw errors.notFound(message, {
+    object: name,
+    next: next ?? `correct the name, or add the ${noun} to holdfast.yaml`,
+    details: { isUnknownName: true },
+  })
 }
 
 /**

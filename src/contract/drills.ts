@@ -44,12 +44,19 @@ export interface TabletopAnswer {
   seconds?: number
 }
 
+/** A recovery that a run has measured: a restore, or a switch to the other site. `name` is its title in a report. */
+export interface MeasuredRecovery {
+  kind: 'restore' | 'switch'
+  name: string
+  measurement: RecoveryMeasurement
+}
+
 /** The findings of one drill scope. */
 export interface DrillFindings {
   /** A summary of the drill in one sentence. */
   summary: string
   /** The recoveries that the drill measured, such as a failover and its failback. */
-  recoveries: { name: string; measurement: RecoveryMeasurement }[]
+  recoveries: MeasuredRecovery[]
   checks: CheckOutcome[]
   /** The parts of the real procedure that the drill did not run, each with the reason. */
   skipped: string[]

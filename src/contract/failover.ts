@@ -9,6 +9,8 @@ export type FailoverMode = 'planned' | 'unplanned' | 'failback' | 'rebuild'
 
 /** The result of one readiness check. */
 export interface ReadinessCheck {
+  /** The stable ID of this kind of check. Code decides by the ID, and people read `name`. */
+  id?: string
   name: string
   ok: boolean
   /** If true, a failure of this check refuses the failover. */
@@ -140,7 +142,7 @@ export interface TrafficSummary {
 export interface FirstWriteSummary {
   at: string
   site: string
-  checks: { name: string; ok: boolean; detail: string }[]
+  checks: { kind: 'http' | 'sql'; name: string; ok: boolean; detail: string }[]
 }
 
 /** The phases of a failover, in order. */

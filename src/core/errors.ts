@@ -255,6 +255,8 @@ export interface FailureParts {
   next?: string | undefined
   /** True if a parked step must not be retried automatically after this failure. */
   needsOperator?: boolean
+  /** True if a more privileged login would avoid this failure. */
+  needsLogin?: boolean
 }
 
 /**

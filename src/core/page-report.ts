@@ -30,7 +30,7 @@ export type PageReport = z.infer<typeof pageReportSchema>
 export const ALL_TABLES = 'all tables'
 
 /** The name of the failed check that marks a delta after a violation. No later verification clears it, because a restore cannot see it. */
-export const SKIPPED_PAGES_CHECK = 'skipped pages'
+export const SKIPPED_PAGES_CHECK = 'skipped-pages'
 
 export const describeHiddenChanges = ({ tables }: PageViolation): string =>
   `changes to ${formatShortList(tables)} in pages that looked unchanged`

@@ -139,13 +139,11 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
   for (const point of points)
     if (point.kind === 'pre_restore' && ageSeconds(point.createdAt, now) <= SAFETY_BACKUP_DAYS * 86_400)
       keep(point, `safety backup of the last ${SAFETY_BACKUP_DAYS} days`)
-  if (rules.isAgeSuspended) for (const point of points) if (!kept.has(point) && hasAgeRule(point, rules)) keep(point, AGE_SUSPENDED_REASON)
+  if (rules.isAgeSuspended)
+    for (const point of points) if (!kept.has(point) && hasAgeRule(point, rules)) keep(point, 'deletion by age waits')
   keepDependencies(all, kept, keep)
   return kept
 }
-
-/** The reason for keeping a recovery point because of `isAgeSuspended`. */
-export const AGE_SUSPENDED_REASON = 'deletion by age waits'
 
 const hasAgeRule = ({ kind }: PointSummary, rules: RetentionRules): boolean =>
   kind === 'pre_restore' || rules.pitrWindow !== undefined || (rules.kinds?.[kind] ?? rules).keepWithin !== undefined

@@ -6,6 +6,9 @@ export const doubleQuote = (text: string): string => `"${text.replace(/[\\"$`]/g
 /** Returns the text as a single shell argument, in single quotes if necessary. */
 export const quoteShellArg = (word: string): string => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`)
 
+/** Returns true if the text is a single `holdfast` command, so that it can be shown as code. */
+export const isHoldfastCommand = (text: string): boolean => /^holdfast [^;]*$/.test(text)
+
 /** Returns the command that opens a restored instance: the driver's `connect`, or else psql with the connection string. */
 export const formatConnectCommand = ({ connect, connection = '' }: { connect?: string; connection?: string }): string =>
   connect ?? `psql ${doubleQuote(connection)}`

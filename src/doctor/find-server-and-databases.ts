@@ -106,7 +106,7 @@ function loginRefusedError(error: HoldfastError, params: ConnectionParams): Hold
   const next = onSocket
     ? `create a role that may read everything, and run holdfast init again:\n  sudo -u postgres psql -p ${port} -c ${quoteShellArg(role)}\nor name another role: ${INIT_EXAMPLE}`
     : error.next
-  const reason = error.message.replace(/^.*?: /, '')
+  const reason = error.details['problem'] ?? error.message
   return errors.sourceUnreachable(`The PostgreSQL server refuses the login of ${address}: ${reason}`, {
     object: address,
     cause: error,

@@ -49,8 +49,7 @@ async function checkStore(name: string, store: Store, recorder: DoctorRecorder):
   await recorder.guard(name, 'repository ID', async () => {
     await store.checkId?.()
     recorder.pass(name, 'repository ID', 'the repository has the configured ID')
-    for (const probe of await probeStore(store))
-      recorder.record(name, probe.name.replace(/^store: /, ''), { ...probe, next: probe.next ?? 'check the repository' })
+    for (const probe of await probeStore(store)) recorder.record(name, probe.name, { ...probe, next: probe.next ?? 'check the repository' })
   })
   if (!store.locks) return
   let withoutLock = 'no default retention was found'

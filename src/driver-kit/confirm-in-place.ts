@@ -7,20 +7,21 @@ import type { Manifest } from '../core/records.ts'
 import { formatInPlaceCommand } from '../core/shell.ts'
 import type { LiveTarget, RestoreDiff } from './driver.ts'
 
+/** Formats what the operator should check before confirming, with the effects of the restore in parentheses. */
+export const formatCondition = ({ condition, effects }: LiveTarget): string =>
+  effects ? `${condition} (${effects.join('; ')})` : condition
+
 /**
  * Builds the CONFIRM_MISMATCH error for a restore in place whose confirmation is missing or wrong. The error suggests a minimal command
  * line with the correct `--confirm` value. The restore workflow replaces it with the command that shows a preview.
  */
-function confirmMismatch(
-  { source, id, createdAt }: Manifest,
-  confirm: string,
-  { fingerprint, name, condition }: LiveTarget,
-): HoldfastError {
+function confirmMismatch({ source, id, createdAt }: Manifest, confirm: string, target: LiveTarget): HoldfastError {
+  const { fingerprint, name } = target
   const reason = confirm ? `The confirmation ${confirm} is wrong` : 'Nothing was changed yet. This restore in place needs a confirmation'
   const age = `The recovery point ${id} is ${formatTimeSpan(createdAt)} old`
   return errors.confirmMismatch(`${reason}: ${name} has the fingerprint ${fingerprint}. ${age}`, {
     object: fingerprint,
-    next: `if ${condition}: ${formatInPlaceCommand({ source, recoveryPoint: id, confirm: fingerprint })}`,
+    next: `if ${formatCondition(target)}: ${formatInPlaceCommand({ source, recoveryPoint: id, confirm: fingerprint })}`,
     details: { fingerprint },
   })
 }

@@ -161,6 +161,8 @@ export interface LiveTarget {
    * <restore command>".
    */
   condition: string
+  /** The consequences of the restore for this system, such as `its clients are disconnected once`. */
+  effects?: string[]
   /** True if the destination does not exist yet, so that nothing is replaced. */
   isMissing?: boolean
 }

@@ -67,7 +67,7 @@ function checkTargetSite(mode: FailoverMode, to: string, target: SiteFacts | und
   if (mode === 'failback') return []
   const ok = target?.reachable ?? false
   const detail = ok ? `${to} answers` : `the worker on the host of ${to} does not answer`
-  return [{ name: 'host answers', ok, blocking: true, detail }, ...(mode === 'rebuild' ? [] : checkStandby(to, target))]
+  return [{ id: 'host-answers', name: 'host answers', ok, blocking: true, detail }, ...(mode === 'rebuild' ? [] : checkStandby(to, target))]
 }
 
 /**

@@ -32,7 +32,11 @@ function selectChannels(all: readonly string[], requested: string | undefined): 
     })
   if (requested === undefined) return [...all]
   if (all.includes(requested)) return [requested]
-  throw errors.notFound(`There is no channel "${requested}"`, { object: requested, next: `choose one of ${all.join(', ')}` })
+  throw errors.notFound(`There is no channel "${requested}"`, {
+    object: requested,
+    next: `choose one of ${all.join(', ')}`,
+    details: { isUnknownName: true },
+  })
 }
 
 function createTestMessage(channel: string, customers: boolean): NotificationMessage {

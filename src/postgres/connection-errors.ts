@@ -68,11 +68,12 @@ export function classifyConnectionError(params: ConnectionParams, cause: unknown
   const advice = rule ?? explainNetworkError(code, 'sslrootcert')
   // A pooler either rejects or drops the startup parameter `options`, and both messages name it.
   if (!advice && /\boptions\b/.test(message)) return poolerError(server, message, cause)
-  return errors.sourceUnreachable(`Cannot connect to ${server}: ${rule?.reason ?? message}`, {
+  const problem = rule?.reason ?? message
+  return errors.sourceUnreachable(`Cannot connect to ${server}: ${problem}`, {
     object: server,
     cause,
     retryable: !advice?.isPermanent,
-    details: code ? { sqlstate: code } : {},
+    details: code ? { problem, sqlstate: code } : { problem },
     next: advice?.next ?? describeOtherCause(params),
   })
 }

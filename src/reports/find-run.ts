@@ -93,5 +93,9 @@ function notFoundError(name: string, failures: string[]): Error {
       next: 'holdfast drill run --scope restore <source>',
     })
   const message = `There is no report of ${name}. A drill, restore or failover has one after it has ended, unless it was terminated in Temporal`
-  return errors.notFound(message, { object: name, next: 'holdfast report latest; for a run in progress: holdfast run show <run>' })
+  return errors.notFound(message, {
+    object: name,
+    next: 'holdfast report latest; for a run in progress: holdfast run show <run>',
+    details: { isUnknownName: true },
+  })
 }

@@ -1,6 +1,8 @@
 /** Arranges the report of a run for people: first the verdict and what to fix, then the evidence. */
 import type { Config } from '../config/schema.ts'
 import type { ObjectiveResult, RecoveryMeasurement } from '../contract/drills.ts'
+import type { MeasuredRecovery } from '../contract/drills.ts'
+import { isHoldfastCommand } from '../core/shell.ts'
 import { capitalize, plural } from '../core/format.ts'
 import { formatSeconds } from '../core/measurement.ts'
 import type { CatalogProvider } from '../status/list-points.ts'
@@ -89,26 +91,26 @@ function summarize({ summary, interruptedBy, failure, checks, answers, recoverie
 /** The drill of a large set has too many recoveries for a summary. */
 const MAX_SUMMARIZED_RECOVERIES = 3
 
-function summarizeRecovery({ name, measurement: { rto, rpo } }: RunReport['recoveries'][number]): string | undefined {
+function summarizeRecovery({ kind: recovery, name, measurement: { rto, rpo } }: MeasuredRecovery): string | undefined {
   const rate = (kind: string, { met, objectiveSeconds = 0 }: ObjectiveResult) =>
     met === undefined ? '' : ` (${kind} of ${formatSeconds(objectiveSeconds)} ${met ? 'met' : 'missed'})`
   if (rto.seconds === undefined) return undefined
-  return `The ${name} had a recovery time of ${formatSeconds(rto.seconds)}${rate('RTO', rto)}, and ${summarizeLoss(name, rpo)}${rate('RPO', rpo)}`
+  return `The ${name} had a recovery time of ${formatSeconds(rto.seconds)}${rate('RTO', rto)}, and ${summarizeLoss(recovery, rpo)}${rate('RPO', rpo)}`
 }
 
-function summarizeLoss(name: string, { rows, seconds }: RecoveryMeasurement['rpo']): string {
+function summarizeLoss(kind: MeasuredRecovery['kind'], { rows, seconds }: RecoveryMeasurement['rpo']): string {
   if (rows !== undefined)
     return rows === 0 && !seconds
       ? 'lost nothing'
       : `lost ${plural(rows, 'row')}${seconds ? ` in ${formatSeconds(seconds)} of writes` : ''}`
   if (seconds === undefined) return 'its data loss was not measured'
   // A restore to a new instance loses no live data.
-  return name.startsWith('restore') ? `its data was ${formatSeconds(seconds)} old` : `lost ${formatSeconds(seconds)} of writes`
+  return kind === 'restore' ? `its data was ${formatSeconds(seconds)} old` : `lost ${formatSeconds(seconds)} of writes`
 }
 
 function formatFix({ problem, next }: Fix): RichText {
   if (next === undefined) return toSentence(problem)
-  return [`${toSentence(problem)} `, { strong: 'Next:' }, ' ', /^holdfast [^;]*$/.test(next) ? { code: next } : toSentence(next)]
+  return [`${toSentence(problem)} `, { strong: 'Next:' }, ' ', isHoldfastCommand(next) ? { code: next } : toSentence(next)]
 }
 
 function describeObjectives({ recoveries }: RunReport): ReportBlock[] {
@@ -139,7 +141,7 @@ function formatObjective(
 }
 
 function describeRequest({ requestedBy, schedule, reason, approvals, timeline, drill, scenario, host }: RunReport): ReportBlock {
-  const wasAsked = timeline.some(({ title }) => title === 'Wait for approval' || title === 'Confirmation')
+  const wasAsked = timeline.some(({ id }) => id === 'approval' || id === 'confirmation')
   const approvers = approvals.map(({ actor, at, reason, run }): [string, RichText] => [
     'Approved by',
     `${actor} at ${formatUtcTime(at)}${run ? `, for: ${run}` : ''}${reason ? ` (${reason})` : ''}`,

@@ -1,5 +1,5 @@
 /** Converts the recorded result of each workflow to the findings that all reports share: measurements, checks and omissions. */
-import type { CheckOutcome, DrillFindings, DrillReport, RecoveryMeasurement } from '../contract/drills.ts'
+import type { CheckOutcome, DrillFindings, DrillReport, MeasuredRecovery, RecoveryMeasurement } from '../contract/drills.ts'
 import type { FailbackReport, FailoverReport, SwitchReport } from '../contract/failover.ts'
 import type { RecoveryReport, RestoreReport, SiteRecoveryResult } from '../contract/results.ts'
 import { formatBytes, formatStopPosition, plural } from '../core/format.ts'
@@ -69,23 +69,32 @@ function describeFailure({ workflow, trace }: RecordedRun): Partial<RunFindings>
   }
 }
 
-const toRecoveries = (name: string, { measurement }: Measured<object>, basis = 'the audit record has no measurement') => [
-  { name, measurement: measurement ?? { rto: { waitingSeconds: 0, basis }, rpo: { basis } } },
-]
+function toRecoveries(
+  name: 'drill' | 'restore' | 'failover' | 'failback',
+  result: Measured<object>,
+  basis = 'the audit record has no measurement',
+) {
+  const { measurement = { rto: { waitingSeconds: 0, basis }, rpo: { basis } } } = result
+  return [{ kind: name === 'restore' ? 'restore' : 'switch', name, measurement } satisfies MeasuredRecovery]
+}
 
-function listTracedChecks({ trace: { readiness = [], steps, failure }, report }: RecordedRun): ReportedCheck[] {
-  const checks: ReportedCheck[] = readiness.map(({ name, ok, blocking, detail }) => ({
+function listTracedChecks(run: RecordedRun): ReportedCheck[] {
+  const checks = (run.trace.readiness ?? []).map(({ name, ok, blocking, detail }) => ({
     name: `readiness: ${name}`,
     ok,
     expected: blocking ? 'yes (required)' : 'yes (advised)',
     found: detail,
     isAdvisory: !blocking,
   }))
-  const step = steps.find(({ name }) => name === 'check the stored objects')
-  const objects = { name: 'the stored objects are intact', expected: 'the sizes and checksums of the manifest' }
-  if (step?.status === 'done') checks.push({ ...objects, ok: true, found: 'all match' })
-  else if (step && failure && report.code === 'INTEGRITY') checks.push({ ...objects, ok: false, found: failure.reason })
-  return checks
+  return [...checks, ...checkStoredObjects(run)]
+}
+
+/** The check before a restore compares only sizes and the store's checksums, so the restore itself can still find damage. */
+function checkStoredObjects({ trace: { storedObjects, failure }, report }: RecordedRun): ReportedCheck[] {
+  if (!storedObjects) return []
+  const damage = report.code === 'INTEGRITY' ? failure?.reason : storedObjects.damage
+  const expected = 'the sizes and checksums of the manifest'
+  return [{ name: 'the stored objects are intact', ok: damage === undefined, expected, found: damage ?? 'all match' }]
 }
 
 function describeRollback({ trace: { rollbacks } }: RecordedRun): RunFindings['cleanup'] {
@@ -110,10 +119,10 @@ function listSwitchChecks({ from, to, fence, firstWrite }: SwitchReport): CheckO
       expected: 'a test write commits',
       found: firstWrite.at ? 'it committed' : 'not tested',
     },
-    ...firstWrite.checks.map(({ name, ok, detail }) => ({
+    ...firstWrite.checks.map(({ kind, name, ok, detail }) => ({
       name,
       ok,
-      expected: name.startsWith('GET ') ? 'the configured status' : 'true',
+      expected: kind === 'http' ? 'the configured status' : 'true',
       found: detail,
     })),
   ]

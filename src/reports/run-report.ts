@@ -117,7 +117,7 @@ function listFixes(report: RunReport, followUps: Fix[]): Fix[] {
 }
 
 function listMissedObjectives({ recoveries, timeline }: RunReport): Fix[] {
-  return recoveries.flatMap(({ name, measurement: { rto, rpo } }) => {
+  return recoveries.flatMap(({ kind, name, measurement: { rto, rpo } }) => {
     const { seconds = 0, objectiveSeconds = 0, waitingSeconds } = rto
     const isDueToWaiting = seconds - waitingSeconds <= objectiveSeconds
     const slow = {
@@ -128,9 +128,7 @@ function listMissedObjectives({ recoveries, timeline }: RunReport): Fix[] {
     }
     const lossy = {
       problem: `The RPO of ${formatSeconds(rpo.objectiveSeconds ?? 0)} was missed: the ${name} lost ${formatLoss(rpo)}`,
-      next: /^fail(over|back)/.test(name)
-        ? 'reduce the replication lag, or use a synchronous standby'
-        : 'back up more often, or archive the WAL',
+      next: kind === 'switch' ? 'reduce the replication lag, or use a synchronous standby' : 'back up more often, or archive the WAL',
     }
     return [...(rto.met === false ? [slow] : []), ...(rpo.met === false ? [lossy] : [])]
   })

@@ -10,6 +10,8 @@ export interface TimelineEvent {
   /** The start of the event (ISO 8601). */
   at: string
   type: 'step' | 'wait' | 'action' | 'milestone'
+  /** The ID of a step, or the cause of a wait. */
+  id?: string
   /** The child run that the event belongs to, such as `Failover` or, in a set, `Restore of orders`. */
   run?: string
   title: string
@@ -45,7 +47,7 @@ export function buildTimeline(run: RecordedRun): TimelineEvent[] {
 export const secondsUntilEnd = ({ at: end }: RecordedRun, start: string): number => Math.max(0, Date.parse(end) - Date.parse(start)) / 1000
 
 function describeStep(run: RecordedRun, { status, startedAt: at, seconds, detail, failures, ...identity }: TracedStep): TimelineEvent {
-  const step = { at, type: 'step', title: getStepTitle(identity) } as const
+  const step = { at, type: 'step', id: identity.id, title: getStepTitle(identity) } as const
   if (status !== 'running') return { ...step, status, seconds, detail: failures ? `${failures} times; last: ${detail}` : detail }
   return { ...step, status: run.outcome === 'failed' ? 'failed' : 'stopped', seconds: secondsUntilEnd(run, at), detail }
 }
@@ -57,7 +59,7 @@ function findStepTitle({ trace }: RecordedRun, name: string): string {
 }
 
 function describeWait(run: RecordedRun, { cause, subject = '', startedAt: at, seconds }: TracedWait): TimelineEvent {
-  const wait = { at, type: 'wait', seconds: seconds ?? secondsUntilEnd(run, at) } as const
+  const wait = { at, type: 'wait', id: cause, seconds: seconds ?? secondsUntilEnd(run, at) } as const
   if (cause === 'approval') return { ...wait, title: 'Wait for approval' }
   if (cause === 'lock') return { ...wait, title: 'Wait for another run', detail: subject }
   return subject === 'pause'

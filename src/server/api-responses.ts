@@ -188,7 +188,9 @@ export const runResponse = z
     input: z.record(text, z.unknown()).optional(),
     origin: z.object({ startedBy: text, reason: text, schedule: text, parent: text }).partial().optional(),
     result: z.unknown().optional().describe('the result of the workflow, which depends on its type'),
-    failure: z.object({ code: text, message: text, next: text, object: text.nullable() }).optional(),
+    failure: z
+      .object({ code: text, message: text, next: text, object: text.nullable(), needsLogin: z.literal(true).optional() })
+      .optional(),
     progress: z.array(z.object({ phase: text, bytes: z.number(), totalBytes: z.number(), secondsLeft: z.number() }).partial()).optional(),
     view: runView.optional(),
     viewProblem: text.optional().describe('why "view" is missing; usually no worker answered'),

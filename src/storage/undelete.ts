@@ -117,7 +117,7 @@ const MISSING_DATA_CODES = /^(NOT_FOUND|INTEGRITY|SIGNATURE_INVALID|REPOSITORY_M
 export async function explainHiddenObjects(error: unknown, search: () => Promise<string | undefined>): Promise<unknown> {
   if (!(error instanceof HoldfastError) || !MISSING_DATA_CODES.test(error.code)) return error
   // A mistyped name of a source or run is not worth a listing of all versions.
-  if (error.message.startsWith('There is no ')) return error
+  if (error.details['isUnknownName']) return error
   const advice = await search().catch(() => undefined)
   return advice ? amendError(error, { next: `${advice}. Otherwise: ${error.next}` }) : error
 }

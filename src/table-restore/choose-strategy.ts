@@ -124,7 +124,7 @@ export async function requireOwnerPrivileges(live: Client, plan: TableRestorePla
     getTargetOwner(plan),
   )
   const unfit = (reason: string, next: string) =>
-    errors.sourceUnfit(`Cannot write ${plan.target}: ${reason}`, { object: plan.target, next })
+    errors.sourceUnfit(`Cannot write ${plan.target}: ${reason}`, { object: plan.target, next, details: { needsLogin: isMember === false } })
   if (isMember === null) throw unfit(`its owner ${owner} no longer exists`, `run as a superuser: create role ${owner}`)
   if (!isMember)
     throw unfit(`the role ${role} lacks the privileges of its owner ${owner}`, formatRestoreLoginHint('the owner or a superuser'))

@@ -160,5 +160,9 @@ function rethrowDatabaseError(error: unknown, tables: readonly string[]): never 
   const object = tables.join(', ')
   const message = `Cannot copy ${object} back, and no row was written: ${messageOf(error)}`
   if (['55P03', '40P01'].includes(code)) throw errors.sourceLocked(message, { object })
-  throw errors.sourceUnfit(message, { object, next: HINTS_BY_SQLSTATE[code] ?? `fix the cause in the live database. ${INTO_HINT}` })
+  throw errors.sourceUnfit(message, {
+    object,
+    next: HINTS_BY_SQLSTATE[code] ?? `fix the cause in the live database. ${INTO_HINT}`,
+    details: { needsLogin: code === '42501' },
+  })
 }

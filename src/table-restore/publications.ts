@@ -165,6 +165,7 @@ export async function changeExclusions(live: Client, change: 'add' | 'remove', e
           {
             object: name,
             next: `${formatRestoreLoginHint('a superuser')}. To get the rows in a table that is not published, add --into NAME`,
+            details: { needsLogin: true },
           },
         )
       })

@@ -296,7 +296,7 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
 
     it('passes the doctor probes and leaves no probe objects or uploads', async () => {
       const checks = await probeStore(store)
-      const mayFail = expectations.strict === false ? ['store: checksum validation', 'store: stored checksums'] : []
+      const mayFail = expectations.strict === false ? ['checksum validation', 'stored checksums'] : []
       expect(checks.filter(({ ok, name }) => !ok && !mayFail.includes(name))).toEqual([])
       expect(checks.length).toBeGreaterThan(6)
       expect(await keysBelow('holdfast/probe/')).toEqual([])

@@ -135,4 +135,26 @@ describe('an administrator who is not a superuser', { timeout: 400_000 }, () => 
     expect(await holdfast([...args, '--confirm', confirm, '--sql-file', join(home, 'mask.sql')])).toMatchObject({ code: 0 })
     expect(await listEmails(staging, 'offline')).toEqual(['masked'])
   })
+
+  it('restores offline to a configured server with its roles and SQL file, and protects the live databases', async () => {
+    const offline = (server: string, into: string) => withConfig('restore', 'orders', '--offline', '--server', server, '--into', into)
+    expect(await holdfast(offline('staging', 'by_name'))).toMatchObject({ code: 0 })
+    expect(await listEmails(staging, 'by_name')).toEqual(['masked'])
+
+    expect(await refusal(offline('stagin', 'by_name'))).toMatchObject({ code: 'NOT_FOUND' })
+    expect(await refusal(offline('alias', 'billing'))).toMatchObject({ message: expect.stringContaining('the live database of billing') })
+    const { stderr } = await holdfast(offline('alias', 'orders'))
+    const [, confirm = ''] = /--confirm (\S+)/.exec(stderr) ?? []
+    expect(stderr).toContain('this is a restore in place')
+    expect(await holdfast([...offline('alias', 'orders'), '--confirm', confirm])).toMatchObject({ code: 0 })
+    expect(await listEmails(production, 'orders')).toHaveLength(50)
+  })
+
+  it('leaves no staged database behind if the SQL file of an offline restore fails', async () => {
+    const databases = await listDatabases()
+    await writeFile(join(home, 'wrong.sql'), 'update nowhere set email = null')
+    const server = ['--server', connectionOf(staging, 'stage_admin'), '--sql-file', join(home, 'wrong.sql')]
+    const failure = await refusal(withConfig('restore', 'orders', '--offline', ...server, '--into', 'failed'))
+    expect([failure.message, await listDatabases()]).toEqual([expect.stringContaining('nowhere'), databases])
+  })
 })

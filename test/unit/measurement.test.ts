@@ -25,10 +25,9 @@ test('meets an objective up to its limit, and misses an RPO of zero with any los
 
 test('does not round a missed objective to the objective', () => {
   const measurement = measureRecovery({ rtoSeconds: 300, rpoSeconds: 0 }, { ...time, seconds: 304 }, { seconds: 0.02, basis: '' })
-  expect(listDrillProblems({ summary: '', checks: [], skipped: [], recoveries: [{ name: 'failover', measurement }] })).toEqual([
-    'failover: the recovery time of 5 min 4 s misses the RTO of 5 min',
-    'failover: the data loss of 0.02 s misses the RPO of 0 s',
-  ])
+  expect(
+    listDrillProblems({ summary: '', checks: [], skipped: [], recoveries: [{ kind: 'switch', name: 'failover', measurement }] }),
+  ).toEqual(['failover: the recovery time of 5 min 4 s misses the RTO of 5 min', 'failover: the data loss of 0.02 s misses the RPO of 0 s'])
   expect(formatMeasurement(measurement).join()).toMatch(/5 min 4 s.*0\.02 s/)
 })
 

@@ -136,6 +136,16 @@ test('puts a failed rollback before the cause of a failed restore', async () => 
   expect(timeline).toContainEqual(expect.objectContaining({ title: 'Restore the data', status: 'failed' }))
 })
 
+test.each([
+  ['the check before the restore', { verifyPoint: async () => ({ ok: false, failures: ['data/3 is missing'] }) }],
+  ['the restore itself', { stageRestore: () => Promise.reject(nonRetryableFailure('INTEGRITY', 'data/3 is altered')) }],
+])('does not call the stored objects intact if %s found damage', async (_, damaged) => {
+  const input = { source: 'orders', recoveryPoint: POINT, requestedBy: 'ana', skipDamaged: true }
+  await stage.play(sourceFakes({ writeAuditRecord, ...damaged }), async () => (await start('restore', input)).result().catch(() => {}))
+  const { checks } = await readReport('latest')
+  expect(checks).toMatchObject([{ name: 'the stored objects are intact', ok: false, found: expect.stringContaining('data/3 is') }])
+})
+
 test('explains that an unknown run has no report', async () => {
   expect(await report('failover/nowhere')).toMatchObject({ code: EXIT.notFound, stderr: expect.stringContaining('holdfast report latest') })
 })

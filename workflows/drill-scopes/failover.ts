@@ -116,16 +116,16 @@ function recordSwitch(findings: DrillFindings, name: string, report: SwitchRepor
     ...guaranteesLost.map((found) => ({ name: 'no step is skipped', ok: false, expected: 'all steps', found })),
   ]
   findings.checks.push(...checks.map((check) => ({ ...check, name: `${name}: ${check.name}` })))
-  findings.recoveries.push({ name: `${name} from ${from} to ${to}`, measurement })
+  findings.recoveries.push({ kind: 'switch', name: `${name} from ${from} to ${to}`, measurement })
 }
 
 function recordFailure(run: Run, findings: DrillFindings, error: unknown): void {
-  const { code, reason, message, details } = rootFailure(error)
+  const { code, message, details } = rootFailure(error)
   const { phase } = run.view
   if (code === 'PREEMPTED' && (phase === 'failover' || phase === 'stay' || phase === 'failback')) run.setStep(phase, 'stopped')
   if (code === 'PREEMPTED' && details.object === CANCELLATION) return
   if (code === 'PREEMPTED' || code === 'BUSY') findings.interruptedBy = (details as { holder?: string }).holder ?? String(details.object)
-  else if (phase === 'failover' && ['REJECTED', 'ABORTED'].includes(code)) findings.cancelledBy = reason.replace(/^\w+ by /, '')
+  else if (phase === 'failover' && ['REJECTED', 'ABORTED'].includes(code)) findings.cancelledBy = String(details.object)
   else findings.checks.push({ name: `the ${phase} completes`, ok: false, expected: 'no error', found: message })
 }
 

@@ -178,7 +178,7 @@ function recordSwitch({ plan, findings }: Rehearsal, name: string, report: Switc
     ...firstWrite.checks.map(({ name, ok, detail }) => ({ name, ok, expected: 'true', found: detail })),
   ]
   findings.checks.push(...checks.map((check) => ({ ...check, name: `${name}: ${check.name}` })))
-  findings.recoveries.push({ name: `${name} from ${from} to ${to}`, measurement: measureAtClient(plan, seen) })
+  findings.recoveries.push({ kind: 'switch', name: `${name} from ${from} to ${to}`, measurement: measureAtClient(plan, seen) })
 }
 
 const checkNoLoss = (name: string, { acknowledged, lostRows }: SwitchObservation): CheckOutcome => ({

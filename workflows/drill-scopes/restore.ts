@@ -232,19 +232,21 @@ async function removeInstance(
 /** Returns the measurement of each restored source and, for a set, of the whole set. */
 function listRecoveries({ run, settings, measurements }: RestoreDrill, sources: string[], objectives: RecoveryObjectives) {
   const members = sources.map((source) => ({ source, measurement: measurements.get(source) }))
-  const recoveries = members.flatMap(({ source, measurement }) => (measurement ? [{ name: `restore of ${source}`, measurement }] : []))
+  const recoveries = members.flatMap(({ source, measurement }) =>
+    measurement ? [{ kind: 'restore' as const, name: `restore of ${source}`, measurement }] : [],
+  )
   const isComplete = measurements.size === sources.length
   if (settings.set !== undefined || !isComplete) {
     const seconds = isComplete ? recoveries.reduce((sum, { measurement }) => sum + (measurement.rto.seconds ?? 0), 0) : undefined
     const basis = isComplete ? 'the sum of the restores, which run one after another' : 'a source was not restored'
     const { rpo } = measureSetRestore(run, objectives, members)
     const measurement = { ...measureRecovery(objectives, { seconds, waitingSeconds: 0, basis }, rpo), rpo }
-    recoveries.unshift({ name: `restore of ${settings.set ?? settings.source}`, measurement })
+    recoveries.unshift({ kind: 'restore', name: `restore of ${settings.set ?? settings.source}`, measurement })
   }
   if (settings.from === 'newest') return recoveries
   const basis = 'the drill restored an earlier state on purpose'
-  return recoveries.map(({ name, measurement }) => ({
-    name,
+  return recoveries.map(({ measurement, ...recovery }) => ({
+    ...recovery,
     measurement: { ...measurement, rpo: { basis, objectiveSeconds: measurement.rpo.objectiveSeconds } },
   }))
 }

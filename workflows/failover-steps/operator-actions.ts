@@ -51,7 +51,7 @@ export function createOperatorControl(run: Run) {
   registerUpdates(run, state)
 
   const throwIfAborted = () => {
-    if (state.abortedBy) throw workflowFailure('ABORTED', `Aborted by ${state.abortedBy}`)
+    if (state.abortedBy) throw workflowFailure('ABORTED', `Aborted by ${state.abortedBy}`, { object: state.abortedBy })
   }
   const waitForOperator = async (subject: string, reason: string, actions: string[], isAnswered: () => boolean, timeoutMs?: number) => {
     if (isRehearsal()) throw workflowFailure('CHECK_FAILED', `a real run would wait for an operator at ${subject}: ${reason}`)
@@ -120,7 +120,7 @@ export function createOperatorControl(run: Run) {
       if (isParked) run.showOutcome('running')
       run.refresh()
       throwIfAborted()
-      if (state.rejectedBy) throw workflowFailure('REJECTED', `Rejected by ${state.rejectedBy}`)
+      if (state.rejectedBy) throw workflowFailure('REJECTED', `Rejected by ${state.rejectedBy}`, { object: state.rejectedBy })
     },
 
     /** Waits until an operator takes one of the `choices` for a failed step, or until `isResolved` returns true. */

@@ -177,7 +177,11 @@ async function loadPointListing(context: CommandContext, source?: string): Promi
     const found = await listRecoveryPoints(services, config, source)
     if (source !== undefined && !config.sources[source] && found.points.length === 0) {
       const next = `use one of ${Object.keys(config.sources).join(', ') || 'none'}`
-      throw errors.notFound(`There is no source "${source}", neither in the configuration nor in a repository`, { object: source, next })
+      throw errors.notFound(`There is no source "${source}", neither in the configuration nor in a repository`, {
+        object: source,
+        next,
+        details: { isUnknownName: true },
+      })
     }
     return found
   })

@@ -111,7 +111,9 @@ async function runAge(options: string, input: string | Buffer, typed: string): P
   // If age refuses its input, it exits without reading the rest.
   terminal.on('error', () => {}).write(typed)
   data.on('error', () => {}).end(input)
-  const [output, message, [code]] = await Promise.all([buffer(stdout), text(stderr), once(child, 'exit')])
+  const [output, errorOutput, [code]] = await Promise.all([buffer(stdout), text(stderr), once(child, 'exit')])
   for (const stream of [terminal, data]) stream.destroy()
-  return code === 0 ? { output: output.toString() } : { output: '', failure: /error: (.*)/.exec(message)?.[1] ?? `age exited with ${code}` }
+  return code === 0
+    ? { output: output.toString() }
+    : { output: '', failure: /error: (.*)/.exec(errorOutput)?.[1] ?? `age exited with ${code}` }
 }

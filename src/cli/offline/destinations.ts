@@ -13,6 +13,7 @@ import type { Manifest } from '../../core/records.ts'
 import { listPointWarnings } from '../../core/select-point.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { restoreFiles } from '../../download/plain-files.ts'
+import { formatCondition } from '../../driver-kit/confirm-in-place.ts'
 import type { DriverRestoreOptions, ReplayStopTarget } from '../../driver-kit/job.ts'
 import { logicalSource } from '../../drivers/postgres-logical/config.ts'
 import { driver as logicalDriver } from '../../drivers/postgres-logical/driver.ts'
@@ -95,7 +96,7 @@ export function createServerSteps({ source, connection, confirm: given, onLimit,
       await inPlace.check({ ...point, options }, confirm).catch((error: unknown) => {
         if (!hasErrorCode(error, 'CONFIRM_MISMATCH')) throw error
         const message = `Nothing was changed. ${given ? 'The confirmation is wrong for' : 'This restore would replace'} ${name}`
-        throw amendError(error, { message, next: `if ${target.condition}, add --confirm ${quoteShellArg(target.fingerprint)}` })
+        throw amendError(error, { message, next: `if ${formatCondition(target)}, add --confirm ${quoteShellArg(target.fingerprint)}` })
       })
       return point
     },

@@ -199,7 +199,7 @@ async function loadState({ config, request: { previousCheckpoint }, sink }: Buck
 }
 
 /** The name under which a manifest lists the omitted ACLs. */
-export const OBJECT_GRANTS = 'grants of objects'
+export const OBJECT_GRANTS = 'object-grants'
 
 /**
  * Records that the backup lacks the ACLs of objects, unless the bucket is known to have ACLs disabled. Finding the objects that have grants
@@ -210,7 +210,9 @@ export async function recordAclOmission({ name, send }: BucketClient, omissions:
   const response = await send('read the object ownership of', name, command).catch(() => undefined)
   if (response?.OwnershipControls?.Rules?.[0]?.ObjectOwnership === 'BucketOwnerEnforced') return
   const next = 'If objects have grants such as public-read, set them again after a restore, or use a bucket policy'
-  omissions.add({ cause: 'unsupported', reason: 'the bucket may use ACLs, which are not backed up', next }, [OBJECT_GRANTS])
+  omissions.add({ id: OBJECT_GRANTS, cause: 'unsupported', reason: 'the bucket may use ACLs, which are not backed up', next }, [
+    'grants of objects',
+  ])
 }
 
 /** Returns the fields of a backup's result that do not depend on where the objects are stored. */

@@ -162,7 +162,7 @@ async function applyRestore(job: InPlaceJob, bucket: BucketClient, applyOnce: Ap
   const isVersioned = (await getVersioningStatus(bucket)) === 'Enabled'
   const isOwnBucket = job.options.into === undefined
   const outcome = isVersioned ? 'are kept in the bucket as older versions' : !isOwnBucket && 'are lost'
-  const grants = omissionLines(job.manifest.omissions?.filter(({ names }) => names.includes(OBJECT_GRANTS)))
+  const grants = omissionLines(job.manifest.omissions?.filter(({ id }) => id === OBJECT_GRANTS))
   return {
     database: bucket.name,
     overwritten: outcome ? undefined : 'the old content of replaced and deleted objects',

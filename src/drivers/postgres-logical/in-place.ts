@@ -100,7 +100,7 @@ async function requireConfirmedReplacement(job: CheckJob, { server, live, isCopy
   ]
   if (job.manifest.imported)
     effects.push(LIVE_PROPERTIES, 'the imported dump can assign its functions and tables to any role, including a superuser')
-  await job.requireConfirmed({ ...target, condition: `${target.condition} (${effects.join('; ')})` })
+  await job.requireConfirmed({ ...target, effects })
 }
 
 /**

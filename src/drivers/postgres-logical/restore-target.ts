@@ -66,7 +66,8 @@ export const findDatabaseOwner = (server: string, database: string) =>
 /** Throws SOURCE_UNFIT unless the server is a primary on which the login can create a database, and rename the existing one. */
 export async function requireReplaceable(job: TargetJob, { server, live }: DatabaseTarget, rights: LoginRights): Promise<void> {
   const object = describeConnection(withDatabase(server, live))
-  const refuse = (reason: string, next: string) => errors.sourceUnfit(`Cannot restore ${object}: ${reason}`, { object, next })
+  const refuse = (reason: string, next: string, needsLogin?: boolean) =>
+    errors.sourceUnfit(`Cannot restore ${object}: ${reason}`, { object, next, details: { needsLogin } })
   const { isStandby, subscriptions } = await queryRow<{ isStandby: boolean; subscriptions: string | null }>(
     server,
     `select pg_is_in_recovery() as "isStandby", (select string_agg(subname, ', ') from pg_subscription join pg_database d on d.oid = subdbid
@@ -95,6 +96,7 @@ export async function requireReplaceable(job: TargetJob, { server, live }: Datab
     throw refuse(
       `the role ${rights.user} lacks ${lacking.map(({ right }) => right).join(' and ')}`,
       job.options.server ? grant : formatRestoreLoginHint(RESTORE_ROLE, job.manifest.source),
+      !job.options.server,
     )
   }
   if (subscriptions)

@@ -94,7 +94,7 @@ async function identify(job: Job<PhysicalSourceConfig>): Promise<LiveTarget> {
   if (fingerprint.endsWith(':absent'))
     return { fingerprint, name: 'the empty location of the cluster', condition: 'this is the restore destination' }
   const effects = ['it loses all writes after the recovery target', ...(await describeReplicationEffects(cluster.dataDir, job.connection))]
-  return { fingerprint, name: `the cluster in ${cluster.dataDir}`, condition: `this is the cluster to replace (${effects.join('; ')})` }
+  return { fingerprint, name: `the cluster in ${cluster.dataDir}`, condition: 'this is the cluster to replace', effects }
 }
 
 async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Promise<void> {

@@ -40,15 +40,16 @@ export async function runSqlite(
     return (await run(isLive ? command : await sandboxedReader(command, path), { signal, timeoutMs })).stdout.trimEnd()
   } catch (cause) {
     if (!hasErrorCode(cause, 'PROCESS_FAILED') || !cause.details['stderr']) throw cause
-    const message = `sqlite3 failed on ${path}: ${cause.details['stderr']}`
-    if (!isStrict && SCHEMA_ERROR.test(message)) {
+    const stderr = String(cause.details['stderr'])
+    const message = `sqlite3 failed on ${path}: ${stderr}`
+    if (!isStrict && SCHEMA_ERROR.test(stderr)) {
       // The setting also hides other damage, so it is only a fallback. Unlike the pragma, it works in defensive mode, and prints one line.
       const output = await runSqlite(job, path, ['.dbconfig writable_schema on', ...commands], { ...options, isStrict: true })
       return output.replace(/^.*\n?/, '')
     }
-    if (/database is (locked|busy)/.test(message))
+    if (/database is (locked|busy)/.test(stderr))
       throw errors.sourceLocked(message, { object: path, cause, next: 'end the transaction that holds the lock, or raise busyTimeout' })
-    if (/file is not a database|malformed|unsupported file format/.test(message))
+    if (/file is not a database|malformed|unsupported file format/.test(stderr))
       throw errors.integrity(message, { object: path, cause, next: 'check that it is an unencrypted SQLite database, or restore it' })
     throw errors.processFailed(message, { object: path, cause })
   }

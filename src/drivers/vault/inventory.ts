@@ -78,6 +78,6 @@ export async function compareInventory(
   const prefix = String(manifest.inventory?.['namespace']?.['path'] ?? '')
   const { inventory: found } = await readInventory(vault, prefix, () => onProgress({ phase: 'compare' }))
   return Object.entries(manifest.inventory ?? {})
-    .filter(([name]) => COMPARED_ENTRY.test(name))
+    .filter(([key]) => COMPARED_ENTRY.test(key))
     .map(([name, entry]) => compareFacts(name, entry, found[name], depth === 'full' ? [] : ['digest']))
 }

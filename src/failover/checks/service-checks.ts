@@ -11,6 +11,7 @@ export interface ProbeOutcome {
 }
 
 export interface ServiceCheckResult extends ProbeOutcome {
+  kind: 'http' | 'sql'
   name: string
   seconds: number
 }
@@ -41,7 +42,7 @@ async function runCheck(check: CheckConfig, options: ServiceCheckOptions, signal
   const startedAt = performance.now()
   const outcome = await runProbe(check, options, signal)
   if (signal.aborted) throw errors.cancelled(`the check ${name} was cancelled`, { object: name, cause: signal.reason })
-  return { name, ...outcome, seconds: secondsSince(startedAt) }
+  return { kind: 'http' in check ? 'http' : 'sql', name, ...outcome, seconds: secondsSince(startedAt) }
 }
 
 async function runProbe(check: CheckConfig, options: ServiceCheckOptions, signal: AbortSignal): Promise<ProbeOutcome> {

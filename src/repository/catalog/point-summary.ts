@@ -57,7 +57,7 @@ const countOmitted = (omissions: Omission[]) => (omissions.length > 0 ? omission
  * unresolved failure, dated at the latest one. Without unresolved failures, the result is the deepest success since the last failure.
  */
 function combineVerifications(verifications: VerificationRecord[]): PointSummary['verification'] {
-  const mark = verifications.find(({ checks }) => checks.some(({ name, ok }) => name === SKIPPED_PAGES_CHECK && !ok))
+  const mark = verifications.find(({ checks }) => checks.some(({ id, ok }) => id === SKIPPED_PAGES_CHECK && !ok))
   if (mark) return { depth: mark.depth, at: mark.completedAt, ok: false }
   const all = verifications
     .filter(({ checks }) => checks.length > 0)

@@ -123,13 +123,13 @@ export async function probeStore(store: Store): Promise<HealthCheckResult[]> {
       ...fail(messageOf(error)),
       next: hasErrorCode(error, 'STORE_UNSUPPORTED', 'SPACE_SHORT') ? error.next : undefined,
     }))
-    checks.push({ name: `store: ${name}`, ...outcome, next: outcome.ok ? undefined : (outcome.next ?? next) })
+    checks.push({ name, ...outcome, next: outcome.ok ? undefined : (outcome.next ?? next) })
   }
   try {
     for await (const { key } of store.list(`${folder}/`)) await store.delete(key)
     await abortPendingUploads(store, `${folder}/`)
   } catch (error) {
-    checks.push({ name: 'store: cleanup', ok: false, detail: messageOf(error), next: `delete the objects below ${folder}` })
+    checks.push({ name: 'cleanup', ok: false, detail: messageOf(error), next: `delete the objects below ${folder}` })
   }
   return checks
 }

@@ -1,4 +1,5 @@
 /** Renders the HTML components that all views share. The `html` tag escapes `${…}` and inserts `!${…}` as raw HTML. */
+import { isHoldfastCommand } from '../../core/shell.ts'
 import { html } from 'ghtml'
 import { formatLocalTime } from '../../core/format.ts'
 import type { Health } from '../../status/health.ts'
@@ -101,7 +102,7 @@ export const commandSnippet = (text: string): string => html`<code class="comman
 
 /** Renders the hint of an error. A hint that is a command can be selected with one click. */
 export const renderNextStep = (next: string): string =>
-  html`<p>Next: !${next.startsWith('holdfast ') ? commandSnippet(next) : html`${next}`}</p>`
+  html`<p>Next: !${isHoldfastCommand(next) ? commandSnippet(next) : html`${next}`}</p>`
 
 /**
  * Renders a table, for use in a {@link panel}. The cells must already be HTML. On a phone, the first cell is the title of its row. The

@@ -44,15 +44,9 @@ function renderConfirmation(decision: PendingDecision): string {
   const figures = facts.filter(([, lines]) => lines !== loss).map(([label, lines]) => [label, html`${lines}`] as const)
   if (fingerprint) figures.push(['Fingerprint', html`<code>${fingerprint}</code>`])
   const lossSection = html`<div><h3>${facts.find(([, lines]) => lines === loss)?.[0]}</h3>!${bulletList(loss)}</div>`
-  const noteSection = notes[0] && html`<div><h3>Before you confirm</h3><ul>!${notes.map(renderNote)}</ul></div>`
+  const noteSection = notes[0] && html`<div><h3>Before you confirm</h3>!${bulletList(notes)}</div>`
   return html`!${decision.notice && html`<p class="problem">${decision.notice}</p>`}<p class="action"><b>${action}.</b></p>
 !${table && panel(undefined, table)}<div class="columns">!${lossSection}!${noteSection}</div>!${figureList(figures)}`
-}
-
-/** Renders a note. In `Confirm only if … (effect; effect).`, the effects become a list. An effect may have parentheses of its own. */
-function renderNote(note: string): string {
-  const [, condition, effects] = /^(Confirm only if [^(]+) \((.+)\)\.$/s.exec(note) ?? []
-  return effects ? html`<li>${condition}:!${bulletList(effects.split(/; (?![^()]*\))/))}</li>` : html`<li>${note}</li>`
 }
 
 const CONFIRM_BUTTONS: Partial<Record<WorkflowType, string>> = {

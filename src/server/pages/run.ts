@@ -160,7 +160,7 @@ function renderFailure(run: RunDescription, context: FormContext): string {
 function renderCredentialsForm(run: RunDescription, context: FormContext): string {
   const { type, input = {}, failure } = run
   if (type !== 'copyBack' && type !== 'dropKeptDatabase' && input['target'] !== 'in-place') return ''
-  if (input['credentials'] === undefined && !failure?.next.includes('restore.connection')) return ''
+  if (input['credentials'] === undefined && !failure?.needsLogin) return ''
   const source = String(input['source'])
   const form = renderRestartForm(run, context, 'Try again with this login', credentialsField(source, { required: true }))
   const howTo = html`<p>On the worker, write the login to the file <code>credentials/${source}</code> next to <code>holdfast.yaml</code>. For PostgreSQL, that is

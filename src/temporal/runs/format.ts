@@ -227,7 +227,7 @@ export function runName(run: { type: string; subject?: string | undefined; isInP
   const words = type.replace(/[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`)
   const name = isInPlace ? 'In-place restore' : (DISPLAY_NAMES[type] ?? capitalize(words))
   if (subject === undefined) return name
-  return `${name}${name.endsWith(' set') ? '' : ' of'} ${subject}${isPartOfDrill(type, workflowId) ? ' in a drill' : ''}`
+  return `${name}${type === 'backupSet' ? '' : ' of'} ${subject}${isPartOfDrill(type, workflowId) ? ' in a drill' : ''}`
 }
 
 function formatFailoverReport(report: FailoverReport): string[] {

@@ -46,7 +46,7 @@ describe('data that pg_dump omits', () => {
     await cluster.query('create table later (); alter extension hstore add table later', 'replaced')
     const live = inPlaceOf(open('replaced'))
     const preview = await live.preview(manifest)
-    expect(preview.target.condition).toContain('public.q')
+    expect(preview.target.effects).toContainEqual(expect.stringContaining('public.q'))
     expect(JSON.stringify(preview.difference)).toContain('public.q')
     expect((await live.stage(manifest)).warnings).toEqual([expect.stringContaining('public.q'), expect.stringContaining('public.later')])
     await live.rollback(manifest)

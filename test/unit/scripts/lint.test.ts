@@ -6,6 +6,33 @@ import { checkImport } from '../../../scripts/lint/import-rules.ts'
 import { findCycles } from '../../../scripts/lint/cycles.ts'
 import { parseImports } from '../../../scripts/lint/imports.ts'
 import { lintImports } from '../../../scripts/lint/main.ts'
+import { findWordingDecisions } from '../../../scripts/lint/wording.ts'
+
+describe('findWordingDecisions', () => {
+  const messages = 'export const format = (name) => `missing: ${name} is not restored`\nexport const MISSING = /^missing: /'
+  const lint = (code: string) => findWordingDecisions(new Map(Object.entries({ 'a.ts': messages, 'b.ts': code })))
+
+  it.each([
+    "warning.startsWith('missing: ')",
+    "error?.message.includes('is not restored')",
+    "check.name === 'is not restored'",
+    "note.replace(/(it )?is not restored/, '')",
+    'MISSING.test(loadWarning)',
+    "result.warnings.includes('missing: ')",
+  ])('reports %s', (code) => {
+    expect(lint(code)).toEqual([expect.stringMatching(/^b.ts: \w+ is compared with "/)])
+  })
+
+  it.each([
+    "stderr.includes('is not restored')",
+    "error.message.includes('permission denied')",
+    "check.id === 'missing'",
+    "name === 'postgres'",
+    "message.split('\\n')",
+  ])('accepts %s', (code) => {
+    expect(lint(code)).toEqual([])
+  })
+})
 
 describe('parseImports', () => {
   it('marks only import type and export type as type-only, because Node keeps all other imports', () => {

@@ -12,7 +12,9 @@ import { createMemoryStore } from '../../support/memory-store.ts'
 const { writer: _, number: __, ...FAILOVER } = SAMPLE_FAILOVER_RECORD
 const DRILL: DrillReport = {
   ...{ drill: 'half-yearly', scope: 'failover', target: 'shop', planHash: 'abc', verdict: 'failed', summary: 'Failed over.' },
-  recoveries: [{ name: 'failover', measurement: { rto: { objectiveSeconds: 60, waitingSeconds: 0, basis: '' }, rpo: { basis: '' } } }],
+  recoveries: [
+    { kind: 'switch', name: 'failover', measurement: { rto: { objectiveSeconds: 60, waitingSeconds: 0, basis: '' }, rpo: { basis: '' } } },
+  ],
   checks: [{ name: '<script>rows', ok: false, expected: '100', found: '97' }],
   skipped: [],
 }

@@ -46,7 +46,7 @@ it('offers a secret reference if a restore lacks privileges, and does not repeat
 
 it('shows the changes of a restore as a table below one sentence, and its effects as a list', () => {
   const changes = { items: [{ change: 'removed' as const, name: '<img>', reason: '30 rows' }], unlisted: 2 }
-  const notes = ['Confirm only if this is it (it loses writes; it lacks a (no access; see b); clients reconnect).']
+  const notes = ['it loses writes', 'it lacks a (no access; see b)', 'clients reconnect']
   const page = render({ view: { ...view, decision: { ...decision, preview: { ...preview, changes, notes, details: ['- old line'] } } } })
   expect(page).toMatch(/Replace orders\..*<table>.*Removed.*30 rows.*and 2 more.*<\/table>/s)
   expect(page).toContain('<ul><li>it loses writes</li><li>it lacks a (no access; see b)</li><li>clients reconnect</li></ul>')

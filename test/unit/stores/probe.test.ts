@@ -73,7 +73,7 @@ describe('the store probes of holdfast doctor', () => {
     store.failNext('put', 'denied', 99)
     const checks = await probeStore(store)
     expect(checks[0]).toMatchObject({
-      name: 'store: write and read',
+      name: 'write and read',
       ok: false,
       detail: expect.stringContaining('AccessDenied'),
       next: expect.stringContaining('permission'),

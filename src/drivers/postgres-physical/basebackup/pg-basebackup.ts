@@ -51,9 +51,10 @@ export async function backUpClusterFiles(job: BasebackupJob, systemId: string) {
     try {
       return await runPgBasebackup(job, { manifestFile, archives: listBackupArchives(base) })
     } catch (error) {
-      const message = messageOf(error)
-      if (job.signal.aborted || !INCREMENTAL_REFUSED.test(message)) throw error
-      fallback = `: ${/ERROR: +(.*)/.exec(message)?.[1] ?? message.split('\n')[0]}`
+      // The error quotes the output of pg_basebackup.
+      const output = messageOf(error)
+      if (job.signal.aborted || !INCREMENTAL_REFUSED.test(output)) throw error
+      fallback = `: ${/ERROR: +(.*)/.exec(output)?.[1] ?? output.split('\n')[0]}`
     }
   }
   const full = await runPgBasebackup(job)
