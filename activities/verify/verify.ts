@@ -148,7 +148,7 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
     const checks = await driver
       .verify(context, manifest, target, { depth, artifacts, checks: source.verify.checks.map(withDefaultName) })
       .catch(toFailedCheck(context, 'comparison'))
-    const unchecked = checks.filter(({ name }) => name.endsWith('(not checked)')).map(({ name, actual }) => `${name}: ${actual}`)
+    const unchecked = checks.filter(({ isSkipped }) => isSkipped).map(({ name, actual }) => `${name}: ${actual}`)
     const notes = warnings.length + unchecked.length > 0 ? [...warnings, ...unchecked] : undefined
     if (job.keep)
       await recordInstance(services, target, { source: job.source, host: context.host, recoveryPoint: job.id, owner: job.owner })

@@ -265,6 +265,12 @@ export const checkResultSchema = z.object({
   ok: z.boolean(),
   expected: z.string(),
   actual: z.string(),
+  /** Set if the restored data lacks the item. */
+  isMissing: z.literal(true).optional(),
+  /** Set if the item is a table that was restored without any rows. */
+  isEmpty: z.literal(true).optional(),
+  /** Set if the item could not be checked. `ok` is then true, and `actual` gives the reason. */
+  isSkipped: z.literal(true).optional(),
 })
 /** The result of one check in a verification. */
 export type VerificationCheck = z.infer<typeof checkResultSchema>

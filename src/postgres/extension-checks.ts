@@ -19,7 +19,7 @@ const UNDEFINED_TABLE = '42P01'
 
 /**
  * Runs the probe of each extension in a read-only transaction, and returns its check. An extension that has tables or sequences but no
- * probe gets a passed check whose name ends in `(not checked)`.
+ * probe gets a passed check with `isSkipped`.
  *
  * @param connection - A connection to a restored database, which may be in recovery. Its role must be able to read all tables.
  * @param options - If `database` is set, that database is checked, and the names of the checks include it.
@@ -28,18 +28,29 @@ export function probeExtensions(connection: string, options: ProbeOptions): Prom
   return withClient(connection, options, async (client) => {
     const installed = await listInstalledExtensions(client)
     const missing = (options.required ?? []).filter((name) => !installed.some((extension) => extension.name === name))
-    const checks = missing.map((name) => ({ name: `extension ${name}`, ok: false, expected: EXPECTED, actual: 'missing' }))
+    const checks = missing.map(
+      (object): VerificationCheck => ({
+        id: 'extension',
+        object,
+        name: `extension ${object}`,
+        ok: false,
+        expected: EXPECTED,
+        actual: 'missing',
+        isMissing: true,
+      }),
+    )
     for (const extension of installed) {
       const { probe, state } = extension
       const name = `extension ${extension.name}${options.database === undefined ? '' : ` in ${options.database}`}`
-      const notChecked = (actual: string) => checks.push({ name: `${name} (not checked)`, ok: true, expected: EXPECTED, actual })
+      const check = { id: 'extension', object: extension.name, name, expected: EXPECTED }
+      const notChecked = (actual: string) => checks.push({ ...check, name: `${name} (not checked)`, ok: true, actual, isSkipped: true })
       if (!probe) {
         if (state.length > 0) notChecked(`Holdfast has no probe for this extension, which keeps state in ${listNames(state)}`)
         continue
       }
       const { used, failed, excluded } = await runProbe(client, extension, probe, options)
       const actual = failed.length > 0 ? listNames(failed) : used.length > 0 ? `used ${listNames(used)}` : 'no object uses it'
-      checks.push({ name, ok: failed.length === 0, expected: EXPECTED, actual })
+      checks.push({ ...check, ok: failed.length === 0, actual })
       if (excluded.length > 0) notChecked(`the backup excludes tables: ${listNames(excluded)}`)
     }
     return checks
@@ -56,7 +67,14 @@ export async function probeClusterExtensions(connection: string, signal: AbortSi
       checks.push(...(await probeExtensions(connection, { database, signal })))
     } catch (error) {
       signal.throwIfAborted()
-      checks.push({ name: `extensions in ${database}`, ok: false, expected: EXPECTED, actual: messageOf(error) })
+      checks.push({
+        id: 'database-extensions',
+        object: database,
+        name: `extensions in ${database}`,
+        ok: false,
+        expected: EXPECTED,
+        actual: messageOf(error),
+      })
     }
   return checks
 }

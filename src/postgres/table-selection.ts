@@ -159,7 +159,7 @@ export async function listPhysicalOmissions(connection: string, signal: AbortSig
       (tables) => tables.map((table) => `${database}.${table}`),
       () => [`any in ${database} (cannot connect to list them)`],
     )
-    omissions.add({ cause: 'unsupported', reason, next }, names)
+    omissions.add({ id: 'unlogged-rows', cause: 'unsupported', reason, next }, names)
   }
   return omissions.list()
 }

@@ -26,7 +26,8 @@ export async function runUserChecks(
   const results: VerificationCheck[] = []
   for (const check of checks) {
     signal?.throwIfAborted()
-    results.push({ name: check.name, expected: 'true', ...(await runUserCheck(connection, { sql: String(check['sql']), signal, isLive })) })
+    const result = await runUserCheck(connection, { sql: String(check['sql']), signal, isLive })
+    results.push({ id: 'user-check', object: check.name, name: check.name, expected: 'true', ...result })
   }
   return results
 }
@@ -71,7 +72,8 @@ export async function runAmcheck(options: { connection: string; binDir: string; 
     env: await longRunningEnvironment(client, connection, { writes: true }),
   }))
   const expected = 'no damage'
-  if (!before.available) return { name: 'amcheck', ok: false, expected, actual: 'the extension amcheck is not installed on this worker' }
+  if (!before.available)
+    return { id: 'amcheck', name: 'amcheck', ok: false, expected, actual: 'the extension amcheck is not installed on this worker' }
   let dropped = true
   const args = ['--install-missing', '--jobs=2', '--no-password', databaseArgument(before.dbname)]
   const result = await run({ program: join(binDir, 'pg_amcheck'), args, env }, { accept: [0, 1, 2], signal }).finally(async () => {
@@ -86,7 +88,7 @@ export async function runAmcheck(options: { connection: string; binDir: string; 
   const output = `${result.stdout}${result.stderr}`.trim().slice(-1500)
   const successText =
     unchecked.length === 0 ? expected : `${expected}; not checked, because its function needs a search path: ${unchecked.join(', ')}`
-  return { name: 'amcheck', ok, expected, actual: ok ? successText : output || 'the server crashed during the check' }
+  return { id: 'amcheck', name: 'amcheck', ok, expected, actual: ok ? successText : output || 'the server crashed during the check' }
 }
 
 /**
@@ -108,6 +110,8 @@ export interface CompareOptions {
   sequences: 'equal' | 'replayed'
   /** How tables are compared: by row count only (`counts`), or also by row digest (`digests`, the default). */
   depth?: 'counts' | 'digests'
+  /** The tables (`schema.table`) whose rows a restore changes on purpose. Only their row counts are compared. */
+  repairedTables?: readonly string[]
 }
 
 /** Number of sequence values that PostgreSQL reserves with one WAL record. */
@@ -119,22 +123,35 @@ const SEQUENCE_WAL_RESERVE = 32n
  */
 export function compareContent(expected: DatabaseContent, actual: DatabaseContent, options: CompareOptions): VerificationCheck[] {
   const depth = options.depth ?? 'digests'
-  const table = (content: DatabaseContent['tables'][string] | undefined) => {
-    if (!content) return 'missing'
-    return depth === 'counts' ? `${content.rows} rows` : `${content.rows} rows, digest ${content.digest}`
-  }
-  const checks = Object.entries(expected.tables).map(([name, content]) =>
-    equalCheck(`table ${name}`, table(content), table(actual.tables[name])),
+  const checks = Object.entries(expected.tables).map(([name, table]) =>
+    checkTable(name, table, actual.tables[name], depth === 'digests' && !options.repairedTables?.includes(name)),
   )
   const extra = Object.keys(actual.tables).filter((name) => !expected.tables[name])
-  checks.push(equalCheck('no other tables', 'none', extra.length === 0 ? 'none' : extra.slice(0, 20).join(', ')))
+  checks.push({
+    ...equalCheck('no other tables', 'none', extra.length === 0 ? 'none' : extra.slice(0, 20).join(', ')),
+    id: 'no-other-tables',
+  })
   for (const [name, sequence] of Object.entries(expected.sequences))
     checks.push(checkSequence(name, sequence, actual.sequences[name], options.sequences))
   const objects = ({ count, digest }: DatabaseContent['largeObjects']) =>
     depth === 'counts' || digest === '' ? `${count} objects` : `${count} objects, digest ${digest}`
-  checks.push(equalCheck('large objects', objects(expected.largeObjects), objects(actual.largeObjects)))
-  if (expected.schema !== '' && actual.schema !== '') checks.push(equalCheck('definitions', expected.schema, actual.schema))
+  checks.push({ ...equalCheck('large objects', objects(expected.largeObjects), objects(actual.largeObjects)), id: 'large-objects' })
+  if (expected.schema !== '' && actual.schema !== '')
+    checks.push({ ...equalCheck('definitions', expected.schema, actual.schema), id: 'definitions' })
   return checks
+}
+
+type TableState = DatabaseContent['tables'][string]
+
+function checkTable(name: string, expected: TableState, actual: TableState | undefined, hasDigest: boolean): VerificationCheck {
+  const format = ({ rows, digest }: TableState) => (hasDigest ? `${rows} rows, digest ${digest}` : `${rows} rows`)
+  return {
+    ...equalCheck(`table ${name}`, format(expected), actual ? format(actual) : 'missing'),
+    id: 'table',
+    object: name,
+    ...(!actual && { isMissing: true }),
+    ...(actual?.rows === 0 && { isEmpty: true }),
+  }
 }
 
 type SequenceState = DatabaseContent['sequences'][string]
@@ -153,10 +170,13 @@ function checkSequence(
   const range = least === most ? `next ${least}` : `next ${least} to ${most}`
   const by = (sequence: SequenceState) => (sequence.increment === '1' ? '' : ` by ${sequence.increment}`)
   return {
+    id: 'sequence',
+    object: name,
     name: `sequence ${name}`,
     ok,
     expected: `${range}${by(expected)}`,
     actual: actual === undefined ? 'missing' : `next ${actual.value}${by(actual)}`,
+    ...(!actual && { isMissing: true }),
   }
 }
 

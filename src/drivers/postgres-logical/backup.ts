@@ -273,10 +273,10 @@ async function stopDump({ connection, applicationName }: DumpJob, failed: AbortC
 
 function recordMissingParts(omissions: OmissionCollector, config: LogicalSourceConfig, { superuser }: DatabaseInfo): void {
   if (!listParts(config).includes('globals')) omissions.add(excludedBy('parts'), ['roles and tablespaces'])
-  else if (!config.rolePasswords) omissions.add(excludedBy('rolePasswords'), ['role passwords'])
+  else if (!config.rolePasswords) omissions.add({ ...excludedBy('rolePasswords'), id: 'role-passwords' }, ['role passwords'])
   else if (!superuser) {
     const next = 'To accept this, set rolePasswords: false'
-    omissions.add({ cause: 'unavailable', reason: 'only a superuser may read them', next }, ['role passwords'])
+    omissions.add({ id: 'role-passwords', cause: 'unavailable', reason: 'only a superuser may read them', next }, ['role passwords'])
   }
 }
 

@@ -29,6 +29,7 @@ import { readCopyScript } from './load/prepare-copy.ts'
 import { type DatabaseTarget, describeForeignSessions, findDatabaseOid, identifyDatabase, locateTarget } from './restore-target.ts'
 import { formatNewInstanceHint } from './require-complete.ts'
 import { describeOmittedData, LIVE_PROPERTIES, prepareStaging, stageDatabase, stagingReplacedError } from './stage-database.ts'
+import { formatProblem } from './load/load-problems.ts'
 
 type CheckJob = Omit<ConfirmedJob<LogicalSourceConfig>, 'dir'>
 
@@ -147,7 +148,7 @@ async function commitStagingDatabase(job: ConfirmedJob<LogicalSourceConfig>, oid
   // Without a live database to compare with, only what the restore has made incomplete is worth a warning.
   const backup = job.options.server || !keptAs ? await readEntries(job) : []
   const warnings = (await listIncompleteObjects(connection, backup)).filter((problem) => !previousProblems.includes(problem))
-  warnings.push(...(await startJobs()))
+  warnings.push(...(await startJobs()).map(formatProblem))
   const notes = keptAs
     ? [
         `the old database is kept as ${keptAs}${isCopy ? '' : ' with all writes since the backup'}, and refuses connections`,

@@ -6,9 +6,9 @@
  * - `rows`: the COPY text of one table on stdin.
  */
 import { writeFileSync } from 'node:fs'
-import { messageOf } from '../../core/errors.ts'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { RowDigest } from '../../postgres/row-digest.ts'
-import { openArchive, readChunksSync, TRUNCATED } from './dump/measure-archive.ts'
+import { openArchive, readChunksSync } from './dump/measure-archive.ts'
 
 async function measure(mode: string | undefined): Promise<unknown> {
   const stdin = readChunksSync(0, Buffer.alloc(256 * 1024))
@@ -27,7 +27,8 @@ measure(process.argv[2]).then(
   (error: unknown) => {
     // A truncated archive means that pg_dump failed. Print nothing, because a pipeline failure is attributed to the stage that wrote to
     // stderr.
-    if (!messageOf(error).endsWith(TRUNCATED)) process.stderr.write(`${messageOf(error)}\n`)
+    const isTruncated = error instanceof HoldfastError && error.details['isTruncated']
+    if (!isTruncated) process.stderr.write(`${messageOf(error)}\n`)
     process.exitCode = 1
   },
 )

@@ -1,22 +1,84 @@
 /** Decides whether a staging database is complete enough to take its place, and lists what it lacks. Performs no I/O. */
 import { errors } from '../../core/errors.ts'
 import type { Manifest, VerificationCheck } from '../../core/records.ts'
-import { describeEntry } from '../../postgres/dump-toc.ts'
+import { describeEntry, type TocEntry } from '../../postgres/dump-toc.ts'
+import { unquoteIdentifier } from '../../postgres/sql.ts'
 import { listOmittedExtensions } from './load/extension-steps.ts'
 import { SKIP_HINT } from './load/load-job.ts'
 import type { LoadPlan } from './load/load-plan.ts'
-import { MISSING_WARNING, PERMISSION_ERROR } from './load/retry-failed.ts'
+import { formatProblem, isLoss, type LoadProblem, type Loss } from './load/load-problems.ts'
+import { isDenied, isUndefined } from './load/server-errors.ts'
 import type { TargetJob } from './restore-target.ts'
 
 export const formatNewInstanceHint = ({ source, id }: Manifest): string =>
   `restore to a new instance, and copy back what you need: holdfast restore ${source} ${id}`
 
-/** Returns true if a failed check says nothing about the rows. */
-const isAboutDefinitions = ({ name }: VerificationCheck): boolean => name === 'definitions' || name.startsWith('extension ')
+/** The losses that the plan of a load expects. */
+type ExpectedLosses = Pick<LoadPlan, 'optional' | 'refusals'>
 
-/** Returns true if a failed check can result from an object that the server has rejected, as opposed to rows that differ. */
-const isAboutLostObject = ({ name, actual }: VerificationCheck): boolean =>
-  actual === 'missing' || actual.startsWith('0 rows') || name === 'columns'
+interface Completeness {
+  /**
+   * - `complete`: the database lacks only what the plan allows.
+   * - `skippable`: it lacks other objects too, which the option `skipUnrestorable` accepts.
+   * - `different`: its rows or its row security differ from the backup, which no option accepts.
+   */
+  verdict: 'complete' | 'skippable' | 'different'
+  /** The losses that the plan allows. */
+  allowed: Loss[]
+  /** The failed checks of the tables and sequences that the plan allows to be missing. */
+  excused: VerificationCheck[]
+  /** All other failed checks. */
+  failed: VerificationCheck[]
+}
+
+/** Decides whether a restore is complete, from the problems of its load and its comparison with the backup. */
+export function assessCompleteness(
+  plan: ExpectedLosses,
+  problems: readonly LoadProblem[],
+  checks: readonly VerificationCheck[],
+): Completeness {
+  // The server does not say which missing object a dependent needs, so any optional entry can be the cause.
+  const losses = problems.filter(isLoss)
+  const allowed = losses.filter((loss) => (loss.kind === 'missing-dependents' ? plan.optional.size > 0 : findOptionalEntry(plan, loss)))
+
+  // A check has the SQL name of its object, and an entry has the plain name.
+  const optionalNames = new Set([...plan.optional].map(({ schema, name }) => `${schema}.${name}`))
+  const { excused = [], failed = [] } = Object.groupBy(
+    checks.filter(({ ok }) => !ok),
+    ({ isMissing, object = '' }) =>
+      isMissing && optionalNames.has(object.replace(/(?:"[^"]*")+/g, unquoteIdentifier)) ? 'excused' : 'failed',
+  )
+  if (failed.length === 0 && allowed.length === losses.length) return { verdict: 'complete', allowed, excused, failed }
+
+  // A rejected object can explain a missing or empty table, but never rows that differ.
+  const isSkippable = ({ id, isMissing, isEmpty }: VerificationCheck) =>
+    id === 'definitions' || id === 'extension' || (losses.length > 0 && (isMissing || isEmpty || id === 'columns'))
+  return { verdict: failed.every(isSkippable) ? 'skippable' : 'different', allowed, excused, failed }
+}
+
+/** Returns the plan's entry for a rejected object, if it is optional. The plan and the load each parse their own entries. */
+function findOptionalEntry({ optional }: ExpectedLosses, loss: Loss): TocEntry | undefined {
+  if (loss.kind !== 'missing-object' || !loss.entry) return undefined
+  const name = describeEntry(loss.entry)
+  return [...optional].find((entry) => describeEntry(entry) === name)
+}
+
+/** Returns the warnings about lost objects. The plan's warning about an object that needs a superuser also covers its dependents. */
+function describeLosses(plan: ExpectedLosses, losses: readonly Loss[]): string[] {
+  const causes = losses
+    .filter((loss) => loss.kind !== 'missing-dependents')
+    .map((loss) => {
+      const entry = findOptionalEntry(plan, loss)
+      return { loss, entry, refusal: entry && isDenied(loss.error) ? plan.refusals.get(entry) : undefined }
+    })
+  const covered = new Set(causes.flatMap(({ refusal }) => refusal?.affected ?? []))
+  const warnings = causes.flatMap(({ loss, entry, refusal }) => {
+    if (refusal) return refusal.warning
+    const isDependent = entry && (covered.has(entry) || isUndefined(loss.error) || loss.error.kind === 'undefined-operator')
+    return isDependent ? [] : formatProblem(loss)
+  })
+  return [...new Set(warnings)]
+}
 
 const formatDifference = ({ name, expected, actual }: VerificationCheck): string => `${name}: expected ${expected}, found ${actual}`
 
@@ -25,43 +87,31 @@ const formatDifference = ({ name, expected, actual }: VerificationCheck): string
  *
  * @throws VERIFY_FAILED for any other.
  */
-export function requireComplete(job: TargetJob, plan: LoadPlan, loadWarnings: readonly string[], checks: readonly VerificationCheck[]) {
-  const { manifest } = job
+export function requireComplete(
+  { manifest, options }: Pick<TargetJob, 'manifest' | 'options'>,
+  plan: ExpectedLosses,
+  problems: readonly LoadProblem[],
+  checks: readonly VerificationCheck[],
+): string[] {
   const omitted = listOmittedExtensions(manifest)
-  const optional = [...plan.optional]
-  const findEntry = (warning: string) => optional.find((entry) => warning.startsWith(`missing: ${describeEntry(entry)}: `))
-  const isAllowed = (warning: string) => (warning.startsWith('also ') ? optional.length > 0 : findEntry(warning) !== undefined)
-  const missing = loadWarnings.filter((warning) => MISSING_WARNING.test(warning))
-  const optionalNames = new Set(optional.map(({ schema, name }) => `${schema}.${name}`))
-  const { lost = [], failed = [] } = Object.groupBy(
-    checks.filter(({ ok, name }) => !ok && !omitted.some(({ hasCheck }) => hasCheck(name))),
-    ({ name, actual }) => (actual === 'missing' && optionalNames.has(name.replace(/^\w+ |"/g, '')) ? 'lost' : 'failed'),
-  )
+  const relevant = checks.filter((check) => !omitted.some(({ hasCheck }) => hasCheck(check)))
+  const { verdict, allowed, excused, failed } = assessCompleteness(plan, problems, relevant)
 
-  // The plan's sentence about an object that needs a superuser also names its dependents.
-  const findRefusal = (warning: string) => {
-    const entry = findEntry(warning)
-    return entry && PERMISSION_ERROR.test(warning.slice(`missing: ${describeEntry(entry)}: `.length)) ? plan.refusals.get(entry) : undefined
-  }
-  const named = new Set(missing.flatMap((warning) => findRefusal(warning)?.affected ?? []))
-  const explain = (warning: string) => {
-    const entry = findEntry(warning)
-    const isExplained = entry !== undefined && (named.has(entry) || / does not exist\b/.test(warning))
-    return findRefusal(warning)?.warning ?? (isExplained || warning.startsWith('also ') ? [] : warning)
-  }
-  const warnings = [...new Set(missing.flatMap(explain))]
-  if (lost.length > 0) warnings.push(`left out with their extension: ${lost.map(({ name }) => name).join(', ')}`)
-  if (failed.length === 0 && missing.every(isAllowed)) return warnings
+  const warnings = describeLosses(plan, problems.filter(isLoss))
+  if (excused.length > 0) warnings.push(`left out with their extension: ${excused.map(({ name }) => name).join(', ')}`)
+  if (verdict === 'complete') return warnings
 
-  const canSkip = failed.every((check) => isAboutDefinitions(check) || (missing.length > 0 && isAboutLostObject(check)))
-  if (canSkip && job.options.skipUnrestorable) {
-    const dependents = missing.filter((warning) => warning.startsWith('also '))
-    return [...warnings, ...dependents, ...failed.filter(({ name }) => name !== 'columns').map(formatDifference)]
+  if (verdict === 'skippable' && options.skipUnrestorable) {
+    const dependents = problems.filter(({ kind }) => kind === 'missing-dependents').map(formatProblem)
+    return [...warnings, ...dependents, ...failed.filter(({ id }) => id !== 'columns').map(formatDifference)]
   }
+
+  // An allowed loss may be the reason why a check has failed.
+  const harmless = new Set<LoadProblem>(failed.length > 0 ? [] : allowed)
+  const reasons = [...problems.filter((problem) => !harmless.has(problem)).map(formatProblem), ...failed.map(formatDifference)]
   const object = `${manifest.source}/${manifest.id}`
-  const problems = [...loadWarnings.filter((warning) => !isAllowed(warning) || failed.length > 0), ...failed.map(formatDifference)]
-  throw errors.verifyFailed(`Cannot restore ${object}: it is incomplete on this server: ${problems.slice(0, 5).join('; ')}`, {
+  throw errors.verifyFailed(`Cannot restore ${object}: it is incomplete on this server: ${reasons.slice(0, 5).join('; ')}`, {
     object,
-    next: `fix these problems, ${canSkip ? `${SKIP_HINT}, ` : ''}or ${formatNewInstanceHint(manifest)}`,
+    next: `fix these problems, ${verdict === 'skippable' ? `${SKIP_HINT}, ` : ''}or ${formatNewInstanceHint(manifest)}`,
   })
 }

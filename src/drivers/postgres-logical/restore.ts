@@ -15,11 +15,13 @@ import type { RestoredInstance, RestoreJob, RestoreOutput } from '../../driver-k
 import { requireFreeSpace } from '../../filesystem/free-space.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import { findRestoreBinDir, readRecordedSource } from './database-info.ts'
-import { NOT_RESTORED } from './dump/find-omissions.ts'
+import { isSkippedByRestore } from './dump/find-omissions.ts'
 import { analyzeTables } from './load/analyze.ts'
 import { estimateDumpFraction } from './load/load-archive.ts'
 import type { LoadJob } from './load/load-job.ts'
 import { loadDatabase, loadRoles, restoreSearchPath } from './load/roles-and-database.ts'
+import { formatProblem } from './load/load-problems.ts'
+import { isAboutMissingSetting } from './load/server-errors.ts'
 
 /**
  * The `max_wal_size` of a restored instance, in MB. The value is small so that WAL files are recycled, because they share the disk with the
@@ -86,10 +88,13 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   await setCustomParameters(connection, setup.remaining)
   await mkdir(load.dir, { mode: 0o700 })
   job.onProgress({ phase: 'roles' })
-  const loadAll = async () => [...setup.warnings, ...(await loadRoles(load)), ...(await loadDatabase(load, () => restoreSearchPath(load)))]
-  const warnings = await loadAll().catch((error: unknown) => throwLoadFailure(job, error, setup.notes))
+  const fail = (error: unknown) => throwLoadFailure(job, error, setup.notes)
+  const roleWarnings = await loadRoles(load).catch(fail)
+  const problems = await loadDatabase(load, () => restoreSearchPath(load)).catch(fail)
+  const warnings = [...setup.warnings, ...roleWarnings, ...problems.map(formatProblem)]
   // A verification reports only warnings, and a setting that was not recorded may be their cause.
-  if (warnings.some((warning) => MISSING_SETTING.test(warning))) warnings.push(...setup.notes.splice(0))
+  const lacksSetting = problems.some((problem) => 'error' in problem && isAboutMissingSetting(problem.error.message))
+  if (lacksSetting) warnings.push(...setup.notes)
   await run({ program: 'rm', args: ['-rf', '--', load.dir] })
   if (contents) await writeFile(join(dir, CONTENTS_FILE), contents, { flag: 'wx', mode: 0o600 })
 
@@ -97,12 +102,11 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   // A sample of 3,000 rows per table is enough for checks, and takes a tenth of the time of the default.
   if (!tables) warnings.push(...(await analyzeTables(load, 'set default_statistics_target = 10')))
   const bytes = await queryValue<number>(target.connection, 'select pg_database_size(current_database())::float8')
-  const notes = omissionLines(manifest.omissions?.filter(({ cause, reason }) => cause === 'unavailable' || reason.startsWith(NOT_RESTORED)))
-  notes.push(...setup.notes)
+  const notes = omissionLines(manifest.omissions?.filter((omission) => omission.cause === 'unavailable' || isSkippedByRestore(omission)))
+  if (!lacksSetting) notes.push(...setup.notes)
   return { target, bytes, notes: notes.length > 0 ? notes : undefined, warnings: warnings.length > 0 ? warnings : undefined }
 }
 
-const MISSING_SETTING = /unrecognized configuration parameter|preload/
 /** Matches a line of the server log that reports the end of a session or of the server, and captures the message. */
 const FATAL_LINE =
   /^\S+ \S+ \S+ \[\d+\] (?:(?:FATAL|PANIC): +(?!database ".*" does not exist|connection to client lost|.*protocol synchronization)|LOG: +(?=.* was terminated by signal))(.*)/m
@@ -121,7 +125,7 @@ async function throwLoadFailure({ dir, manifest, signal }: RestoreJob<unknown>, 
   const reason = FATAL_LINE.exec(log)?.[1] ?? (isRejected ? messageOf(error) : undefined)
   if (reason === undefined) throw error
   const object = `${manifest.source}/${manifest.id}`
-  const causes = MISSING_SETTING.test(reason) ? notes : []
+  const causes = isAboutMissingSetting(reason) ? notes : []
   const isExternal = EXTERNAL_FAILURE.test(reason)
   throw errors.processFailed([`Cannot load ${object} into a new instance: PostgreSQL reports: ${reason}`, ...causes].join('; '), {
     object,

@@ -29,7 +29,7 @@ import { withoutForcedPolicies } from './load/materialized-views.ts'
 import type { LoadPlan } from './load/load-plan.ts'
 import { planLoad } from './load/plan-load.ts'
 import { pauseJobs, runCopyScript } from './load/prepare-copy.ts'
-import { MISSING_WARNING, NOT_VALID_WARNING } from './load/retry-failed.ts'
+import { isLoss, type LoadProblem } from './load/load-problems.ts'
 import { describeMissingPasswords, loadDatabase, loadRoles } from './load/roles-and-database.ts'
 import { describeValuesAhead } from './load/transaction-ids.ts'
 import { handOver, replaceMissingPolicies } from './load/unprivileged-load.ts'
@@ -107,7 +107,7 @@ export async function stageDatabase(
     onContents: (stored) => {
       contents = stored
     },
-    onPrepared: (warnings) => requireComplete(job, plan, warnings, []),
+    onPrepared: (losses) => requireComplete(job, plan, losses, []),
     shouldSkip: (entry) => skipped.has(entry.id) || omitted.some(({ hasEntry }) => hasEntry(entry)),
   }
   let oid: string | undefined
@@ -127,9 +127,9 @@ export async function stageDatabase(
     const remaining = { prepare: [], handOver: [], eventTriggers: [], views: [], restrictivePolicies: new Set<string>() }
     const login = { ...session, ...remaining, mapping: plan.mapping, isImported: manifest.imported !== undefined }
     load.login = login
-    const loadWarnings = await loadDatabase(load, onCreated)
+    const problems = await loadDatabase(load, onCreated)
     const owner = plan.mapping.roles.get(source.properties.owner) ?? properties.owner
-    const checked = await checkAndHandOver({ job, load: { ...load, login }, plan, owner, loadWarnings, isCopy, contents })
+    const checked = await checkAndHandOver({ job, load: { ...load, login }, plan, owner, problems, isCopy, contents })
     warnings.push(...checked.warnings)
     const notes = [...checked.notes, ...plan.notes, ...(await describeMissingPasswords(load, plan.newRoles))]
     // A copy is expected to differ from production in its settings.
@@ -170,7 +170,7 @@ interface LoadedDatabase {
   plan: LoadPlan
   /** The role for the objects whose owner the dump does not name. */
   owner: string
-  loadWarnings: string[]
+  problems: LoadProblem[]
   isCopy: boolean
   /** The header and table of contents of the archive. Undefined for an SQL script. */
   contents: Buffer | undefined
@@ -182,7 +182,7 @@ interface LoadedDatabase {
  * @throws VERIFY_FAILED if the database differs from the backup in a way that the plan does not explain.
  */
 async function checkAndHandOver(loaded: LoadedDatabase) {
-  const { job, load, plan, owner, loadWarnings, isCopy, contents } = loaded
+  const { job, load, plan, owner, problems, isCopy, contents } = loaded
   const { manifest } = job
   const script = job.options.server?.script
   const { warnings, notes } = await withoutForcedPolicies(load, async () => {
@@ -199,15 +199,15 @@ async function checkAndHandOver(loaded: LoadedDatabase) {
   })
 
   load.login.handOver.unshift(...plan.firstGrants.map((statement) => ({ statement })))
-  const hasLosses = loadWarnings.some((text) => MISSING_WARNING.test(text))
+  const hasLosses = problems.some(isLoss)
   const handedOver = await handOver(load, owner, { allowsDropped: script !== undefined || (hasLosses && job.options.skipUnrestorable) })
   await load.login.drop()
-  warnings.push(...requireComplete(job, plan, handedOver.missing, []), ...handedOver.warnings)
+  warnings.push(...requireComplete(job, plan, handedOver.problems, []), ...handedOver.warnings)
 
   // The server merges and orders privileges by role, and each major version has its own, so only an unchanged set can be compared.
   const { roles, dropped } = plan.mapping
   const isChanged = roles.size + dropped.size > 0 || script !== undefined || handedOver.isChanged
-  const isIncomplete = hasLosses || handedOver.missing.some((text) => MISSING_WARNING.test(text))
+  const isIncomplete = hasLosses || handedOver.problems.some(isLoss)
   const versions = [await readServerVersion(load.connection), await readProgramVersion(join(load.binDir, 'pg_dump'), load.signal)]
   const isSameVersion = ['postgresql', 'pg_dump'].every((name, at) => isSameMajorVersion(manifest.versions[name], versions[at] ?? ''))
   if (contents && manifest.content && isSameVersion && !isChanged && !isIncomplete)
@@ -216,20 +216,20 @@ async function checkAndHandOver(loaded: LoadedDatabase) {
 }
 
 /** Compares the rows and definitions of the loaded database with the backup, and makes sure that no table has lost its row security. */
-async function compareWithBackup({ job, load, plan, loadWarnings, contents }: LoadedDatabase) {
+async function compareWithBackup({ job, load, plan, problems, contents }: LoadedDatabase) {
   const connection = withDatabase(load.connection, load.database)
   const probed = await checkExtensionsWork({ ...job, connection: withDatabase(load.login.connection, load.database) })
   const { checks, entries } = await checkContent({ ...job, binDir: load.binDir, connection, depth: 'full' })
-  const warnings = requireComplete(job, plan, loadWarnings, [...checks, ...probed])
+  const warnings = requireComplete(job, plan, problems, [...checks, ...probed])
   const notes: string[] = []
-  const tables = checks.filter(({ name, ok }) => ok && name.startsWith('table ')).length
+  const tables = checks.filter(({ id, ok }) => ok && id === 'table').length
   if (job.options.server && job.manifest.content) notes.push(`the rows of ${plural(tables, 'table')} match the backup`)
 
-  const hasLosses = loadWarnings.some((text) => MISSING_WARNING.test(text))
+  const hasLosses = problems.some(isLoss)
   if (contents && entries) {
     const staged = { load, plan, contents }
     // A reduced table, or a constraint that became NOT VALID, is a known difference in the text.
-    if ((hasLosses && job.options.skipUnrestorable) || loadWarnings.some((text) => NOT_VALID_WARNING.test(text))) {
+    if ((hasLosses && job.options.skipUnrestorable) || problems.some(({ kind }) => kind === 'not-valid')) {
       const missing = job.options.skipUnrestorable ? await listMissingObjects(staged, entries) : []
       if (missing.length > 0) warnings.push(`the restored database lacks these objects: ${missing.join(', ')}`)
     } else warnings.push(...requireComplete(job, plan, [], await checkLoadedDefinitions(staged, entries)))
@@ -242,7 +242,7 @@ async function compareWithBackup({ job, load, plan, loadWarnings, contents }: Lo
 /** Describes the data that the backup unexpectedly lacks. Role passwords are left out, because existing roles keep theirs. */
 export const describeOmittedData = ({ omissions = [] }: Manifest): string[] =>
   omissions
-    .filter(({ cause, names }) => cause === 'unavailable' && !names.some((name) => /^(?:role passwords$|the separate dump )/.test(name)))
+    .filter(({ id, cause }) => cause === 'unavailable' && id !== 'role-passwords' && id !== 'separate-dump')
     .map((omission) => `the restored database lacks ${omittedNames(omission)} (${omission.reason})`)
 
 /** Returns warnings about omitted data, and about the tables that extensions have in the live database but not in the staging database. */

@@ -24,7 +24,6 @@ import { findRestoreBinDir, readDatabaseInfo, readRecordedSource } from './datab
 import { diffDefinitions, hashDefinitions, listDefinitions, toDefinitionsCheck } from './definitions/list-definitions.ts'
 import { removePrintingDifferences } from './definitions/reprint.ts'
 import { matchNames, measureRestored } from './dump/measure-restored.ts'
-import { acceptRepairedRows } from './load/extension-steps.ts'
 import type { LoadJob } from './load/load-job.ts'
 import { CONTENTS_FILE, startScratchInstance } from './restore.ts'
 
@@ -64,7 +63,7 @@ const reportAsUnreadable =
   (signal: AbortSignal, isDamaged = async () => false) =>
   async (error: unknown): Promise<VerificationCheck[]> => {
     if (signal.aborted || (error instanceof HoldfastError && !(await isDamaged()))) throw error
-    return [{ name: 'content', ok: false, expected: 'readable', actual: messageOf(error) }]
+    return [{ id: 'content', name: 'content', ok: false, expected: 'readable', actual: messageOf(error) }]
   }
 
 /** Compares the restored database with the backup's manifest, while pg_amcheck checks the database for corruption. */
@@ -84,11 +83,12 @@ async function checkServerStarts(job: VerifyJob<LogicalSourceConfig>, binDir: st
   const { instance, manifest } = job
   const recorded = manifest.versions['encoding']
   const describe = (encoding: string) => `accepts connections, encoding ${encoding}`
-  return runCheck(job, 'engine', describe(recorded ?? 'not recorded'), async () => {
+  const check = await runCheck(job, 'engine', describe(recorded ?? 'not recorded'), async () => {
     if (instance.kind === 'scratch' && !(await findRunningInstance(join(instance.dir, 'data')))) await startScratchInstance(job, binDir)
     const encoding = await queryValue(instance.connection, 'show server_encoding')
     return describe(recorded === undefined ? 'not recorded' : encoding)
   })
+  return { ...check, id: 'engine' }
 }
 
 /** Uses each extension of the restored database. */
@@ -111,7 +111,8 @@ export async function checkContent(check: ContentCheck): Promise<{ checks: Verif
   const { manifest } = check
   const expected = manifest.content
   if (!expected && manifest.imported) return { checks: [await checkReadable(check)] }
-  if (!expected) return { checks: [{ name: 'content', ok: false, expected: 'recorded in the manifest', actual: 'not recorded' }] }
+  if (!expected)
+    return { checks: [{ id: 'content', name: 'content', ok: false, expected: 'recorded in the manifest', actual: 'not recorded' }] }
   check.onProgress({ phase: 'compare' })
   return check.depth === 'full' ? compareDumps(check, expected) : { checks: await compareCounts(check, expected) }
 }
@@ -138,12 +139,14 @@ async function compareDumps(check: ContentCheck, expected: DatabaseContent) {
   const source = readRecordedSource(manifest)
   const options = { ...check, info: await readDatabaseInfo(check.connection), applicationName: 'holdfast verify' }
   const { content, entries } = await measureRestored(options, source, expected)
-  const checks = compareContent(expected, omitUnlistedEmptyTables(expected, { ...content, schema: '' }), { sequences: 'equal' })
+  const actual = omitUnlistedEmptyTables(expected, { ...content, schema: '' })
+  const repairedTables = listRecordedExtensions(manifest).flatMap((extension) => extension.repairedTables ?? [])
+  const checks = compareContent(expected, actual, { sequences: 'equal', repairedTables })
   if (source.columns) {
     const restored = await withReaders(check.connection, { signal }, ({ clients: [client] }) => readColumns(client))
     checks.push(compareColumns(source.columns, restored, isSameMajorVersion(manifest.versions['postgresql'], options.info.version)))
   }
-  return { checks: acceptRepairedRows(manifest, checks), entries }
+  return { checks, entries }
 }
 
 /** Returns true if a version has the major version that a manifest records, or the manifest records none. */
@@ -164,7 +167,8 @@ async function checkDefinitions(check: ContentCheck & ScratchDatabase, found: re
   const contents = await readLeadingContents(createReadStream(join(instance.dir, CONTENTS_FILE))).catch(ignoreErrno('ENOENT'))
   const entries = select(contents ? parseContents(contents) : [])
   const expected = listDefinitions(entries)
-  if (!contents || hashDefinitions(expected) !== recordedHash) return equalCheck('definitions', recordedHash, hashDefinitions(actual))
+  if (!contents || hashDefinitions(expected) !== recordedHash)
+    return { ...equalCheck('definitions', recordedHash, hashDefinitions(actual)), id: 'definitions' }
 
   const load: LoadJob = {
     ...check,
@@ -206,6 +210,7 @@ async function checkReadable({ connection, depth, signal, onProgress }: ContentC
   )
   const rows = Object.values(tables).reduce((sum, table) => sum + table.rows, 0)
   return {
+    id: 'content',
     name: 'content (not compared: imported without statistics)',
     ok: true,
     expected: 'everything can be read',

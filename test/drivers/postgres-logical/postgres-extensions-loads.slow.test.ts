@@ -134,7 +134,7 @@ describe.skipIf(!lookUpProgram('postgres-18-extensions'))('a dump with extension
     const manifest = await backUp(driver)
     const actual = 'partition set public.events: relation "public.events" does not exist'
     expect(failures(await withRestored(driver, manifest, (target) => verify(driver, manifest, target)))).toEqual([
-      { name: 'extension pg_partman', ok: false, expected: 'usable', actual },
+      { id: 'extension', object: 'pg_partman', name: 'extension pg_partman', ok: false, expected: 'usable', actual },
     ])
     await expect(inPlaceOf(driver).stage(manifest)).rejects.toThrow(actual)
   })

@@ -5,6 +5,7 @@ import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { createCluster, POSTGRES_BIN, postgresBin } from '../../../scripts/toolbox/postgres.ts'
 import type { LogicalSourceConfig } from '../../../src/config/schema.ts'
 import type { LoadJob } from '../../../src/drivers/postgres-logical/load/load-job.ts'
+import { formatProblem } from '../../../src/drivers/postgres-logical/load/load-problems.ts'
 import { loadScript } from '../../../src/drivers/postgres-logical/load/load-script.ts'
 import { retryDefinitions } from '../../../src/drivers/postgres-logical/load/retry-failed.ts'
 import { run } from '../../../src/process/run.ts'
@@ -118,7 +119,7 @@ it('row data in a script with INSERT statements is never run as SQL', async () =
     database: 'loaded',
     dir: root,
   } as LoadJob
-  expect(await loadScript(load, file)).toEqual([expect.stringMatching(/^letters_n_fkey is NOT VALID/)])
+  expect((await loadScript(load, file)).map(formatProblem)).toEqual([expect.stringMatching(/^letters_n_fkey is NOT VALID/)])
   const ask = `select to_regclass('was_run') as run, relrowsecurity from pg_class where relname = 'up'`
   expect(await cluster.query(ask, 'loaded')).toEqual([{ run: null, relrowsecurity: true }])
 })
@@ -186,7 +187,7 @@ it.each([
   const session = `from pg_stat_activity where query = '${statement}'`
   onTestFinished(async () => void (await cluster.query(`select pg_terminate_backend(pid) ${session}`)))
   const place = { connection: cluster.connection('traps'), database: 'traps', signal: abort.signal }
-  const outcome = retryDefinitions(place, [{ statement, error: 'refused' }]).catch((thrown: unknown) => thrown)
+  const outcome = retryDefinitions(place, [{ statement, error: { kind: 'other', message: 'refused' } }]).catch((thrown: unknown) => thrown)
   await expect.poll(() => cluster.query(`select ${session}`)).toHaveLength(1)
   if (how === 'abort') abort.abort()
   else await cluster.query(`select ${how}(pid) ${session}`)

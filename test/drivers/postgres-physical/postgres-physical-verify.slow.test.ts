@@ -277,7 +277,14 @@ describe('a recovery point without artifacts or a backup reference', () => {
 })
 
 test('the result of a verification names an extension that was not checked', async () => {
-  const check = { name: 'extension pgq (not checked)', ok: true, expected: 'usable', actual: 'it has no probe' }
+  const check = {
+    id: 'extension',
+    name: 'extension pgq (not checked)',
+    ok: true,
+    expected: 'usable',
+    actual: 'it has no probe',
+    isSkipped: true,
+  }
   const drive = { restore: async () => ({ target: {} }), verify: async () => [check], destroy: async () => {} }
   expect(await runVerification(OTHER, 'restore', drive)).toMatchObject({ ok: true, notes: [`${check.name}: ${check.actual}`] })
 })

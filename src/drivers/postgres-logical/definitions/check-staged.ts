@@ -28,7 +28,7 @@ function toChecks(differences: readonly DefinitionDifference[]): VerificationChe
   const { security = [], others = [] } = Object.groupBy(differences, ({ definition }) =>
     /^POLICY$|ROW SECURITY$/.test(definition.kind) ? 'security' : 'others',
   )
-  return [{ ...toDefinitionsCheck(security), name: 'row security' }, toDefinitionsCheck(others)]
+  return [{ ...toDefinitionsCheck(security), id: 'row-security', name: 'row security' }, toDefinitionsCheck(others)]
 }
 
 async function diffWithBackup({ load, plan, contents }: StagedLoad, found: readonly TocEntry[]) {

@@ -150,5 +150,5 @@ export function toDefinitionsCheck(differences: readonly DefinitionDifference[])
     const listed = differences.slice(0, MAX_LISTED).map((difference) => `${difference.definition.label}: ${formatSides(difference)[side]}`)
     return [...listed, ...more].join(' | ') || 'as in the backup'
   }
-  return { name: 'definitions', ok: differences.length === 0, expected: format(0), actual: format(1) }
+  return { id: 'definitions', name: 'definitions', ok: differences.length === 0, expected: format(0), actual: format(1) }
 }

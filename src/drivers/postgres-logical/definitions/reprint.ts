@@ -18,7 +18,7 @@ import { dropDatabase } from '../database-swap.ts'
 import { measureDump } from '../dump-stats.ts'
 import { archiveCommand } from '../dump/pg-dump.ts'
 import { type LoadJob, withLoadSession } from '../load/load-job.ts'
-import { MISSING_WARNING } from '../load/retry-failed.ts'
+import { isLoss } from '../load/load-problems.ts'
 import { loadDefinitions } from '../load/roles-and-database.ts'
 import { type DefinitionDifference, hasSameText, listDefinitions } from './list-definitions.ts'
 
@@ -76,7 +76,7 @@ async function reprint(restored: LoadJob, contents: Buffer, entries: readonly To
   const connection = withDatabase(load.connection, load.database)
   try {
     await dropReprintDatabase(restored)
-    const warnings = await loadDefinitions(load, contents)
+    const problems = await loadDefinitions(load, contents)
     const { config, binDir } = load
     const dump = archiveCommand({
       config,
@@ -86,7 +86,7 @@ async function reprint(restored: LoadJob, contents: Buffer, entries: readonly To
       applicationName: 'holdfast verify',
     })
     const stats = await measureDump({ ...dump, args: [...dump.args, '--schema-only'] }, load.signal)
-    return { printed: listDefinitions(stats.entries), isComplete: !warnings.some((warning) => MISSING_WARNING.test(warning)) }
+    return { printed: listDefinitions(stats.entries), isComplete: !problems.some(isLoss) }
   } finally {
     await dropReprintDatabase(restored)
     await rm(load.dir, { recursive: true, force: true })

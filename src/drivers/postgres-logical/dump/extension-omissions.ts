@@ -117,15 +117,25 @@ export async function findExtensionOmissions(
 function describeChange(change: NonNullable<ExtensionObject['change']>, extension: string): OmissionReason {
   // REINDEX CONCURRENTLY also makes an index look new, so this must not degrade the backup.
   if (change === 'indexed')
-    return { cause: 'unsupported', reason: `an index that was added to a table of the extension ${extension}, or rebuilt` }
+    return {
+      id: 'extension-index',
+      cause: 'unsupported',
+      reason: `an index that was added to a table of the extension ${extension}, or rebuilt`,
+    }
   if (change === 'changed')
     return {
+      id: 'extension-change',
       cause: 'unavailable',
       reason: `pg_dump skips changes to the objects of the extension ${extension}`,
       next: 'Repeat the change after a restore',
     }
   const next = `Remove it from the extension (alter extension ${/^[a-z_]\w*$/.test(extension) ? extension : quoteIdentifier(extension)} drop …)`
-  return { cause: 'unavailable', reason: `pg_dump skips objects that were added to the extension ${extension}`, next }
+  return {
+    id: 'extension-addition',
+    cause: 'unavailable',
+    reason: `pg_dump skips objects that were added to the extension ${extension}`,
+    next,
+  }
 }
 
 /**
@@ -139,6 +149,7 @@ async function checkRows(
 ): Promise<OmissionReason | undefined> {
   const { extension, name, member, scriptAge, filter } = table
   const unchecked = (cause: string): OmissionReason => ({
+    id: 'extension-rows-unchecked',
     cause: 'unsupported',
     reason: `may have rows that pg_dump skips; not checked: ${cause}`,
   })
@@ -150,7 +161,7 @@ async function checkRows(
     const newRows = `select from only ${name} u where age(u.xmin) between 0 and ${scriptAge - 1} offset ${dumpedRows}`
     if (!(await queryValue<boolean>(reader, `select exists (${newRows})`))) return undefined
     const reason = filter === null ? 'does not mark the table for pg_dump' : 'excludes some new or changed rows of the table from dumps'
-    return { cause: 'unavailable', reason: `the extension ${extension} ${reason}`, next: 'Add a physical backup' }
+    return { id: 'extension-rows', cause: 'unavailable', reason: `the extension ${extension} ${reason}`, next: 'Add a physical backup' }
   } catch (error) {
     if (!(error instanceof pg.DatabaseError)) throw error
     return unchecked(error.message)

@@ -78,17 +78,26 @@ export async function recordDumpOmissions(omissions: OmissionCollector, snapshot
   const { provider, names: skippedExtensions } = providerExtensions
   // A customer cannot change the provider's extensions, nor take a physical backup.
   for (const { reason, name, extension } of await findExtensionOmissions(snapshot, candidates.extensionObjects, contents))
-    add(provider?.extensions.includes(extension) ? { cause: 'unsupported', reason: reason.reason } : reason, name)
+    add(provider?.extensions.includes(extension) ? { id: reason.id, cause: 'unsupported', reason: reason.reason } : reason, name)
 
   const providerOnly = findProviderEntries(entries, providerExtensions)
   const needsExtension: OmissionReason = skippedExtensions.every((name) => provider?.extensions.includes(name))
-    ? { cause: 'unsupported', reason: `${NOT_RESTORED} or verified on the worker: only ${provider?.name} can recreate it` }
-    : { cause: 'configured', reason: `${NOT_RESTORED} or verified on the worker: needs an extension that the worker lacks` }
+    ? {
+        id: 'needs-extension',
+        cause: 'unsupported',
+        reason: `${NOT_RESTORED} or verified on the worker: only ${provider?.name} can recreate it`,
+      }
+    : {
+        id: 'needs-extension',
+        cause: 'configured',
+        reason: `${NOT_RESTORED} or verified on the worker: needs an extension that the worker lacks`,
+      }
   for (const name of listObjectNames(providerOnly.filter(({ oid }) => oid))) add(needsExtension, name)
 
   const unrestorable = findUnrestorableEntries(entries, selection, dumped)
   const reason = `${NOT_RESTORED}: depends on an object that the setting ${settings} leaves out`
-  for (const name of listObjectNames(unrestorable.filter(({ catalog }) => catalog))) add({ cause: 'configured', reason }, name)
+  for (const name of listObjectNames(unrestorable.filter(({ catalog }) => catalog)))
+    add({ id: 'needs-excluded-object', cause: 'configured', reason }, name)
   return { skipped: listEntryNames(unrestorable), providerOnly: listEntryNames(providerOnly), skippedExtensions }
 }
 
@@ -96,25 +105,36 @@ const listEntryNames = (entries: readonly TocEntry[]): string[] => [...new Set(e
 const listObjectNames = (entries: readonly TocEntry[]) => listEntryNames(entries.filter(({ kind }) => kind !== 'MATERIALIZED VIEW DATA'))
 
 /** The beginning of the omission reason for the entries that a restore skips. */
-export const NOT_RESTORED = 'in the dump, but not restored'
+const NOT_RESTORED = 'in the dump, but not restored'
+
+/** Returns true if the dump has the omitted items, but a restore on the worker skips them. */
+export const isSkippedByRestore = ({ id }: OmissionReason): boolean => id === 'needs-extension' || id === 'needs-excluded-object'
 
 const NOT_DUMPED: OmissionReason = {
+  id: 'not-dumped',
   cause: 'unavailable',
   reason: 'pg_dump skipped it, as it does in system schemas',
   next: 'Move it to a schema of your own',
 }
 const UNLOGGED_ON_STANDBY: OmissionReason = {
+  id: 'unlogged-rows',
   cause: 'unavailable',
   reason: 'a standby has no rows of unlogged tables',
   next: 'Back up the primary',
 }
-const FOREIGN_ROWS: OmissionReason = { cause: 'unsupported', reason: 'rows of foreign tables are stored outside the database' }
+const FOREIGN_ROWS: OmissionReason = {
+  id: 'foreign-rows',
+  cause: 'unsupported',
+  reason: 'rows of foreign tables are stored outside the database',
+}
 const SUPERUSER_ONLY: OmissionReason = {
+  id: 'subscriptions',
   cause: 'unavailable',
   reason: 'only a superuser may dump subscriptions',
   next: 'Back up as a superuser',
 }
 const HIDDEN_OPTIONS: OmissionReason = {
+  id: 'user-mapping-options',
   cause: 'unavailable',
   reason: 'the backup role may not read the options of the user mapping, such as its password',
   next: 'Back up as a superuser',
@@ -124,11 +144,11 @@ const HIDDEN_OPTIONS: OmissionReason = {
 function withAcceptance(omissions: OmissionCollector, accepted: readonly string[] = []) {
   const patterns = accepted.map(globToRegExp)
   return (omission: OmissionReason, name: string): void => {
-    const { cause, reason, next } = omission
+    const { id, cause, reason, next } = omission
     if (cause !== 'unavailable') omissions.add(omission, [name])
     else if (patterns.some((pattern) => pattern.test(name)))
-      omissions.add({ cause: 'configured', reason: `${reason}; accepted by the setting acceptOmissions` }, [name])
-    else omissions.add({ cause, reason, next: `${next}, or add the name to acceptOmissions` }, [name])
+      omissions.add({ id, cause: 'configured', reason: `${reason}; accepted by the setting acceptOmissions` }, [name])
+    else omissions.add({ id, cause, reason, next: `${next}, or add the name to acceptOmissions` }, [name])
   }
 }
 

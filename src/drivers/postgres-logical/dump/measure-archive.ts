@@ -80,7 +80,7 @@ export async function openArchive(input: AsyncIterator<Buffer> | Iterator<Buffer
   let rest: Buffer | undefined
   while (!rest) {
     const { done, value } = await input.next()
-    if (done) throw unreadableArchive(TRUNCATED)
+    if (done) throw truncatedArchive()
     const parsed = toc.take(value)
     heads.push(Buffer.from(parsed.head))
     rest = parsed.rest
@@ -99,16 +99,20 @@ export async function openArchive(input: AsyncIterator<Buffer> | Iterator<Buffer
         parser.push(chunk)
         yield chunk
       }
-      if (!parser.isBetweenBlocks()) throw unreadableArchive(TRUNCATED)
+      if (!parser.isBetweenBlocks()) throw truncatedArchive()
     },
     measure: () => summarize(toc.entries, digests, bytes),
   }
 }
 
-export const TRUNCATED = 'it is truncated'
+const truncatedArchive = () => unreadableArchive('it is truncated', { isTruncated: true })
 
-const unreadableArchive = (reason: string) =>
-  errors.processFailed(`Cannot read the archive of pg_dump: ${reason}`, { object: 'pg_dump', next: 'check the program pg_dump in binDir' })
+const unreadableArchive = (reason: string, details = {}) =>
+  errors.processFailed(`Cannot read the archive of pg_dump: ${reason}`, {
+    object: 'pg_dump',
+    next: 'check the program pg_dump in binDir',
+    details,
+  })
 
 interface DataDigests {
   /** The digest of each table, by dump ID. */

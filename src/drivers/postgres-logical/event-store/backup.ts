@@ -55,7 +55,7 @@ export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promis
       } catch (error) {
         if (part.required || signal.aborted) throw error
         inventory[`part ${part.part}`] = { outcome: 'failed' }
-        omissions.add({ cause: 'unavailable', reason: messageOf(error) }, [`the separate dump of ${part.part}`])
+        omissions.add({ id: 'separate-dump', cause: 'unavailable', reason: messageOf(error) }, [`the separate dump of ${part.part}`])
       }
     }
     return { artifacts, inventory }

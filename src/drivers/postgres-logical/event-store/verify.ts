@@ -17,21 +17,22 @@ export async function verifyEventStore(job: VerifyJob<EventStoreConfig>): Promis
   const { events } = job.config
   const { connection } = job.instance
   const results = await verifyDatabase({ ...job, checks: job.checks.filter((check) => 'sql' in check) })
-  const isServerDown = results.length === 1
+  const isServerDown = results.some(({ id, ok }) => id === 'engine' && !ok)
   if (isServerDown) return results
   try {
     results.push(
       ...(await withClient(connection, {}, (client) => withTablesOnly(client, () => checkEventLog(client, events, job.manifest)))),
     )
   } catch (error) {
-    results.push({ name: 'events', ok: false, expected: 'readable', actual: messageOf(error) })
+    results.push({ id: 'event-log', name: 'events', ok: false, expected: 'readable', actual: messageOf(error) })
   }
 
   const commands: CheckCommand[] = job.checks.flatMap(({ name, run }) => (Array.isArray(run) ? [{ name, run: run.map(String) }] : []))
   for (const command of [...commands, ...listBaselineCommands(events)]) {
     job.onProgress({ phase: command.name })
     const expected = `${command.run.join(' ')} exits 0`
-    results.push(await runCheck(job, command.name, expected, () => runCheckCommand(command, connection, job.signal).then(() => expected)))
+    const check = await runCheck(job, command.name, expected, () => runCheckCommand(command, connection, job.signal).then(() => expected))
+    results.push({ ...check, id: 'user-check', object: command.name })
   }
   return results
 }
@@ -42,13 +43,16 @@ async function checkEventLog(client: Client, events: EventsConfig, manifest: Man
   const invariants = await checkInvariants(client, events, max)
   if (manifest.imported) {
     const name = 'event log (not compared: imported without statistics)'
-    return [{ name, ok: true, expected: 'can be read', actual: describe(count, max) }, ...invariants]
+    return [{ id: 'event-log', name, ok: true, expected: 'can be read', actual: describe(count, max) }, ...invariants]
   }
   const log = readRecordedLog(manifest)
   const settledEvents = await countEventsUpTo(client, events, log.settled)
   return [
-    equalCheck('event log', describe(log.events, log.max), describe(count, max)),
-    equalCheck('settled events', describe(log.settledEvents, log.settled), describe(settledEvents, log.settled)),
+    { ...equalCheck('event log', describe(log.events, log.max), describe(count, max)), id: 'event-log' },
+    {
+      ...equalCheck('settled events', describe(log.settledEvents, log.settled), describe(settledEvents, log.settled)),
+      id: 'settled-events',
+    },
     ...invariants,
   ]
 }
@@ -59,9 +63,9 @@ async function checkEventLog(client: Client, events: EventsConfig, manifest: Man
  */
 export async function checkInvariants(client: Client, events: EventsConfig, max: bigint): Promise<VerificationCheck[]> {
   const { table, sequence, outbox, watermarks } = quoteEventNames(events)
-  const expectNoRows = async (name: string, expected: string, sql: string, ...values: string[]): Promise<VerificationCheck> => {
+  const expectNoRows = async (id: string, expected: string, sql: string, ...values: string[]): Promise<VerificationCheck> => {
     const found = await queryColumn(client, `${sql} limit 5`, ...values)
-    return { name, ok: found.length === 0, expected, actual: found.length === 0 ? expected : found.join(', ') }
+    return { id, name: id, ok: found.length === 0, expected, actual: found.length === 0 ? expected : found.join(', ') }
   }
   const ahead = `select format('%s at %s', ${watermarks.projector}, ${watermarks.sequence}) from ${watermarks.table} where ${watermarks.sequence} > $1`
   const orphans = `select format('%s', o.${outbox.sequence}) from ${outbox.table} o

@@ -8,14 +8,9 @@ import { runExtensionSteps } from './extension-steps.ts'
 import { listExtensionData, restoreContents, runRestorePass } from './load-archive.ts'
 import { type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
 import { reduceTables } from './reduce-table.ts'
-import {
-  formatMissingWarnings,
-  hasNoLoadedRows,
-  MISSING_WARNING,
-  PERMISSION_ERROR,
-  queryByName,
-  type RejectedDefinition,
-} from './retry-failed.ts'
+import { hasNoLoadedRows, queryByName, type RejectedDefinition } from './retry-failed.ts'
+import { isLoss, type LoadProblem, toLosses } from './load-problems.ts'
+import { isDenied } from './server-errors.ts'
 
 /**
  * Restores the pre-data section, and runs the extensions' steps that precede the rows. While definitions are rejected, loads rows early and
@@ -23,7 +18,7 @@ import {
  * so they are retried with it.
  *
  * @param creates - If true, pg_restore also creates the database.
- * @returns The warnings, and the job for the rest of the load, which skips the rows that were loaded early.
+ * @returns The problems, and the job for the rest of the load, which skips the rows that were loaded early.
  */
 export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, creates: boolean) {
   let waiting: readonly RejectedDefinition[] = []
@@ -31,15 +26,15 @@ export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, c
     waiting = rejected
     return []
   }
-  const warnings = await runRestorePass(load, archive, { section: 'pre-data', creates, reportMissing: defer })
+  const problems = await runRestorePass(load, archive, { section: 'pre-data', creates, reportMissing: defer })
   // pg_restore skips the properties of the database unless it creates the database, so they cannot be retried.
   const { final = [], deferred = [] } = Object.groupBy(waiting, ({ entry }) => (entry && !isAboutDatabase(entry) ? 'deferred' : 'final'))
   waiting = deferred
-  warnings.push(...(await runExtensionSteps(load, 'beforeLoad')))
+  problems.push(...(await runExtensionSteps(load, 'beforeLoad')))
 
   // No rows help a definition that the role may not create, or its dependents. So the load can end, or go on, without loading any early.
-  const forbidden = waiting.filter(({ error }) => load.login && PERMISSION_ERROR.test(error) && !/ for function /.test(error))
-  load.onPrepared?.(formatMissingWarnings(forbidden))
+  const forbidden = waiting.filter(({ error }) => load.login && isDenied(error) && error.kind !== 'function-denied')
+  load.onPrepared?.(toLosses(forbidden))
   const hopeless = collectReachable(forbidden, ({ entry }) => waiting.filter((other) => other.entry?.needs.includes(entry?.id ?? 0)))
   const needsRows = hopeless.size < waiting.length
 
@@ -55,7 +50,7 @@ export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, c
       if (batch.length === 0) break
       const early = await loadRowsEarly(load, archive, batch)
       for (const entry of early.loaded) loaded.add(entry)
-      warnings.push(...early.warnings, ...(await runRestorePass(load, archive, { entries, reportMissing: defer })))
+      problems.push(...early.problems, ...(await runRestorePass(load, archive, { entries, reportMissing: defer })))
     }
   }
 
@@ -64,22 +59,23 @@ export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, c
     const entries = waiting.flatMap(({ entry }) => entry ?? [])
     const reduced = await reduceTables(load, entries)
     const dependents = entries.filter((entry) => !reduced.created.has(entry))
-    warnings.push(...reduced.warnings, ...(await runRestorePass(load, archive, { entries: dependents, reportMissing: defer })))
+    problems.push(...reduced.problems, ...(await runRestorePass(load, archive, { entries: dependents, reportMissing: defer })))
   }
 
   // The selected tables may need the configuration of their extensions, such as the catalog of a hypertable.
   const remaining = load.tables ? extensionData.filter((entry) => !loaded.has(entry)) : []
-  if (remaining.length > 0) warnings.push(...(await restoreRowsOf(load, archive, remaining)))
+  if (remaining.length > 0) problems.push(...(await restoreRowsOf(load, archive, remaining)))
   for (const entry of remaining) loaded.add(entry)
   return {
-    warnings: [...formatMissingWarnings([...final, ...waiting]), ...warnings],
+    problems: [...toLosses([...final, ...waiting]), ...problems],
     rest: { ...load, shouldSkip: (entry: TocEntry) => loaded.has(entry) || (load.shouldSkip?.(entry) ?? false) },
   }
 }
 
-const isAboutDatabase = ({ kind, name }: TocEntry): boolean => kind.startsWith('DATABASE') || name.startsWith('DATABASE ')
+const isAboutDatabase = ({ kind, name }: TocEntry): boolean =>
+  kind.startsWith('DATABASE') || (['ACL', 'COMMENT', 'SECURITY LABEL'].includes(kind) && name.startsWith('DATABASE '))
 
-function restoreRowsOf(load: LoadJob, archive: LocalArchive, entries: readonly TocEntry[]): Promise<string[]> {
+function restoreRowsOf(load: LoadJob, archive: LocalArchive, entries: readonly TocEntry[]): Promise<LoadProblem[]> {
   const chosen = new Set(entries)
   const shouldSkip = (entry: TocEntry) => (entry.section !== 'pre-data' && !chosen.has(entry)) || (load.shouldSkip?.(entry) ?? false)
   return restoreContents({ ...load, tables: undefined, shouldSkip }, archive)
@@ -90,12 +86,12 @@ function restoreRowsOf(load: LoadJob, archive: LocalArchive, entries: readonly T
  * that stays empty is therefore left for a later attempt, which reports its errors.
  */
 async function loadRowsEarly(load: LoadJob, archive: LocalArchive, entries: readonly TocEntry[]) {
-  const warnings = await restoreRowsOf(load, archive, entries)
+  const problems = await restoreRowsOf(load, archive, entries)
   // Only a COPY into the table itself loads all rows or none, and so can be repeated.
   const { once: loaded = [], repeatable = [] } = Object.groupBy(entries, (entry) =>
     hasInserts(entry) || !isLoadedDirectly(entry) ? 'once' : 'repeatable',
   )
-  // The tables are inspected even without a warning, because errors that name a missing table of the dump are not reported.
+  // The tables are inspected even without a problem, because errors that name a missing table of the dump are not reported.
   await withLoadSession(load, async (client) => {
     for (const entry of repeatable) {
       const exists = (await queryByName(client, 'select where to_regclass($1) is not null', [qualifiedEntryName(entry)])).length > 0
@@ -103,5 +99,5 @@ async function loadRowsEarly(load: LoadJob, archive: LocalArchive, entries: read
     }
   })
   const isFinal = repeatable.length < entries.length
-  return { loaded, warnings: isFinal ? warnings : warnings.filter((warning) => !MISSING_WARNING.test(warning)) }
+  return { loaded, problems: isFinal ? problems : problems.filter((problem) => !isLoss(problem)) }
 }

@@ -4,6 +4,8 @@ import { type Client, queryColumn } from '../../../postgres/client.ts'
 import { patchArchiveFile, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { listInstalledExtensions, listRecordedExtensions, withExtensionSchema } from '../../../postgres/extensions.ts'
 import { type LoadJob, type LoadTarget, type LocalArchive, withLoadSession } from './load-job.ts'
+import type { ExtensionStep, LoadProblem } from './load-problems.ts'
+import { parseServerError } from './server-errors.ts'
 
 /** Returns the load with one job if an extension requires that. */
 export const limitJobs = (load: LoadJob): LoadJob =>
@@ -12,10 +14,10 @@ export const limitJobs = (load: LoadJob): LoadJob =>
 /** Returns true if an extension of the recovery point has a step that must run before its rows are loaded. */
 export const hasBeforeLoadStep = (manifest: Manifest): boolean => listRecordedExtensions(manifest).some(({ beforeLoad }) => beforeLoad)
 
-/** Runs a step of each extension in the database, as the administrator. Returns a warning for each step that the server rejects. */
-export function runExtensionSteps(target: LoadTarget, step: 'beforeLoad' | 'afterLoad' | 'startJobs'): Promise<string[]> {
+/** Runs a step of each extension in the database, as the administrator. Returns a problem for each step that the server rejects. */
+export function runExtensionSteps(target: LoadTarget, step: ExtensionStep): Promise<LoadProblem[]> {
   return withLoadSession({ ...target, login: undefined }, async (client) => {
-    const warnings: string[] = []
+    const problems: LoadProblem[] = []
     for (const extension of await listInstalledExtensions(client)) {
       const sql = extension[step]
       try {
@@ -23,14 +25,12 @@ export function runExtensionSteps(target: LoadTarget, step: 'beforeLoad' | 'afte
         if (step === 'afterLoad' && extension.state.length > 0) await advanceUndumpedSequences(client, extension.state)
       } catch (error) {
         if (!(error instanceof pg.DatabaseError)) throw error
-        warnings.push(`the extension ${extension.name} may not work, because ${STEP_NAMES[step]} failed: ${error.message}`)
+        problems.push({ kind: 'extension-step-failed', extension: extension.name, step, error: parseServerError(error.message) })
       }
     }
-    return warnings
+    return problems
   })
 }
-
-const STEP_NAMES = { beforeLoad: 'preparing its restore', afterLoad: 'finishing its restore', startJobs: 'starting its background jobs' }
 
 /**
  * Advances the sequences of an extension's serial columns past the loaded rows. Some extensions, such as pgq, register a table for pg_dump
@@ -69,16 +69,6 @@ export async function pinArchiveVersions(archive: LocalArchive, manifest: Manife
   return { ...archive, entries: entries ?? [] }
 }
 
-/** Returns the checks with the digests of repaired tables left out of the comparison. Their row counts must still match. */
-export function acceptRepairedRows(manifest: Manifest, checks: readonly VerificationCheck[]): VerificationCheck[] {
-  const repaired = listRecordedExtensions(manifest).flatMap(({ repairedTables = [] }) => repairedTables.map((name) => `table ${name}`))
-  return checks.map((check) => {
-    if (!repaired.includes(check.name)) return check
-    const [expected = '', actual = ''] = [check.expected, check.actual].map((text) => text.replace(/, digest .*/, ''))
-    return { ...check, ok: expected === actual, expected, actual }
-  })
-}
-
 /** An extension that a restore in place omits. */
 export interface OmittedExtension {
   /** The consequence, for the confirmation prompt. */
@@ -89,8 +79,8 @@ export interface OmittedExtension {
   copyNote: string
   /** Returns true if an archive entry belongs to the extension. A user's objects in the extension's schema do not. */
   hasEntry(entry: TocEntry): boolean
-  /** Returns true if the check with this name compares an object in the extension's schema. */
-  hasCheck(name: string): boolean
+  /** Returns true if the check compares an object in the extension's schema. */
+  hasCheck(check: VerificationCheck): boolean
 }
 
 /** Lists the extensions of a recovery point that cannot be created in a staging database. */
@@ -106,7 +96,7 @@ export function listOmittedExtensions(manifest: Manifest): OmittedExtension[] {
         warning: `${name} was not restored, so ${table} has no effect. To restore it, ${steps}`,
         copyNote: `${name} is not created, so its scheduled jobs are off. To turn them on, create the extension, and add the rows of: holdfast restore ${manifest.source} ${manifest.id} --table ${table}`,
         hasEntry: (entry) => (entry.schema === schema ? entry.kind === 'ACL' || objects.test(entry.name) : ownNames.includes(entry.name)),
-        hasCheck: (check) => check.startsWith(`table ${schema}.`) || check.startsWith(`sequence ${schema}.`),
+        hasCheck: ({ id, object = '' }) => (id === 'table' || id === 'sequence') && object.startsWith(`${schema}.`),
       },
     ]
   })

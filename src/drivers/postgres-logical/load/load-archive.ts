@@ -19,17 +19,8 @@ import { findSplitArchive, readTocEntries } from '../dump/split-archive.ts'
 import { loadLargeTables } from './large-tables.ts'
 import { loadEnvironment, type LoadJob, type LocalArchive, sandboxLoader, withLoadSession } from './load-job.ts'
 import { matchRejectedDefinitions, prepareReload, runPgRestore } from './parse-restore-errors.ts'
-import {
-  formatMissingWarnings,
-  hasNoLoadedRows,
-  MISSING_ROWS_WARNING,
-  NOT_VALID_WARNING,
-  queryByName,
-  type RejectedDefinition,
-  reloadRows,
-  type ReportMissing,
-  retryDefinitions,
-} from './retry-failed.ts'
+import { hasNoLoadedRows, queryByName, type RejectedDefinition, reloadRows, type ReportMissing, retryDefinitions } from './retry-failed.ts'
+import { formatProblem, hasLostRows, type LoadProblem, toLosses } from './load-problems.ts'
 
 interface RestorePass {
   /**
@@ -43,18 +34,18 @@ interface RestorePass {
   creates?: boolean
   /** If true, triggers are disabled during the load. This is needed if foreign keys already exist but the referenced rows do not. */
   withoutTriggers?: boolean
-  /** Handles the definitions that the server still rejects. By default, they become warnings. */
+  /** Handles the definitions that the server still rejects. By default, they become losses. */
   reportMissing?: ReportMissing<RejectedDefinition>
 }
 
 /**
  * Restores data and indexes with parallel jobs and everything else serially, then retries the entries that the server rejected. Returns a
- * warning for each object that is missing or NOT VALID.
+ * problem for each object that is missing or NOT VALID.
  */
-export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass: RestorePass): Promise<string[]> {
+export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass: RestorePass): Promise<LoadProblem[]> {
   const { section, creates, withoutTriggers } = pass
   const restore = (run: RestoreRun) => restoreEntries(load, archive, { creates, withoutTriggers, ...run })
-  if (archive.entries.length === 0) return formatMissingWarnings((await restore({ args: section ? [`--section=${section}`] : [] })).refused)
+  if (archive.entries.length === 0) return toLosses((await restore({ args: section ? [`--section=${section}`] : [] })).refused)
 
   const selected = (pass.entries ?? archive.entries).filter(
     (entry) => (!section || entry.section === section) && !load.shouldSkip?.(entry) && !isLeftToSuperuser(load, entry),
@@ -69,7 +60,7 @@ export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass:
   const rows = await prepareReload(load, [...archive.entries.filter(({ kind }) => kind === 'TABLE'), ...rest], refused)
   const reloaded = rows.toRetry.length > 0 ? await withDatabaseSearchPath(archive, () => reloadRows(load, rows.toRetry, loadRows)) : []
   const definitions = matchRejectedDefinitions(rest, refused)
-  const missing = formatMissingWarnings([...rows.unresolved, ...definitions.unresolved])
+  const missing = toLosses([...rows.unresolved, ...definitions.unresolved])
   return [...reloaded, ...missing, ...(await retryDefinitions(load, definitions.toRetry, pass.reportMissing))]
 }
 
@@ -106,21 +97,21 @@ async function withDatabaseSearchPath<T>({ path, entries }: LocalArchive, restor
 }
 
 /** Restores rows, indexes and constraints. The tables must already exist. */
-export async function restoreContents(load: LoadJob, archive: LocalArchive): Promise<string[]> {
+export async function restoreContents(load: LoadJob, archive: LocalArchive): Promise<LoadProblem[]> {
   const entries = await sortNotNullConstraints(load, archive.entries)
   if (!load.tables) return restoreRows(load, archive, entries)
   const tables = resolveTableNames(archive.entries, load.tables, load.manifest)
   const selected = entries.filter((entry) => !isData(entry) || isDataOfTables(tables, entry))
   const hasPartitions = selected.some((entry) => entry.kind === 'TABLE ATTACH' && tables.has(qualifiedEntryName(entry)))
-  const warnings = await (hasPartitions ? restoreKeysFirst : restoreRows)(load, archive, selected)
-  const lost = warnings.find((warning) => MISSING_ROWS_WARNING.test(warning))
+  const problems = await (hasPartitions ? restoreKeysFirst : restoreRows)(load, archive, selected)
+  const lost = problems.find(hasLostRows)
   if (lost !== undefined)
-    throw errors.sourceUnfit(`Cannot restore ${load.tables.join(', ')}: ${lost}`, {
+    throw errors.sourceUnfit(`Cannot restore ${load.tables.join(', ')}: ${formatProblem(lost)}`, {
       object: load.manifest.id,
       next: 'fix the reported problem, or restore another recovery point',
     })
   // A foreign key or CHECK constraint may need rows of tables that were not loaded. A table restore validates them in the target database.
-  return warnings.filter((warning) => !NOT_VALID_WARNING.test(warning))
+  return problems.filter(({ kind }) => kind !== 'not-valid')
 }
 
 /** Matches a NOT VALID not-null constraint of PostgreSQL 18, and captures its table. pg_dump writes valid ones inside CREATE TABLE. */
@@ -142,7 +133,7 @@ async function sortNotNullConstraints(load: LoadJob, entries: readonly TocEntry[
   return [...new Set([...rows.flatMap(({ index }) => constraints[index] ?? []), ...entries])]
 }
 
-async function restoreRows(load: LoadJob, archive: LocalArchive, selected: readonly TocEntry[]): Promise<string[]> {
+async function restoreRows(load: LoadJob, archive: LocalArchive, selected: readonly TocEntry[]): Promise<LoadProblem[]> {
   // The tables of extensions already have rows and unique indexes. They must not be truncated, and parallel sessions could deadlock on them.
   const extensionData = new Set(listExtensionData(archive.entries))
   const candidates = selected.filter((entry) => !load.shouldSkip?.(entry) && !extensionData.has(entry))
@@ -160,7 +151,7 @@ async function restoreRows(load: LoadJob, archive: LocalArchive, selected: reado
  * A restore of selected tables needs this order if it includes partitions. The rows may reference tables that were not selected, and before
  * PostgreSQL 18 a foreign key cannot be added to a partitioned table as NOT VALID.
  */
-async function restoreKeysFirst(load: LoadJob, archive: LocalArchive, selected: readonly TocEntry[]): Promise<string[]> {
+async function restoreKeysFirst(load: LoadJob, archive: LocalArchive, selected: readonly TocEntry[]): Promise<LoadProblem[]> {
   const { keys = [], rest = [] } = Object.groupBy(selected, (entry) => (isIndexOrConstraint(entry) ? 'keys' : 'rest'))
   return [
     ...(await runRestorePass(load, archive, { section: 'post-data', entries: keys })),

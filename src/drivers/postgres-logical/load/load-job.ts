@@ -18,6 +18,8 @@ import type { LogicalSourceConfig } from '../config.ts'
 import { readRecordedSource } from '../database-info.ts'
 import type { DownloadEntries } from '../dump/split-archive.ts'
 import type { AdminStatement, AdminStatements } from './admin-statements.ts'
+import type { Loss } from './load-problems.ts'
+import { parseServerError } from './server-errors.ts'
 
 /** The login of a load into a live server, and the work that remains for the administrator. The load fills the lists. */
 export interface LoadLogin extends TemporaryLogin, AdminStatements {
@@ -53,8 +55,8 @@ export interface LoadJob extends Pick<RestoreJob<LogicalSourceConfig>, 'config' 
   indexMemory?: string | undefined
   /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
   tables?: readonly string[]
-  /** Receives the warnings about rejected extensions and forbidden definitions before any row is loaded, and can throw to end the load. */
-  onPrepared?: ((warnings: readonly string[]) => void) | undefined
+  /** Receives the rejected extensions and forbidden definitions before any row is loaded, and can throw to end the load. */
+  onPrepared?: ((losses: readonly Loss[]) => void) | undefined
   /** Receives the header and table of contents of the archive, as stored. Not called for an SQL script. */
   onContents?(contents: Buffer): void
   /** If true, a table or a locale that the server rejects is replaced with a simpler one, so that the rows can be loaded. */
@@ -174,6 +176,6 @@ export async function runStatements(load: LoadJob, statements: readonly AdminSta
     statement: '',
     ...byLine[Number(line) - 1],
     code,
-    error,
+    error: parseServerError(error),
   }))
 }

@@ -15,8 +15,9 @@ import { startChain } from '../../../process/pipeline.ts'
 import { findSectionOffsets, ScriptCursor } from '../dump/parse-sql-script.ts'
 import { hasBeforeLoadStep, runExtensionSteps } from './extension-steps.ts'
 import { loadEnvironment, type LoadJob, sandboxLoader } from './load-job.ts'
-import { TRANSIENT_ERROR } from './parse-restore-errors.ts'
-import { formatMissingWarnings, type MissingObject, type RejectedDefinition, reloadRows, retryDefinitions } from './retry-failed.ts'
+import { type LoadProblem, type MissingObject, toLosses } from './load-problems.ts'
+import { parseServerError, type ServerError } from './server-errors.ts'
+import { type RejectedDefinition, reloadRows, retryDefinitions } from './retry-failed.ts'
 
 /** A byte range of the script, and the session settings to apply first. */
 interface ScriptRange {
@@ -30,21 +31,21 @@ interface ScriptFailure {
    * The line number that psql reported: the last line of the failed statement or of its COPY data. Relative to where psql started reading.
    */
   line: number
-  error: string
+  error: ServerError
 }
 
 /**
- * Runs an SQL dump with psql. Returns a warning for each database object that could not be restored or was restored as NOT VALID.
+ * Runs an SQL dump with psql. Returns a problem for each database object that could not be restored or was restored as NOT VALID.
  *
  * @throws PROCESS_FAILED if the server rejects an INSERT or a large object.
  */
-export async function loadScript(load: LoadJob, file: string): Promise<string[]> {
+export async function loadScript(load: LoadJob, file: string): Promise<LoadProblem[]> {
   const mustPause = hasBeforeLoadStep(load.manifest)
   const first = mustPause ? undefined : await runPsql(load, file, { settings: [], start: 0, end: Infinity })
   if (!first && !mustPause) return []
   const cursor = new ScriptCursor(file)
   const rejected: RejectedStatements = { definitions: [], rows: new Map(), settings: new Set() }
-  const warnings: string[] = []
+  const problems: LoadProblem[] = []
   try {
     if (first) await recordFailure(cursor, first, rejected)
     for (const [section, end] of [...(await findSectionOffsets(file)), Infinity].entries()) {
@@ -57,10 +58,10 @@ export async function loadScript(load: LoadJob, file: string): Promise<string[]>
       await cursor.moveUntil(() => cursor.offset >= end)
       const { notValid, missing } = await retryRejected(load, file, rejected)
       // A definition may need rows, so the rejected definitions of the first section are kept for another retry.
-      warnings.push(...notValid, ...(section === 0 ? await runExtensionSteps(load, 'beforeLoad') : missing))
+      problems.push(...notValid, ...(section === 0 ? await runExtensionSteps(load, 'beforeLoad') : missing))
       if (section > 0) Object.assign(rejected, { definitions: [], rows: new Map() })
     }
-    return warnings
+    return problems
   } finally {
     await cursor.close()
   }
@@ -83,7 +84,7 @@ async function recordFailure(cursor: ScriptCursor, { line, error }: ScriptFailur
   const sql = Buffer.from(cursor.statement)
   blankAttverOptions(sql)
   const statement = sql.toString('utf8').trim()
-  const fatalError = () => scriptLoadError(`line ${last}: ${error}`, false)
+  const fatalError = () => scriptLoadError(`line ${last}: ${error.message}`, false)
   if (!cursor.isBetweenStatements) throw fatalError()
   if (entry && /^COPY [^(]*\..* FROM stdin;$/s.test(statement.replace(/"[^"]*"/g, 'name')))
     rejected.rows.set({ ...entry, copy: statement }, { start, end, settings: acceptedSettings(cursor, rejected) })
@@ -94,7 +95,7 @@ async function recordFailure(cursor: ScriptCursor, { line, error }: ScriptFailur
 
 /**
  * Retries the rejected statements until a round makes no progress, because rows and definitions may need each other. Removes those that
- * succeed from `rejected`. Returns the warnings for NOT VALID constraints, and for the statements that remain.
+ * succeed from `rejected`. Returns the problems for NOT VALID constraints, and for the statements that remain.
  */
 async function retryRejected(load: LoadJob, file: string, rejected: RejectedStatements) {
   const { rows } = rejected
@@ -104,7 +105,7 @@ async function retryRejected(load: LoadJob, file: string, rejected: RejectedStat
     return (await runPsql(load, file, { ...bytes, settings: [...settings, asOwner] }))?.error
   }
   rejected.definitions = rejected.definitions.filter(({ entry }) => !entry || !load.shouldSkip?.(entry))
-  const notValid: string[] = []
+  const notValid: LoadProblem[] = []
   let missingRows: readonly MissingObject[] = []
   const keepRows = (remaining: readonly MissingObject[]) => {
     missingRows = remaining
@@ -121,7 +122,7 @@ async function retryRejected(load: LoadJob, file: string, rejected: RejectedStat
     notValid.push(...(await reloadRows(load, [...rows.keys()], loadRows, keepRows)))
     notValid.push(...(await retryDefinitions(load, rejected.definitions, keepDefinitions)))
   }
-  return { notValid, missing: [...formatMissingWarnings(rejected.definitions), ...formatMissingWarnings(missingRows)] }
+  return { notValid, missing: [...toLosses(rejected.definitions), ...toLosses(missingRows)] }
 }
 
 /**
@@ -132,7 +133,7 @@ async function retryRejected(load: LoadJob, file: string, rejected: RejectedStat
 const IGNORABLE_STATEMENT = /^(?:SET \w+ = .*|CREATE SCHEMA public;|)$/
 /** psql's exit code for an error in a script. */
 const EXIT_SCRIPT_ERROR = 3
-const PSQL_ERROR = /^psql:<stdin>:(?<line>\d+): ERROR: +(?<error>.*)$/gm
+const PSQL_ERROR = /^psql:<stdin>:(?<line>\d+): ERROR: +(?<message>.*)$/gm
 
 async function runPsql(load: LoadJob, file: string, { settings, start, end }: ScriptRange) {
   const { signal } = load
@@ -165,9 +166,10 @@ function parseFailure(stderr: string): ScriptFailure {
   const [first, other] = stderr.matchAll(PSQL_ERROR)
   // An earlier warning may quote a row that looks like an error message, so accept only an unambiguous match.
   const match = first?.index === 0 || !other ? first : undefined
-  const { line, error = stderr.trim().slice(-2000) } = match?.groups ?? {}
-  if (line === undefined || TRANSIENT_ERROR.test(error)) throw scriptLoadError(error, TRANSIENT_ERROR.test(error))
-  return { line: Number(line), error: error.replace(/ at character \d+$/, '') }
+  const { line, message = stderr.trim().slice(-2000) } = match?.groups ?? {}
+  const error = parseServerError(message.replace(/ at character \d+$/, ''))
+  if (line === undefined || error.kind === 'transient') throw scriptLoadError(message, error.kind === 'transient')
+  return { line: Number(line), error }
 }
 
 const scriptLoadError = (reason: string, retryable: boolean): HoldfastError =>

@@ -10,6 +10,8 @@ import { withUserSearchPath } from '../../../postgres/session-settings.ts'
 import { blankAttverOptions, unquoteIdentifier } from '../../../postgres/sql.ts'
 import { withRequiredMemory } from './index-memory.ts'
 import { type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
+import type { LoadProblem } from './load-problems.ts'
+import { parseServerError } from './server-errors.ts'
 
 /**
  * Edits a downloaded pg_dump archive in place, and returns its parsed table of contents. Blanks SQL that is known to fail in a new
@@ -30,12 +32,12 @@ export async function prepareArchive(path: string): Promise<LocalArchive> {
 }
 
 /**
- * Refreshes materialized views after a restore, and returns a warning for each view that could not be refreshed. If `load.isIsolated` is
+ * Refreshes materialized views after a restore, and returns a problem for each view that could not be refreshed. If `load.isIsolated` is
  * set, blocks access to foreign tables on servers that support this restriction.
  *
  * @param views - The REFRESH statements to run.
  */
-export async function refreshViews(load: LoadJob, views: readonly string[]): Promise<string[]> {
+export async function refreshViews(load: LoadJob, views: readonly string[]): Promise<LoadProblem[]> {
   if (views.length === 0) return []
   return withLoadSession(load, async (client) => {
     if (load.isIsolated)
@@ -48,19 +50,19 @@ export async function refreshViews(load: LoadJob, views: readonly string[]): Pro
     for (const table of forced) await client.query(`alter table ${table} no force row level security`)
     // A view may depend on another view, so retry the failed refreshes until a pass makes no progress.
     for (;;) {
-      const warnings = new Map<string, string>()
+      const problems = new Map<string, LoadProblem>()
       for (const statement of waiting)
         await withRequiredMemory(client, () => client.query(withUserSearchPath(statement))).catch(async (error: unknown) => {
           const view = statement.replace(/^REFRESH MATERIALIZED VIEW (.*);$/, '$1')
           // A view that does not exist was skipped, or has been reported as missing.
           if (await queryValue<boolean>(client, 'select to_regclass($1) is null', view).catch(() => false)) return
-          warnings.set(statement, `${view} is empty, because its query fails here: ${messageOf(error)}`)
+          problems.set(statement, { kind: 'empty-view', view, error: parseServerError(messageOf(error)) })
         })
-      if (warnings.size === 0 || warnings.size === waiting.length) {
+      if (problems.size === 0 || problems.size === waiting.length) {
         for (const table of forced) await client.query(`alter table ${table} force row level security`)
-        return [...warnings.values()]
+        return [...problems.values()]
       }
-      waiting = [...warnings.keys()]
+      waiting = [...problems.keys()]
     }
   })
 }

@@ -11,11 +11,13 @@ import { quoteIdentifier } from '../../../postgres/sql.ts'
 import type { Command } from '../../../process/command.ts'
 import { run } from '../../../process/run.ts'
 import { type LoadTarget, withLoadSession } from './load-job.ts'
-import { OWNER_REFUSED, rebuildOwnerStatement } from './restricted-owners.ts'
-import { deleteLoadedRows, hasNoLoadedRows, type MissingObject, queryByName, type RejectedDefinition } from './retry-failed.ts'
+import { rebuildOwnerStatement } from './restricted-owners.ts'
+import { deleteLoadedRows, hasNoLoadedRows, queryByName, type RejectedDefinition } from './retry-failed.ts'
+import type { MissingObject } from './load-problems.ts'
+import { isTransientFailure, parseServerError, type ServerError } from './server-errors.ts'
 
 const MESSAGE = /^pg_restore: (?!detail: )/m
-const ERROR = /^error: (?:(?:could not execute query|COPY failed for table "(?<table>[\s\S]*?)"): [^:\n]+: +)?(?<error>.*)/
+const ERROR = /^error: (?:(?:could not execute query|COPY failed for table "(?<table>[\s\S]*?)"): [^:\n]+: +)?(?<reason>.*)/
 /**
  * Captures the failed statement from an error of pg_restore. Uses the last "Command was" line, because row data earlier in the message
  * could contain the same text.
@@ -23,11 +25,6 @@ const ERROR = /^error: (?:(?:could not execute query|COPY failed for table "(?<t
 const COMMAND = /^[\s\S]*\n(?:pg_restore: detail: )?Command was: ([\s\S]*)/
 /** Matches a statement that loads rows, and captures the table name. */
 const LOAD_STATEMENT = /^(?:COPY|TRUNCATE ONLY|INSERT INTO) (?:"(?:[^"]|"")+"|[^".]+)\.(?:"(?<quoted>(?:[^"]|"")+)"|(?<plain>[^\s;]+))/
-/**
- * Matches transient errors of the server or host, such as a full disk. These are unrelated to the restored object, so a retry may succeed.
- */
-export const TRANSIENT_ERROR =
-  /No space left on device|could not extend file|terminating connection|server closed the connection|no connection to the server|out of (?:shared )?memory|is (?:shutting down|in recovery mode)|canceling statement|too many clients/
 
 /** Matches the errors that a retry would repeat: a rejected statement or an unreadable archive. */
 const PERMANENT_ERROR =
@@ -43,26 +40,27 @@ export async function runPgRestore(command: Command, signal: AbortSignal): Promi
   const { exitCode, stderr, truncated } = await run(command, { signal, accept: [0, 1] })
   if (exitCode === 0) return { isClean: true, refused: [] }
   const refused = stderr.split(MESSAGE).flatMap(parseRejections)
-  if (truncated) refused.push({ error: 'the error output of pg_restore was too long and was truncated' })
+  if (truncated) refused.push({ error: { kind: 'other', message: 'the error output of pg_restore was too long and was truncated' } })
   const hasFinished = /pg_restore: warning: errors ignored on restore: \d+\n$/.test(stderr)
-  const transient = refused.find(({ error }) => TRANSIENT_ERROR.test(error))
+  const transient = refused.find(({ error }) => error.kind === 'transient')
   if (hasFinished && !transient) return { isClean: false, refused }
-  const reason = (transient?.error ?? stderr.replace(/^[\s\S]*?^pg_restore: error: /m, '')).trim().slice(0, 2000)
+  const reason = (transient?.error.message ?? stderr.replace(/^[\s\S]*?^pg_restore: error: /m, '')).trim().slice(0, 2000)
   throw errors.processFailed(`pg_restore could not restore the whole dump: ${reason}`, {
     object: 'pg_restore',
-    retryable: transient !== undefined || !PERMANENT_ERROR.test(reason) || TRANSIENT_ERROR.test(reason),
+    retryable: transient !== undefined || !PERMANENT_ERROR.test(reason) || isTransientFailure(reason),
   })
 }
 
 function parseRejections(message: string): MissingObject[] {
-  const { error = 'the server refused it', table } = ERROR.exec(message)?.groups ?? {}
+  const { reason = 'the server refused it', table } = ERROR.exec(message)?.groups ?? {}
+  const error = parseServerError(reason)
   const statement = COMMAND.exec(message)?.[1]?.trim()
   const rowErrors = table === undefined ? [] : [{ error, table }]
   if (statement === undefined) return table === undefined && ERROR.test(message) ? [{ error }] : rowErrors
   // Ignore a rejected setting from a newer version. The server's default is sufficient.
   if (/^SET \w+ = /.test(statement)) return rowErrors
   // The superuser has created the schemas, and the entries of an archive in an unsupported format cannot be skipped.
-  if (/^schema .* already exists$/.test(error)) return rowErrors
+  if (/^schema .* already exists$/.test(reason)) return rowErrors
   const { quoted, plain } = LOAD_STATEMENT.exec(statement)?.groups ?? {}
   const failedTable = quoted?.replaceAll('""', '"') ?? plain
   return [...rowErrors, failedTable === undefined ? { error, statement } : { error, table: failedTable }]
@@ -84,17 +82,18 @@ export function matchRejectedDefinitions(
     if (statement === undefined) continue
     const entry = bySql.get(statement)
     if (entry) toRetry.set(entry, { entry, error, statement: statementWithOwner(entry) })
-    else if (OWNER_REFUSED.test(error)) {
+    else if (error.kind === 'owner-denied') {
       const rebuilt = entries.map((candidate) => rebuildOwnerStatement(candidate, statement)).find(Boolean)
       if (rebuilt) owners.push({ statement: rebuilt, error })
       else unresolved.push({ statement, error })
-    } else if (!(SETS_OWNER.test(statement) && MISSING_OBJECT.test(error))) unresolved.push({ statement, error })
+    } else if (!(SETS_OWNER.test(statement) && lacksObject(error))) unresolved.push({ statement, error })
   }
   return { toRetry: [...toRetry.values(), ...owners], unresolved }
 }
 
 const SETS_OWNER = /^ALTER .* OWNER TO /s
-const MISSING_OBJECT = /^(?!role ).* (?:does not exist|is only a shell)/
+const lacksObject = ({ kind }: ServerError): boolean =>
+  kind === 'undefined-object' || kind === 'undefined-operator' || kind === 'shell-type'
 const DROP_OWNED_OBJECT =
   /^DROP ((?:AGGREGATE|COLLATION|CONVERSION|DOMAIN|EVENT TRIGGER|FOREIGN|FUNCTION|MATERIALIZED VIEW|OPERATOR|PROCEDURAL LANGUAGE|PROCEDURE|PUBLICATION|SCHEMA|SEQUENCE|SERVER|STATISTICS|SUBSCRIPTION|TABLE|TEXT SEARCH|TYPE|VIEW) .*?)(?: CASCADE)?;\s*$/s
 
@@ -120,7 +119,7 @@ export async function prepareReload(
   const { TABLE: tables = [], 'TABLE DATA': data = [] } = Object.groupBy(entries, ({ kind }) => kind)
   // A missing table has already been reported.
   const alreadyReported = new Set(tables.map(({ schema, name }) => `relation "${schema}.${name}" does not exist`))
-  const rowErrors = refused.filter(({ statement, error }) => statement === undefined && !alreadyReported.has(error))
+  const rowErrors = refused.filter(({ statement, error }) => statement === undefined && !alreadyReported.has(error.message))
   const toRetry = new Set<TocEntry>()
   const unresolved: MissingObject[] = []
   for (const [table, failures] of Map.groupBy(rowErrors, (failure) => failure.table)) {

@@ -178,12 +178,12 @@ async function planObjects({ job, target, rights }: PlanRequest, plan: LoadPlan)
     else if (isPrivileged && !rights.isSuperuser && !optional.has(entry)) planPrivileged(entry)
   }
 
-  const lostRows = providerOnly.filter((name) => name.startsWith('rows of '))
+  const lostRows = entries.filter((entry) => entry.kind === 'TABLE DATA' && providerOnly.includes(describeEntry(entry)))
   if (
     lostRows.length > 0 &&
     entries.some((entry) => entry.kind === 'EXTENSION' && leftOut.has(entry) && providerOnly.includes(describeEntry(entry)))
   )
-    plan.warnings.push(`left out with their extension: ${lostRows.join(', ')}`)
+    plan.warnings.push(`left out with their extension: ${lostRows.map(describeEntry).join(', ')}`)
   // The dump does not link the members of an extension to it. The comparison shows whether their rows have arrived.
   const lacksExtension = entries.some(({ kind, name }) => kind === 'EXTENSION' && !extensions.has(name))
   if (lacksExtension || !rights.isSuperuser) for (const entry of listForeignEntries(entries)) optional.add(entry)

@@ -8,6 +8,7 @@ import { quoteIdentifier } from '../../../postgres/sql.ts'
 import { run } from '../../../process/run.ts'
 import { loadEnvironment, type LoadJob, type LoadLogin, withLoadSession } from './load-job.ts'
 import { refreshViews } from './materialized-views.ts'
+import { formatProblem } from './load-problems.ts'
 
 /** @throws CONFIG_INVALID if the file cannot be read. */
 export const readCopyScript = (path: string): Promise<Buffer> =>
@@ -47,7 +48,7 @@ export async function runCopyScript(load: LoadJob & { login: LoadLogin }, path: 
     for (const name of names) await client.query(`refresh materialized view ${name} with no data`)
     return names.map((name) => `REFRESH MATERIALIZED VIEW ${name};`)
   })
-  return refreshViews(load, views)
+  return (await refreshViews(load, views)).map(formatProblem)
 }
 
 /** Pauses the scheduled jobs of extensions. Returns a note with the statement that resumes them. */

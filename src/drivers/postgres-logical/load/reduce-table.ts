@@ -7,6 +7,7 @@ import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import { joinTableDefinition, splitTableDefinition } from '../../../postgres/sql-text.ts'
 import { type LoadJob, withLoadSession } from './load-job.ts'
 import { trySql } from './retry-failed.ts'
+import type { Loss } from './load-problems.ts'
 
 /** Captures the name and type of a column. pg_dump prints both in lower case or in quotes. */
 const COLUMN = /^((?:"[^"]*")+|[a-z_]\S*) ((?:"[^"]*"|[^"])+?)(?: (?:COLLATE|CONSTRAINT|DEFAULT|GENERATED|NOT NULL)\b|$)/
@@ -19,9 +20,9 @@ async function reduceElement(client: Client, element: string): Promise<string> {
   return `${name} ${hasType ? type : 'text'}${element.endsWith(' NOT NULL') ? ' NOT NULL' : ''}`
 }
 
-/** Returns a warning for each part of the table that was left out, or undefined if the server also rejects the reduced table. */
-async function reduceTable(client: Client, { schema, name, sql }: TocEntry): Promise<string[] | undefined> {
-  const table = splitTableDefinition(sql)
+/** Returns a problem for each part of the table that was left out, or undefined if the server also rejects the reduced table. */
+async function reduceTable(client: Client, entry: TocEntry): Promise<Loss[] | undefined> {
+  const table = splitTableDefinition(entry.sql)
   if (!table) return undefined
   const formatSql = (elements: string[]) => joinTableDefinition({ ...table, elements: elements.filter(Boolean) })
   const tryElements = async (elements: string[]) => {
@@ -34,27 +35,26 @@ async function reduceTable(client: Client, { schema, name, sql }: TocEntry): Pro
   if ((await tryElements(accepted)) !== undefined) return undefined
 
   // Put back each element that the server accepts.
-  const warnings: string[] = []
+  const problems: Loss[] = []
   for (const [index, element] of table.elements.entries()) {
     const error = element === accepted[index] ? undefined : await tryElements(accepted.with(index, element))
-    const [part] = /^(?:CONSTRAINT )?(?:(?:"[^"]*")+|\S+)/.exec(element) ?? ['']
-    const result = accepted[index] ? `the table has its rows, with the column as: ${accepted[index]}` : 'the table has its rows without it'
+    const [, part = ''] = /^(?:CONSTRAINT )?((?:"[^"]*")+|\S+)/.exec(element) ?? []
     if (error === undefined) accepted = accepted.with(index, element)
-    else warnings.push(`missing: the definition of ${part.replace(/^CONSTRAINT /, '')} in table ${schema}.${name}: ${error}; ${result}`)
+    else problems.push({ kind: 'missing-table-part', entry, part, replacement: accepted[index] ?? '', error })
   }
-  return (await trySql(client, formatSql(accepted))) === undefined ? warnings : undefined
+  return (await trySql(client, formatSql(accepted))) === undefined ? problems : undefined
 }
 
-/** Creates the rejected tables in a reduced form. Returns the entries of those that now exist, and a warning for each part that they lack. */
+/** Creates the rejected tables in a reduced form. Returns the entries of those that now exist, and a problem for each part that they lack. */
 export function reduceTables(load: LoadJob, rejected: readonly TocEntry[]) {
   return withLoadSession(load, async (client) => {
     const created = new Set<TocEntry>()
-    const warnings: string[] = []
+    const problems: Loss[] = []
     for (const entry of rejected.filter(({ kind }) => kind === 'TABLE')) {
       const lacking = await reduceTable(client, entry)
       if (lacking) created.add(entry)
-      warnings.push(...(lacking ?? []))
+      problems.push(...(lacking ?? []))
     }
-    return { created, warnings }
+    return { created, problems }
   })
 }

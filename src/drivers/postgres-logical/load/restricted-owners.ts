@@ -6,9 +6,6 @@ import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import type { RoleMap } from '../../../postgres/role-mapping.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 
-/** Matches the server's error for such an owner. */
-export const OWNER_REFUSED = /^permission denied to change owner of (?:event trigger|foreign-data wrapper) /
-
 /** Returns the warning for an object on a live server that stays with the login, with the statements that give it to its owner. */
 export function describeRefusedOwner({ kind, name, owner }: TocEntry, roles: RoleMap): string {
   const role = roles.get(owner) ?? owner

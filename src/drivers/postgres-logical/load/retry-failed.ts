@@ -2,45 +2,47 @@
  * Retries the DDL statements and rows that the server rejected while loading a dump.
  *
  * A statement may depend on the role and search path that it had on the source database, so retries also use the object's owner and the
- * database's search path. A constraint that existing rows violate is added as NOT VALID. Remaining failures are reported as warnings.
+ * database's search path. A constraint that existing rows violate is added as NOT VALID. Remaining failures are returned as problems.
  */
 import { errors, messageOf } from '../../../core/errors.ts'
 import { type Client, queryColumn } from '../../../postgres/client.ts'
-import { describeEntry, hasInserts, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
+import { hasInserts, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { withUserSearchPath } from '../../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../../../postgres/run-as-owner.ts'
 import { isInertDefinition, MAY_LOGIN_EXECUTE_SQL } from './admin-statements.ts'
 import { withRequiredMemory } from './index-memory.ts'
 import { type LoadJob, type LoadTarget, withLoadSession } from './load-job.ts'
-import { OWNER_REFUSED, withSuperuserOwner } from './restricted-owners.ts'
+import { type LoadProblem, type MissingObject, toLosses } from './load-problems.ts'
+import { withSuperuserOwner } from './restricted-owners.ts'
+import { isDenied, parseServerError, type ServerError } from './server-errors.ts'
 
 export interface RejectedDefinition extends MissingObject {
   /** The SQL statement to retry. Always taken from the dump, never from an error message. */
   statement: string
 }
 
-/** Receives the objects that are still rejected after a retry, and returns their warnings. A caller that will retry them again returns none. */
-export type ReportMissing<T extends MissingObject> = (objects: readonly T[]) => string[]
+/** Receives the objects that are still rejected after a retry, and returns their problems. A caller that will retry them again returns none. */
+export type ReportMissing<T extends MissingObject> = (objects: readonly T[]) => LoadProblem[]
 
 /**
- * Retries the DDL statements that the server rejected during a load. Returns warnings for the objects that still cannot be created, and for
+ * Retries the DDL statements that the server rejected during a load. Returns the objects that still cannot be created, and
  * the constraints that had to be added as NOT VALID.
  */
 export async function retryDefinitions(
   target: LoadTarget & Pick<LoadJob, 'isIsolated'>,
   definitions: readonly RejectedDefinition[],
-  report: ReportMissing<RejectedDefinition> = formatMissingWarnings,
-): Promise<string[]> {
+  report: ReportMissing<RejectedDefinition> = toLosses,
+): Promise<LoadProblem[]> {
   if (definitions.length === 0) return report([])
   return withLoadSession(target, async (client) => {
-    const notValid: string[] = []
+    const notValid: LoadProblem[] = []
     // Definitions may depend on each other, so repeat until a round makes no progress.
     for (let waiting = definitions; ; ) {
       const remaining: RejectedDefinition[] = []
       for (const definition of waiting) {
-        const { error, warning } = await retryDefinition(target, client, definition)
-        if (warning !== undefined) notValid.push(warning)
+        const { error, problem } = await retryDefinition(target, client, definition)
+        if (problem) notValid.push(problem)
         if (error !== undefined) remaining.push({ ...definition, error })
       }
       if (remaining.length === 0 || remaining.length === waiting.length) return [...notValid, ...report(remaining)]
@@ -49,25 +51,14 @@ export async function retryDefinitions(
   })
 }
 
-const notValidWarning = (name: string, error: string): string =>
-  `${name} is NOT VALID, because rows of the source violate it: ${error}; correct them, then validate the constraint`
-
-/** Patterns that classify the warnings of a restore: a constraint that was added as NOT VALID, a missing object, and missing rows. */
-export const NOT_VALID_WARNING = / is NOT VALID, because rows /
-export const MISSING_WARNING = /^(?:also )?missing/
-export const MISSING_ROWS_WARNING = /^(?:also )?missing.*[:,] rows of /
-const CONSTRAINT_VIOLATION = /violates (?:foreign key|check) constraint|is violated by some row/
-/**
- * Matches the error from creating a unique index on a table with duplicate rows. The statement is not retried, because it would fail again
- * after a possibly slow index build.
- */
-const UNIQUE_INDEX_FAILURE = /could not create unique index/
+/** Captures the action and the name of a constraint, outside of quoted names. */
+const CONSTRAINT_ACTION = /^(?:"[^"]*"|[^"])*?(ADD|VALIDATE) CONSTRAINT ("(?:[^"]|"")+"|[^\s;]+)/
 
 async function retryDefinition(
   load: LoadTarget & Pick<LoadJob, 'isIsolated'>,
   client: Client,
   { statement: withOwner, error: first, entry }: RejectedDefinition,
-): Promise<{ error?: string | undefined; warning?: string }> {
+): Promise<{ error?: ServerError | undefined; problem?: LoadProblem }> {
   // A login cannot assign owners.
   const statement = (load.login && entry?.sql.trim()) || withOwner
   // U+FFFD means that the statement was not UTF-8 and lost characters in decoding, so it must not run.
@@ -84,24 +75,22 @@ async function retryDefinition(
     withOwnerTransaction(client, access, () => runAsOwner(client, owner, [NO_ROW_SECURITY, statement], { isDefinition: true }))
   let error = first
   for (const variant of [statement, load.login ? withUserSearchPath(statement) : asOwner]) {
-    if (UNIQUE_INDEX_FAILURE.test(error) || CONSTRAINT_VIOLATION.test(error)) break
+    // The same rows would fail the statement again, after a possibly slow scan or index build.
+    if (error.kind === 'duplicate-rows' || error.kind === 'constraint-violated') break
     const failure = await trySql(client, variant)
     if (failure === undefined) return {}
-    const lifted = load.isIsolated && OWNER_REFUSED.test(failure) && withSuperuserOwner(statement)
+    const lifted = load.isIsolated && failure.kind === 'owner-denied' && withSuperuserOwner(statement)
     if (lifted) return { error: await trySql(client, lifted) }
     // If the statement needs a superuser, the superuser's error explains the problem.
-    if (variant === statement || !PERMISSION_ERROR.test(failure)) error = failure
+    if (variant === statement || !isDenied(failure)) error = failure
   }
-  if (load.login && !load.login.isImported && PERMISSION_ERROR.test(error) && isInertDefinition(statement))
+  if (load.login && !load.login.isImported && isDenied(error) && isInertDefinition(statement))
     return { error: await createAsSuperuser(load, statement, load.login.mapping.roles.get(owner) ?? owner) }
-  if (!CONSTRAINT_VIOLATION.test(error)) return { error }
-  const [, action, name = 'a constraint'] = /(ADD|VALIDATE) CONSTRAINT ("(?:[^"]|"")+"|[^\s;]+)/.exec(statement) ?? []
+  if (error.kind !== 'constraint-violated') return { error }
+  const [, action, name = 'a constraint'] = CONSTRAINT_ACTION.exec(statement) ?? []
   const failure = action === 'VALIDATE' ? undefined : await addNotValid(client, statement)
-  return failure === undefined ? { warning: notValidWarning(name, error) } : { error: failure }
+  return failure === undefined ? { problem: { kind: 'not-valid', constraint: name, error } } : { error: failure }
 }
-
-/** Matches the errors for a statement that the role may not run. */
-export const PERMISSION_ERROR = /^(?:permission denied|must be|only) |^aggregate transition data type cannot be internal/
 
 /** Lists the statements that give the new functions to `$1` and the new tables to `$2`. `$3` has the dump's statements about privileges. */
 const NEW_OBJECTS_SQL = `select format('alter routine %s owner to %I;', name, $1::text) || coalesce((select min(revoke) from unnest($3::text[]) revoke
@@ -111,10 +100,10 @@ const NEW_OBJECTS_SQL = `select format('alter routine %s owner to %I;', name, $1
     and relowner = (select oid from pg_roles where rolname = current_user) and not exists (select from pg_depend where objid = pg_class.oid and deptype = 'e')`
 
 /**
- * Creates an object that the login may not create, and returns the server's error message if that fails. In the same transaction, a
+ * Creates an object that the login may not create, and returns the server's error if that fails. In the same transaction, a
  * function gets its owner and, unless the login may call it, loses its public privilege as on the source.
  */
-function createAsSuperuser(load: LoadTarget, statement: string, owner: string): Promise<string | undefined> {
+function createAsSuperuser(load: LoadTarget, statement: string, owner: string): Promise<ServerError | undefined> {
   const revokes = load.login?.handOver.flatMap((item) =>
     /^REVOKE/.test(item.statement) ? Buffer.from(item.statement, 'latin1').toString() : [],
   )
@@ -129,14 +118,14 @@ function createAsSuperuser(load: LoadTarget, statement: string, owner: string): 
 }
 
 /**
- * Adds a constraint as NOT VALID, and returns the server's error message if that fails. Before PostgreSQL 18 a partitioned table cannot
+ * Adds a constraint as NOT VALID, and returns the server's error if that fails. Before PostgreSQL 18 a partitioned table cannot
  * have a NOT VALID foreign key, so the key is added to each partition instead.
  */
-async function addNotValid(client: Client, statement: string): Promise<string | undefined> {
+async function addNotValid(client: Client, statement: string): Promise<ServerError | undefined> {
   const notValid = statement.replace(/(?: NOT VALID)?;$/, ' NOT VALID;')
   const failure = await trySql(client, notValid)
   const [, table, addition] = /^ALTER TABLE (.+)(\n +ADD CONSTRAINT [\s\S]*)$/.exec(notValid) ?? []
-  if (table === undefined || !failure?.includes('NOT VALID foreign key on partitioned table')) return failure
+  if (table === undefined || failure?.kind !== 'partitioned-foreign-key') return failure
   const partitions = await queryColumn(client, 'select relid::text from pg_partition_tree($1) where isleaf', table)
   return trySql(client, partitions.map((name) => `ALTER TABLE ${name}${addition}`).join('\n'))
 }
@@ -145,65 +134,21 @@ async function addNotValid(client: Client, statement: string): Promise<string | 
 const TRANSIENT_SQLSTATES = new Set(['53100', '53200', '55P03', '57014'])
 
 /**
- * Runs `sql` and returns the server's error message, or undefined on success.
+ * Runs `sql` and returns the server's error, or undefined on success.
  *
  * @throws PROCESS_FAILED if the error is transient.
  */
-export async function trySql(client: Client, sql: string | (() => Promise<unknown>)): Promise<string | undefined> {
+export async function trySql(client: Client, sql: string | (() => Promise<unknown>)): Promise<ServerError | undefined> {
   try {
     await withRequiredMemory(client, typeof sql === 'string' ? () => client.query(sql) : sql)
     return undefined
   } catch (cause) {
-    if (!TRANSIENT_SQLSTATES.has((cause as { code?: string }).code ?? '')) return messageOf(cause)
+    if (!TRANSIENT_SQLSTATES.has((cause as { code?: string }).code ?? '')) return parseServerError(messageOf(cause))
     throw errors.processFailed(`Cannot finish the restore of database ${client.database}: ${messageOf(cause)}`, {
       cause,
       next: 'fix the reported problem, then restore again',
     })
   }
-}
-
-/** A definition or table data that the server rejected. */
-export interface MissingObject {
-  entry?: TocEntry | undefined
-  /** The rejected statement. Undefined if table data was rejected. */
-  statement?: string
-  /** Unqualified name of the table whose data was rejected. */
-  table?: string
-  error: string
-}
-
-/** Matches the errors for a statement that refers to a missing object. */
-export const MISSING_DEPENDENCY = / does not exist(?: for access method \S+)?$/
-
-/** Formats warnings for missing objects. Errors that only result from another missing object are combined into one line. */
-export function formatMissingWarnings(objects: readonly MissingObject[]): string[] {
-  const isFollowOnError = ({ error }: MissingObject) => MISSING_DEPENDENCY.test(error)
-  const hasRoots = !objects.every(isFollowOnError)
-  const { roots = [], others = [] } = Object.groupBy(objects, (object) => (hasRoots && isFollowOnError(object) ? 'others' : 'roots'))
-  const names = [...new Set(others.map(describeObject))]
-  const more = names.length > 10 ? ` and ${names.length - 10} more` : ''
-  return [
-    ...roots.map((object) => `missing: ${describeObject(object)}: ${object.error}; ${suggestFix(object)}`),
-    ...(names.length > 0 ? [`also missing, because of a missing dependency: ${names.slice(0, 10).join(', ')}${more}`] : []),
-  ]
-}
-
-function describeObject({ entry, statement, table }: MissingObject): string {
-  if (!entry) return statement?.split('\n')[0]?.slice(0, 100) ?? (table === undefined ? 'a part of the dump' : `rows of ${table}`)
-  return describeEntry(entry)
-}
-
-function suggestFix({ statement = '', error }: MissingObject): string {
-  const parameter = /^permission denied to set parameter (".*")$/.exec(error)?.[1]
-  if (parameter) return `on PostgreSQL 15 or later, a superuser can allow it: grant set on parameter ${parameter} to LOGIN`
-  if (/^CREATE EXTENSION /.test(statement) && PERMISSION_ERROR.test(error)) return 'restore with a login that may create this extension'
-  if (/^CREATE EXTENSION /.test(statement)) return 'install this extension where the restored server runs, then restore again'
-  if (/^could not (?:access file|load library)/.test(error))
-    return 'install this library where the restored server runs, then restore again'
-  if (/^permission denied for function /.test(error))
-    return 'the temporary role of a restore in place may not call a revoked function that is SECURITY DEFINER or can have side effects'
-  if (UNIQUE_INDEX_FAILURE.test(error)) return 'remove the duplicate rows, then create it again'
-  return 'to add it by hand, get the dump as a file: holdfast restore --offline'
 }
 
 /** Returns an SQL `from` clause for the rows that the restore has loaded into a table. Rows that CREATE EXTENSION inserted are excluded. */
@@ -218,20 +163,20 @@ export async function deleteLoadedRows(client: Client, entry: TocEntry): Promise
 }
 
 /** Loads an entry's rows as the table owner, with the database's search path and without triggers. Returns the server's error, if any. */
-type RowLoader = (entry: TocEntry) => Promise<string | undefined>
+type RowLoader = (entry: TocEntry) => Promise<ServerError | undefined>
 
 /**
  * Loads the rows of tables whose first load failed. The retry uses the database's search path instead of pg_restore's empty path, because
  * functions in CHECK constraints and generated columns may depend on it. Call this before indexes, triggers and policies are created.
  *
- * @returns A warning for each table that remains empty, and for each constraint that had to be marked NOT VALID.
+ * @returns A problem for each table that remains empty, and for each constraint that had to be marked NOT VALID.
  */
 export async function reloadRows(
   target: LoadTarget & Pick<LoadJob, 'canSimplify'>,
   entries: readonly TocEntry[],
   load: RowLoader,
-  report: ReportMissing<MissingObject> = formatMissingWarnings,
-): Promise<string[]> {
+  report: ReportMissing<MissingObject> = toLosses,
+): Promise<LoadProblem[]> {
   if (entries.length === 0) return report([])
   return withLoadSession(target, async (client) => {
     const dropped: CheckConstraint[] = []
@@ -293,7 +238,7 @@ const CHECK_VIOLATION = /^(?:value for domain (?<domain>.+)|new row for relation
 
 /**
  * Loads the rows of a table. If a CHECK constraint rejects a row, drops the constraint, appends it to `dropped` and loads the table again.
- * Returns the server's error message if the load fails for another reason. With `canDropAll`, such a failure first drops the table's other
+ * Returns the server's error if the load fails for another reason. With `canDropAll`, such a failure first drops the table's other
  * CHECK constraints, because a function in one of them may have raised the error.
  */
 async function loadWithoutChecks(
@@ -305,7 +250,7 @@ async function loadWithoutChecks(
   for (;;) {
     const error = await load(entry)
     if (error === undefined) return undefined
-    const checks = canDropAll || CHECK_VIOLATION.test(error) ? await findViolatedChecks(client, entry, error) : []
+    const checks = canDropAll || CHECK_VIOLATION.test(error.message) ? await findViolatedChecks(client, entry, error.message) : []
     if (checks.length === 0) return error
     for (const { kind, object, name } of checks) await client.query(`alter ${kind} ${object} drop constraint ${name}`)
     dropped.push(...checks)
@@ -335,10 +280,10 @@ async function findViolatedChecks(client: Client, entry: TocEntry, error: string
 
 /**
  * Re-creates the CHECK constraints that were dropped because they rejected rows, and validates them. Validation can succeed now, because a
- * constraint may read another table that had not been loaded yet. Returns a warning for each constraint that remains NOT VALID.
+ * constraint may read another table that had not been loaded yet. Returns a problem for each constraint that remains NOT VALID.
  */
-async function restoreDroppedChecks({ login }: LoadTarget, client: Client, dropped: readonly CheckConstraint[]): Promise<string[]> {
-  const warnings: string[] = []
+async function restoreDroppedChecks({ login }: LoadTarget, client: Client, dropped: readonly CheckConstraint[]): Promise<LoadProblem[]> {
+  const problems: LoadProblem[] = []
   // Reverse order adds a child's own constraint before an inherited constraint of the same name.
   for (const { kind, object, name, definition, comment, owner } of dropped.toReversed()) {
     await client.query(`alter ${kind} ${object} add constraint ${name} ${definition.replace(/ NOT VALID$/, '')} NOT VALID`)
@@ -349,7 +294,7 @@ async function restoreDroppedChecks({ login }: LoadTarget, client: Client, dropp
         runAsOwner(client, owner, [NO_ROW_SECURITY, sql]),
       )
     const failure = await trySql(client, login ? withUserSearchPath(sql) : asOwner)
-    if (failure !== undefined) warnings.push(notValidWarning(name, failure))
+    if (failure !== undefined) problems.push({ kind: 'not-valid', constraint: name, error: failure })
   }
-  return warnings
+  return problems
 }

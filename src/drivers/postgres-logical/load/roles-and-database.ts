@@ -21,9 +21,11 @@ import { restoreContents } from './load-archive.ts'
 import { type LoadJob, type LocalArchive, runStatements, SKIP_HINT, skipOutsideSelection } from './load-job.ts'
 import { loadScript } from './load-script.ts'
 import { prepareArchive, refreshViews } from './materialized-views.ts'
-import { formatMissingWarnings, retryDefinitions } from './retry-failed.ts'
+import { retryDefinitions } from './retry-failed.ts'
 import { createRewriter, editFile, rewriteScript } from './rewrite-dump.ts'
 import { prepareUnprivilegedLoad } from './unprivileged-load.ts'
+import { type LoadProblem, type Loss, toLosses } from './load-problems.ts'
+import { isUndefined, parseServerError } from './server-errors.ts'
 
 /** The roles that a restore creates on a live server. */
 interface NewRoles {
@@ -83,12 +85,12 @@ export const formatMissingPassword = (role: string): string =>
   `the role ${role} was created without a password. Set it in psql: \\password ${quoteIdentifier(role)}`
 
 /**
- * Creates the database and loads it from the recovery point's pg_dump archive or imported SQL script. Returns warnings about
+ * Creates the database and loads it from the recovery point's pg_dump archive or imported SQL script. Returns the
  * missing or incomplete objects.
  *
  * @param onCreated - Called while the database is still empty. Not called if pg_restore creates the database.
  */
-export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>): Promise<string[]> {
+export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>): Promise<LoadProblem[]> {
   const load = skipOutsideSelection(limitJobs(job))
   const creates = isCreatedByArchive(load)
   const created = creates ? [] : await createDatabase(load)
@@ -110,18 +112,16 @@ export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>)
   const prepared = [...created, ...(await prepareUnprivilegedLoad(load, archive))]
   load.onProgress({ phase: 'restore' })
   return withLoadProgress(load, async () => {
-    const { warnings, rest } = await restoreDefinitions(load, archive, creates)
+    const { problems, rest } = await restoreDefinitions(load, archive, creates)
     return [
       ...prepared,
-      ...warnings,
+      ...problems,
       ...(await applyCorrections(load, CORRECTIONS_PART)),
       ...(await restoreContents(rest, archive)),
       // A constraint does not exist if it is outside the backup's selection, or has been reported as missing.
       ...(load.tables
         ? []
-        : await applyCorrections(load, VALIDATIONS_PART, (failed) =>
-            formatMissingWarnings(failed.filter(({ error }) => !error.endsWith(' does not exist'))),
-          )),
+        : await applyCorrections(load, VALIDATIONS_PART, (failed) => toLosses(failed.filter(({ error }) => !isUndefined(error))))),
       // The query of a materialized view may use an extension.
       ...(await runExtensionSteps(load, 'afterLoad')),
       ...(load.tables ? [] : await refreshViews(load, archive.views)),
@@ -130,11 +130,11 @@ export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>)
 }
 
 /**
- * Creates the database with only the definitions of an archive, and reads no artifact. Returns warnings about missing objects.
+ * Creates the database with only the definitions of an archive, and reads no artifact. Returns the missing objects.
  *
  * @param contents - The header and table of contents of the archive. `job.shouldSkip` must exclude all rows.
  */
-export async function loadDefinitions(job: LoadJob, contents: Buffer): Promise<string[]> {
+export async function loadDefinitions(job: LoadJob, contents: Buffer): Promise<LoadProblem[]> {
   const load = { ...job, jobs: 1, tables: [] }
   await createDatabase(load)
   await restoreSearchPath(load)
@@ -142,8 +142,8 @@ export async function loadDefinitions(job: LoadJob, contents: Buffer): Promise<s
   await writeFile(file, rewriteContents(contents, await createRewriter(load)), { flag: 'wx', mode: 0o600 })
   const archive = await pinArchiveVersions(await prepareArchive(file), load.manifest)
   const prepared = await prepareUnprivilegedLoad(load, archive)
-  const { warnings } = await restoreDefinitions(load, archive, false)
-  return [...prepared, ...warnings, ...(await restoreContents(load, archive))]
+  const { problems } = await restoreDefinitions(load, archive, false)
+  return [...prepared, ...problems, ...(await restoreContents(load, archive))]
 }
 
 /**
@@ -159,8 +159,8 @@ export async function restoreSearchPath({ connection, manifest, database }: Load
   })
 }
 
-/** Runs a stored script with definitions that pg_dump omitted, as the role that loads the dump. Returns a warning for each failure. */
-async function applyCorrections(load: LoadJob, part: string, report = formatMissingWarnings): Promise<string[]> {
+/** Runs a stored script with definitions that pg_dump omitted, as the role that loads the dump. Returns a problem for each failure. */
+async function applyCorrections(load: LoadJob, part: string, report = toLosses): Promise<LoadProblem[]> {
   if (!findArtifact(load.manifest, part)) return []
   const script = (await createRewriter(load))(await readPart(load.manifest, load.artifacts, part))
   // Since PostgreSQL 18, a child table cannot drop an inherited NOT NULL.
@@ -170,7 +170,7 @@ async function applyCorrections(load: LoadJob, part: string, report = formatMiss
   )
   return retryDefinitions(
     load,
-    statements.map((statement) => ({ statement, error: '' })),
+    statements.map((statement) => ({ statement, error: { kind: 'other', message: '' } })),
     report,
   )
 }
@@ -212,12 +212,12 @@ function isCreatedByArchive({ manifest, database }: LoadJob): boolean {
   return source.database.name === database && !source.selection.tables?.length && !findArtifact(manifest, 'plain')
 }
 
-/** Creates the empty database. Returns a warning if it has the server's default locale instead of the source's. */
-async function createDatabase(load: LoadJob): Promise<string[]> {
+/** Creates the empty database. Returns a loss if it has the server's default locale instead of the source's. */
+async function createDatabase(load: LoadJob): Promise<Loss[]> {
   const { manifest, connection, database, isIsolated } = load
   const source = readRecordedSource(manifest)
   const versionNumber = Number(await queryValue(connection, 'show server_version_num'))
-  const warnings: string[] = []
+  const losses: Loss[] = []
   await queryRows(connection, createDatabaseSql(database, source.database, versionNumber)).catch(async (cause: { code?: string }) => {
     // 42809 is an unknown locale, and 0A000 a locale provider that the server was built without.
     if (isIsolated || !['42809', '0A000', '22023'].includes(cause.code ?? '')) throw cause
@@ -228,15 +228,13 @@ async function createDatabase(load: LoadJob): Promise<string[]> {
     }
     // The locale C exists everywhere, and fits every encoding.
     await queryRows(connection, createDatabaseSql(database, { ...source.database, provider: 'c', collate: 'C', ctype: 'C' }, versionNumber))
-    warnings.push(
-      `missing: locale ${locale}: ${messageOf(cause)}; the database has the locale C, so it sorts text and changes its case differently`,
-    )
+    losses.push({ kind: 'missing-locale', locale, error: parseServerError(messageOf(cause)) })
   })
   // A dump of selected tables does not create their schemas.
   const schemas = source.selection.tables?.length ? (source.selection.schemas ?? []) : []
   for (const schema of schemas)
     await queryRows(withDatabase(connection, database), `create schema if not exists ${quoteWords(schema, () => true)}`)
-  return warnings
+  return losses
 }
 
 /** Downloads the pg_dump archive of a recovery point. The rows of a split archive are downloaded later, when they are needed. */
@@ -303,7 +301,7 @@ async function restoreGlobals(load: LoadJob, chosen?: NewRoles & { existing: str
   const retried = await runAll(toRetry.map(({ statement }) => statement.replace(GRANTED_BY, ';')))
   return [...final, ...retried].map(
     ({ statement, error }) =>
-      `${(MEMBERSHIP_STATEMENT.exec(statement) ?? /^(?:\S+ ){2}(?:"(?:[^"]|"")+"|[^\s;]+)/.exec(statement))?.[0] ?? 'a statement about roles'} failed: ${error}`,
+      `${(MEMBERSHIP_STATEMENT.exec(statement) ?? /^(?:\S+ ){2}(?:"(?:[^"]|"")+"|[^\s;]+)/.exec(statement))?.[0] ?? 'a statement about roles'} failed: ${error.message}`,
   )
 }
 

@@ -16,8 +16,9 @@ import { run } from '../../../process/run.ts'
 import { type AdminStatement, extractAdminStatements, MAY_LOGIN_EXECUTE_SQL } from './admin-statements.ts'
 import { type LoadJob, type LoadLogin, type LocalArchive, runStatements, withLoadSession } from './load-job.ts'
 import { refreshViews } from './materialized-views.ts'
-import { describeRefusedOwner, OWNER_REFUSED } from './restricted-owners.ts'
-import { formatMissingWarnings, MISSING_DEPENDENCY } from './retry-failed.ts'
+import { describeRefusedOwner } from './restricted-owners.ts'
+import { type Loss, toLosses } from './load-problems.ts'
+import { isUndefined } from './server-errors.ts'
 
 /** The privileges that the login `$1` needs on tablespaces, schemas, functions and the dumped tables of extensions, if they can be granted. */
 const GRANTS_SQL = `select format('grant %s to %I', privilege, $1::text) from (
@@ -55,9 +56,9 @@ const tryAsAdmin = (load: LoadJob, statements: readonly AdminStatement[]) =>
  * Creates the schemas and extensions of a dump in the empty database, and lets `load.login` create the rest. Does nothing without a login.
  *
  * @param dump - An archive, or the path of an SQL script, from which the administrator's statements are removed.
- * @returns A warning for each extension that the server rejects.
+ * @returns The extensions that the server rejects.
  */
-export async function prepareUnprivilegedLoad(load: LoadJob, dump: LocalArchive | string): Promise<string[]> {
+export async function prepareUnprivilegedLoad(load: LoadJob, dump: LocalArchive | string): Promise<Loss[]> {
   const { login } = load
   if (!login) return []
   const [role, database] = [login.role, load.database].map(quoteIdentifier)
@@ -68,9 +69,9 @@ export async function prepareUnprivilegedLoad(load: LoadJob, dump: LocalArchive 
     entry,
   }))
   await queryRows(load.connection, `revoke all on database ${database} from public`)
-  const warnings = formatMissingWarnings(await tryAsAdmin(load, prepare))
-  load.onPrepared?.(warnings)
-  if (!login.isTemporary) return warnings
+  const losses = toLosses(await tryAsAdmin(load, prepare))
+  load.onPrepared?.(losses)
+  if (!login.isTemporary) return losses
   await withLoadSession({ ...load, login: undefined }, async (client) => {
     await client.query((await queryColumn(client, GRANTS_SQL, login.role)).join(';'))
     await client.query(`grant all on database ${database} to ${role}; ${SEARCH_PATH_SQL};
@@ -79,7 +80,7 @@ export async function prepareUnprivilegedLoad(load: LoadJob, dump: LocalArchive 
     await client.query(`${buildGuardSql(login.role)};
       alter role ${role} set lc_messages = 'C'; alter role ${role} set session_replication_role = replica`)
   })
-  return warnings
+  return losses
 }
 
 /** Converts an archive to an SQL script without rows, and returns its path. Only pg_restore knows the statements that assign owners. */
@@ -102,7 +103,7 @@ const VIEWS_SQL = `select m.oid::regclass::text as name, statement, relispopulat
   from pg_class m, format('REFRESH MATERIALIZED VIEW %s;', m.oid::regclass) statement where relkind = 'm' order by m.oid`
 
 /**
- * Refreshes the materialized views as their owners, because their rows can depend on the role. Returns `missing`, the warnings for failed
+ * Refreshes the materialized views as their owners, because their rows can depend on the role. Returns `problems`, the failed
  * refreshes, and `warnings`, which names the views that keep the login's rows.
  */
 async function refreshAsOwners(load: LoadJob, { views, isImported }: LoadLogin) {
@@ -117,7 +118,7 @@ async function refreshAsOwners(load: LoadJob, { views, isImported }: LoadLogin) 
   const names = unsafe.flatMap(({ name, isFilled }) => (isFilled ? name : [])).join(', ')
   const warning = `a temporary role filled these materialized views instead of their owners: ${names}. Their rows differ if they depend on the current role. If you trust the code that they call, run: refresh materialized view NAME`
   const statements = safe.map(({ statement }) => statement)
-  return { missing: await refreshViews(load, statements), warnings: names ? [warning] : [] }
+  return { problems: await refreshViews(load, statements), warnings: names ? [warning] : [] }
 }
 
 /** Makes `$1` the owner of the dump's schemas. The login never owns them, because it could then rename the schema of an extension. */
@@ -161,7 +162,7 @@ function grantAsOwners(statements: AdminStatement[], { mapping: { roles } }: Loa
 }
 
 /**
- * Disables the login, and gives the loaded objects their owners, privileges, comments and event triggers. Returns `missing`, a warning for
+ * Disables the login, and gives the loaded objects their owners, privileges, comments and event triggers. Returns `problems`, one for
  * each statement that the server rejects, `warnings` for the result of the restore, and `isChanged` if a grantor differs from the source's.
  *
  * @param owner - The role for the objects whose owner the dump does not name.
@@ -210,7 +211,7 @@ export async function handOver(job: LoadJob & { login: LoadLogin }, owner: strin
   await query(lent.map((grant) => `revoke ${grant['privilege']} from ${grant['role']};`).join(''))
   rejected.push(...(await runAll(job.isSuperuser ? rest : grantAsOwners(rest, login))))
 
-  const { missing, warnings } = await refreshAsOwners(load, login)
+  const { problems, warnings } = await refreshAsOwners(load, login)
   rejected.push(
     ...(await tryAsAdmin(
       load,
@@ -223,11 +224,11 @@ export async function handOver(job: LoadJob & { login: LoadLogin }, owner: strin
     others = [],
   } = Object.groupBy(rejected, ({ statement, error }) => {
     if (statement.startsWith('SET ROLE')) return 'grantors'
-    return OWNER_REFUSED.test(error) ? 'ownersOf' : 'others'
+    return error.kind === 'owner-denied' ? 'ownersOf' : 'others'
   })
-  const failed = others.filter(({ error }) => !(allowsDropped && MISSING_DEPENDENCY.test(error)))
+  const failed = others.filter(({ error }) => !(allowsDropped && isUndefined(error)))
   warnings.push(...ownersOf.flatMap(({ entry }) => (entry ? describeRefusedOwner(entry, login.mapping.roles) : [])))
-  return { missing: [...formatMissingWarnings(failed), ...missing], warnings, isChanged: grantors.length + ownersOf.length > 0 }
+  return { problems: [...toLosses(failed), ...problems], warnings, isChanged: grantors.length + ownersOf.length > 0 }
 }
 
 const NAME = '(?:"[^"]*")+|[^\\s".,;()]+'
@@ -255,10 +256,13 @@ export async function replaceMissingPolicies(load: LoadJob & { login: LoadLogin 
   const rejected = await tryAsAdmin(load, [...encoding, ...replacements])
   const failure = rejected.find(({ code }) => !NEEDS_NO_POLICY.includes(code))
   if (failure)
-    throw errors.verifyFailed(`Cannot keep the row security of the backup: ${decodeName(failure.statement)} failed: ${failure.error}`, {
-      object: load.database,
-      next: 'fix the reported problem, then restore again',
-    })
+    throw errors.verifyFailed(
+      `Cannot keep the row security of the backup: ${decodeName(failure.statement)} failed: ${failure.error.message}`,
+      {
+        object: load.database,
+        next: 'fix the reported problem, then restore again',
+      },
+    )
   const unneeded = new Set(rejected.map(({ statement }) => statement))
   return replacements
     .filter(({ statement }) => !unneeded.has(statement))
