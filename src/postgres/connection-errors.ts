@@ -16,7 +16,8 @@ interface Rule extends ConnectionAdvice {
 
 /** @see https://www.postgresql.org/docs/current/errcodes-appendix.html */
 function listRules({ user = '', dbname = user }: ConnectionParams): Rule[] {
-  const [role, database] = [quoteIdentifier(user), quoteIdentifier(dbname)]
+  const role = quoteIdentifier(user)
+  const database = quoteIdentifier(dbname)
   const permanent = (pattern: RegExp, next: string, reason?: string): Rule => ({ pattern, next, reason, isPermanent: true })
   const transient = (pattern: RegExp, next: string, reason?: string): Rule => ({ pattern, next, reason })
   return [

@@ -49,7 +49,8 @@ export function probeExtensions(connection: string, options: ProbeOptions): Prom
         continue
       }
       const { used, failed, excluded } = await runProbe(client, extension, probe, options)
-      const actual = failed.length > 0 ? listNames(failed) : used.length > 0 ? `used ${listNames(used)}` : 'no object uses it'
+      const usage = used.length > 0 ? `used ${listNames(used)}` : 'no object uses it'
+      const actual = failed.length > 0 ? listNames(failed) : usage
       checks.push({ ...check, ok: failed.length === 0, actual })
       if (excluded.length > 0) notChecked(`the backup excludes tables: ${listNames(excluded)}`)
     }

@@ -60,7 +60,8 @@ async function mayHaveCommits(folder: string, since: string): Promise<boolean> {
     .toUpperCase()
     .padStart(4, '0')
   const statuses = await readFile(join(folder, name)).catch(ifMissing(Buffer.alloc(0)))
-  const [start, end] = [first % TRANSACTIONS_PER_FILE, statuses.length * 4]
+  const start = first % TRANSACTIONS_PER_FILE
+  const end = statuses.length * 4
   const readStatus = (index: number) => (statuses.readUInt8(index >> 2) >> ((index % 4) * 2)) & 3
   // If the last entry of the file is used, the transactions may continue in the next file.
   if (start >= end || readStatus(end - 1) !== 0) return true

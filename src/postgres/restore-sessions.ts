@@ -90,7 +90,8 @@ const USES_NAME_SQL = `select exists (select from (select attrelid, attname from
  */
 async function alignQuoting({ restored, live }: TableRestoreSessions): Promise<void> {
   const sql = `select word from pg_get_keywords() where catcode <> 'U'`
-  const [before, now] = [await queryColumn(restored, sql), await queryColumn(live, sql)]
+  const before = await queryColumn(restored, sql)
+  const now = await queryColumn(live, sql)
   const changed = [...before, ...now].filter((word) => before.includes(word) !== now.includes(word))
   if (changed.length === 0 || !(await queryValue<boolean>(restored, USES_NAME_SQL, changed))) return
   for (const client of [restored, live]) await client.query('set quote_all_identifiers = on')

@@ -39,7 +39,8 @@ export function splitTableDefinition(sql: string): TableDefinition | undefined {
   if (head === undefined) return undefined
   const list = sql.slice(head.length)
   const elements: string[] = []
-  let [depth, start] = [0, 0]
+  let depth = 0
+  let start = 0
   for (const { 0: token, index } of list.matchAll(TOKEN)) {
     if (depth === 0 && (token === ',' || token === ')')) {
       elements.push(list.slice(start, index).trim())

@@ -36,7 +36,8 @@ export async function readStandbyDataTime(standby: Client, signal: AbortSignal):
   // Without the details, the end of the primary's WAL is known only if no more WAL arrives.
   const isCaughtUp = isConnected && hasReplayed && (hasDetails || !isReceiving)
   const time = Math.min(Number(now), Math.max(Number(replayedAt), isCaughtUp ? Number(heardAt) : 0))
-  const [dataTime, lagSeconds] = [new Date(time).toISOString(), (Number(now) - time) / 1000]
+  const dataTime = new Date(time).toISOString()
+  const lagSeconds = (Number(now) - time) / 1000
   const problem = isConnected ? `is ${formatDuration(lagSeconds)} behind` : 'is not connected to its primary'
   const warning = `the server is a standby that ${problem}, so the backup may lack writes since ${dataTime}. Repair its replication, or back up the primary`
   return { dataTime, warnings: isConnected && lagSeconds <= MAX_LAG_SECONDS + delaySeconds ? [] : [warning] }

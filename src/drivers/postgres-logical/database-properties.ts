@@ -77,7 +77,8 @@ export function applyDatabaseSettings(target: LoadTarget, settings: readonly Dat
 /** Applies all properties to a database that PUBLIC cannot connect to yet. Returns the warnings about its settings. */
 export async function applyDatabaseProperties(target: LoadJob, properties: DatabaseProperties, finalName: string): Promise<string[]> {
   const { connectionLimit, isTemplate, comment, grants } = properties
-  const [database, owner] = [`database ${quoteIdentifier(target.database)}`, quoteIdentifier(properties.owner)]
+  const database = `database ${quoteIdentifier(target.database)}`
+  const owner = quoteIdentifier(properties.owner)
   const statements = [
     // Only a superuser can return to the implicit privileges. The explicit ones are equivalent.
     target.isSuperuser

@@ -60,7 +60,8 @@ async function checkTarget(job: CheckJob): Promise<string[]> {
   if (!server || !(await identifyDatabase(job)).isMissing) requireFullBackup(manifest)
   const { target, rights, plan, exists, ownLoginReason } = await prepareStaging(job)
   const { bytes, name } = readRecordedSource(manifest).database
-  const [from, to] = [parseMajorVersion(manifest.versions['postgresql'] ?? '0'), Math.floor(rights.versionNumber / 10_000)]
+  const from = parseMajorVersion(manifest.versions['postgresql'] ?? '0')
+  const to = Math.floor(rights.versionNumber / 10_000)
   if (server && to < from)
     throw errors.versionUnfit(`Cannot restore a backup of PostgreSQL ${from} to ${server.name}, which runs the older version ${to}`, {
       object: server.name,

@@ -86,64 +86,68 @@ export async function stageDatabase(
   job: RestoreJob<LogicalSourceConfig>,
   finish?: (connection: string, role: string) => Promise<void>,
 ): Promise<StageResult<string>> {
-  const { config, manifest } = job
-  const { target, rights, recorded, exists, plan, ownLoginReason, ...source } = await prepareStaging(job)
+  // Refuse a restore that cannot succeed before anything is changed.
+  const prepared = await prepareStaging(job)
+  const { target, plan, recorded } = prepared
   const { server, live, staging, role, isCopy } = target
   const settings = await selectSessionSettings(job, recorded)
-  const { properties } = plan
-  const skipped = new Set([...plan.leftOut].map(({ id }) => id))
-  const omitted = listOmittedExtensions(manifest)
+
+  // The definitions are later compared with the table of contents that was loaded.
+  const load = await createLoadJob(job, prepared, settings.applyTo(server))
   let contents: Buffer | undefined
-  const load: LoadJob = {
-    ...job,
-    binDir: await findLoadBinDir(job),
-    connection: withLoginRole(settings.applyTo(server)),
-    isSuperuser: rights.isSuperuser,
-    ignoresTablespaces: plan.ignoresTablespaces,
-    database: staging,
-    dir: join(job.dir, 'dump'),
-    jobs: config.jobs,
-    canSimplify: job.options.skipUnrestorable,
-    onContents: (stored) => {
-      contents = stored
-    },
-    onPrepared: (losses) => requireComplete(job, plan, losses, []),
-    shouldSkip: (entry) => skipped.has(entry.id) || omitted.some(({ hasEntry }) => hasEntry(entry)),
+  load.onContents = (stored) => {
+    contents = stored
   }
+
+  // The OID tells this attempt's database from that of a later attempt, which has the same name.
   let oid: string | undefined
   const onCreated = async () => {
     oid = await findDatabaseOid(server, staging)
     await copyTablespace(server, live, staging)
     // Retried statements and materialized views need the search path. Other settings could break the load, so they are applied afterwards.
-    const searchPaths = properties.settings.filter(({ name }) => name === 'search_path')
+    const searchPaths = plan.properties.settings.filter(({ name }) => name === 'search_path')
     await applyDatabaseSettings(load, searchPaths, live)
   }
+
+  // An earlier attempt may have left its files and its database.
   await rm(load.dir, { recursive: true, force: true })
   await mkdir(load.dir, { mode: 0o700 })
   try {
     await dropDatabase(server, staging)
+
+    // The roles come first, because the dump refers to them.
     const warnings = [...plan.warnings, ...settings.warnings, ...(await loadRoles(load, { names: plan.newRoles, isCopy }))]
-    const session = ownLoginReason ? useOwnLogin(load.connection, rights.user) : await createLogin(load.connection, role)
-    const remaining = { prepare: [], handOver: [], eventTriggers: [], views: [], restrictivePolicies: new Set<string>() }
-    const login = { ...session, ...remaining, mapping: plan.mapping, isImported: manifest.imported !== undefined }
+
+    // The dump can contain code, so a login without privileges runs it if the server allows that.
+    const login = await openLoadLogin(load, prepared)
     load.login = login
     const problems = await loadDatabase(load, onCreated)
-    const owner = plan.mapping.roles.get(source.properties.owner) ?? properties.owner
+
+    // A load that has finished may still be incomplete, so the objects get their owners only after a comparison.
+    const owner = plan.mapping.roles.get(prepared.properties.owner) ?? plan.properties.owner
     const checked = await checkAndHandOver({ job, load: { ...load, login }, plan, owner, problems, isCopy, contents })
     warnings.push(...checked.warnings)
     const notes = [...checked.notes, ...plan.notes, ...(await describeMissingPasswords(load, plan.newRoles))]
-    // A copy is expected to differ from production in its settings.
-    const differences = isCopy ? notes : warnings
-    differences.push(...(await applyDatabaseProperties(load, properties, live)))
-    if (!recorded.database && !manifest.imported && exists)
+
+    // The remaining settings can no longer break the load. A copy is expected to differ from production in them.
+    const differences = await applyDatabaseProperties(load, plan.properties, live)
+    if (isCopy) notes.push(...differences)
+    else warnings.push(...differences)
+    if (!recorded.database && !job.manifest.imported && prepared.exists)
       warnings.push(`${LIVE_PROPERTIES}, because those of the backup are not available`)
+
+    // The caller's changes are the last ones. The result must not vouch for a database that another attempt has loaded.
     const connection = withDatabase(load.connection, staging)
     await finish?.(connection, role)
     if (oid === undefined || oid !== (await findDatabaseOid(server, staging))) throw stagingReplacedError(staging)
 
-    if (isCopy) notes.push(...omitted.map(({ copyNote }) => copyNote), ...describeOmittedData(manifest))
-    else warnings.push(...omitted.map(({ warning }) => warning), ...(exists ? await describeLosses(job, target, connection) : []))
+    // Whatever the database lacks is a loss only if it is to replace the live database.
+    const omitted = listOmittedExtensions(job.manifest)
+    if (isCopy) notes.push(...omitted.map(({ copyNote }) => copyNote), ...describeOmittedData(job.manifest))
+    else warnings.push(...omitted.map(({ warning }) => warning))
+    if (!isCopy && prepared.exists) warnings.push(...(await describeLosses(job, target, connection)))
     warnings.push(...(await settings.describeDifferences(withDatabase(server, staging))))
+
     const bytes = await queryValue<number>(server, 'select pg_database_size($1)::float8', staging)
     return { database: staging, staged: oid, bytes, notes, warnings: warnings.length > 0 ? warnings : undefined }
   } catch (error) {
@@ -155,6 +159,41 @@ export async function stageDatabase(
     // The commit may run on another worker, which could not remove the decrypted dump.
     await rm(load.dir, { recursive: true, force: true })
   }
+}
+
+type PreparedStaging = Awaited<ReturnType<typeof prepareStaging>>
+
+/** Describes the load into the staging database, without the entries that the plan leaves out. */
+async function createLoadJob(
+  job: RestoreJob<LogicalSourceConfig>,
+  { target, rights, plan }: PreparedStaging,
+  connection: string,
+): Promise<LoadJob> {
+  const skipped = new Set([...plan.leftOut].map(({ id }) => id))
+  const omitted = listOmittedExtensions(job.manifest)
+  return {
+    ...job,
+    binDir: await findLoadBinDir(job),
+    connection: withLoginRole(connection),
+    isSuperuser: rights.isSuperuser,
+    ignoresTablespaces: plan.ignoresTablespaces,
+    database: target.staging,
+    dir: join(job.dir, 'dump'),
+    jobs: job.config.jobs,
+    canSimplify: job.options.skipUnrestorable,
+    onPrepared: (losses) => requireComplete(job, plan, losses, []),
+    shouldSkip: (entry) => skipped.has(entry.id) || omitted.some(({ hasEntry }) => hasEntry(entry)),
+  }
+}
+
+/** Returns the login that runs the dump: a new temporary role if possible, otherwise the configured login. */
+async function openLoadLogin(
+  { connection, manifest }: LoadJob,
+  { target, rights, plan, ownLoginReason }: PreparedStaging,
+): Promise<LoadLogin> {
+  const session = ownLoginReason ? useOwnLogin(connection, rights.user) : await createLogin(connection, target.role)
+  const remaining = { prepare: [], handOver: [], eventTriggers: [], views: [], restrictivePolicies: new Set<string>() }
+  return { ...session, ...remaining, mapping: plan.mapping, isImported: manifest.imported !== undefined }
 }
 
 /** Overrides a default role of the login, because the plan is based on the login's own rights. */
@@ -183,21 +222,26 @@ interface LoadedDatabase {
  */
 async function checkAndHandOver(loaded: LoadedDatabase) {
   const { job, load, plan, owner, problems, isCopy, contents } = loaded
-  const { manifest } = job
   const script = job.options.server?.script
+
+  // The login must see every row to compare, mask and analyze the tables.
   const { warnings, notes } = await withoutForcedPolicies(load, async () => {
     const result = await compareWithBackup(loaded)
+
+    // A copy is changed only now, because it would no longer match the backup.
     if (isCopy) result.notes.push(...(await pauseJobs(load)))
     if (script !== undefined) {
       result.notes.push(`${script} ran after that comparison`)
       result.warnings.push(...(await runCopyScript(load, script)))
     }
+
     // Statistics contain values, so they are collected after the script has masked them.
     result.warnings.push(...(await analyzeTables(load)))
     if (plan.isOtherServer) result.warnings.push(...(await describeValuesAhead(load)))
     return result
   })
 
+  // The dump also has privileges on the objects that the script has dropped, or that the load has skipped.
   load.login.handOver.unshift(...plan.firstGrants.map((statement) => ({ statement })))
   const hasLosses = problems.some(isLoss)
   const handedOver = await handOver(load, owner, { allowsDropped: script !== undefined || (hasLosses && job.options.skipUnrestorable) })
@@ -208,32 +252,40 @@ async function checkAndHandOver(loaded: LoadedDatabase) {
   const { roles, dropped } = plan.mapping
   const isChanged = roles.size + dropped.size > 0 || script !== undefined || handedOver.isChanged
   const isIncomplete = hasLosses || handedOver.problems.some(isLoss)
-  const versions = [await readServerVersion(load.connection), await readProgramVersion(join(load.binDir, 'pg_dump'), load.signal)]
-  const isSameVersion = ['postgresql', 'pg_dump'].every((name, at) => isSameMajorVersion(manifest.versions[name], versions[at] ?? ''))
-  if (contents && manifest.content && isSameVersion && !isChanged && !isIncomplete)
+  const { versions, content } = job.manifest
+  const isSameServer = isSameMajorVersion(versions['postgresql'], await readServerVersion(load.connection))
+  const isSameDump = isSameMajorVersion(versions['pg_dump'], await readProgramVersion(join(load.binDir, 'pg_dump'), load.signal))
+  if (contents && content && isSameServer && isSameDump && !isChanged && !isIncomplete)
     warnings.push(...requireComplete(job, plan, [], await checkHandedOverDefinitions({ load, plan, contents })))
   return { warnings, notes }
 }
 
 /** Compares the rows and definitions of the loaded database with the backup, and makes sure that no table has lost its row security. */
 async function compareWithBackup({ job, load, plan, problems, contents }: LoadedDatabase) {
+  // The probes run restored code, so they use the login of the load.
   const connection = withDatabase(load.connection, load.database)
   const probed = await checkExtensionsWork({ ...job, connection: withDatabase(load.login.connection, load.database) })
   const { checks, entries } = await checkContent({ ...job, binDir: load.binDir, connection, depth: 'full' })
   const warnings = requireComplete(job, plan, problems, [...checks, ...probed])
+
+  // The result of a restore to a server says what was compared.
   const notes: string[] = []
   const tables = checks.filter(({ id, ok }) => ok && id === 'table').length
   if (job.options.server && job.manifest.content) notes.push(`the rows of ${plural(tables, 'table')} match the backup`)
 
+  // A reduced table, or a constraint that became NOT VALID, is a known difference in the text. Only missing objects are then listed.
   const hasLosses = problems.some(isLoss)
+  const hasKnownDifference = (hasLosses && job.options.skipUnrestorable) || problems.some(({ kind }) => kind === 'not-valid')
   if (contents && entries) {
     const staged = { load, plan, contents }
-    // A reduced table, or a constraint that became NOT VALID, is a known difference in the text.
-    if ((hasLosses && job.options.skipUnrestorable) || problems.some(({ kind }) => kind === 'not-valid')) {
-      const missing = job.options.skipUnrestorable ? await listMissingObjects(staged, entries) : []
+    if (!hasKnownDifference) warnings.push(...requireComplete(job, plan, [], await checkLoadedDefinitions(staged, entries)))
+    else if (job.options.skipUnrestorable) {
+      const missing = await listMissingObjects(staged, entries)
       if (missing.length > 0) warnings.push(`the restored database lacks these objects: ${missing.join(', ')}`)
-    } else warnings.push(...requireComplete(job, plan, [], await checkLoadedDefinitions(staged, entries)))
+    }
   }
+
+  // A missing restrictive policy would let its roles see more rows than on the source.
   if (hasLosses || plan.leftOut.size > 0 || readRecordedSource(job.manifest).unrestorable)
     warnings.push(...(await replaceMissingPolicies(load)))
   return { warnings, notes }

@@ -139,7 +139,8 @@ function formatSides({ type, definition, actual }: DefinitionDifference): [expec
   if (!actual) return [formatOwnLines(definition, undefined), 'missing']
   if (type === 'unexpected') return ['not in the backup', formatOwnLines(actual, undefined)]
   if (type === 'owner') return [`owned by ${definition.owner}`, `owned by ${actual.owner}`]
-  const [before, after] = [formatOwnLines(definition, actual), formatOwnLines(actual, definition)]
+  const before = formatOwnLines(definition, actual)
+  const after = formatOwnLines(actual, definition)
   return [before, before === after ? `${after} (with another string, which is not shown)` : after]
 }
 

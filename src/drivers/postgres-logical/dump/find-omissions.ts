@@ -66,8 +66,10 @@ export async function recordDumpOmissions(omissions: OmissionCollector, snapshot
   }
 
   const missing = candidates.databaseObjects.filter(({ key }) => !dumped.has(key))
-  for (const { key, name } of missing)
-    add(isPartial ? configured : isInCatalog(key, CATALOGS.extension) ? NOT_DUMPED : SUPERUSER_ONLY, name)
+  for (const { key, name } of missing) {
+    if (isPartial) add(configured, name)
+    else add(isInCatalog(key, CATALOGS.extension) ? NOT_DUMPED : SUPERUSER_ONLY, name)
+  }
   if (candidates.hasLargeObjects && largeObjects.count === 0) add(isPartial ? configured : NOT_DUMPED, 'large objects')
   if (!isPartial) for (const name of candidates.hiddenUserMappings) add(HIDDEN_OPTIONS, name)
 

@@ -88,7 +88,8 @@ export async function selectLenses(client: Client, job: LensJob): Promise<Select
   const action = `restore ${lenses.map(({ name }) => name).join(', ')}`
   requireNames(action, await findEventColumnProblems(client, config.events))
   const tables = await listCatalogTables(client)
-  const [live, recorded] = [await listProjectors(client, config.events), listRecordedProjectors(manifest)]
+  const live = await listProjectors(client, config.events)
+  const recorded = listRecordedProjectors(manifest)
   // The live watermarks may have been deleted along with the lens, so a recorded name counts too. A new name that no lens has suggests
   // instead that the projector was renamed.
   const hasNewName = live.some((name) => !recorded.includes(name) && !all.some(({ projectors }) => projectors.includes(name)))
@@ -190,7 +191,8 @@ const EMPTY_TABLE = { rows: 0, digest: new RowDigest().digest() }
  * committed the load.
  */
 export async function isAlreadyLoaded(load: LensLoad): Promise<boolean> {
-  let [isEqual, hasRows] = [true, false]
+  let isEqual = true
+  let hasRows = false
   await runPsqlScript(load, async function* (digestTable) {
     yield `begin transaction isolation level repeatable read read only;\n${digestSettingsSql()};\n`
     for (const name of listTableNames(load.lenses)) {

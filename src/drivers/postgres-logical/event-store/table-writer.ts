@@ -39,7 +39,8 @@ export async function withTableWriter<T>(request: TableWrite, write: (connection
   if (owner === undefined) return write(request.connection)
   const login = await createLogin(request.connection, request.role)
   try {
-    const [name, role] = [owner, login.role].map(quoteIdentifier)
+    const name = quoteIdentifier(owner)
+    const role = quoteIdentifier(login.role)
     await queryRows(request.connection, `grant ${name} to ${role}`)
     return await write(login.connection)
   } finally {

@@ -33,7 +33,9 @@ export async function analyzeTables(load: LoadJob, settingsSql = ''): Promise<st
       }
     })
   const sessions = Array.from({ length: Math.min(load.jobs, queue.length) }, () => analyzeQueue)
-  await runAllOrStop(sessions, async () => void queue.splice(0))
+  await runAllOrStop(sessions, async () => {
+    queue.length = 0
+  })
   const [error] = failures.values()
   const tables = formatShortList([...failures.keys()])
   return error === undefined

@@ -21,12 +21,14 @@ import { isDenied } from './server-errors.ts'
  * @returns The problems, and the job for the rest of the load, which skips the rows that were loaded early.
  */
 export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, creates: boolean) {
+  // A rejected definition is not a loss yet, because it may only need rows.
   let waiting: readonly RejectedDefinition[] = []
   const defer = (rejected: readonly RejectedDefinition[]) => {
     waiting = rejected
     return []
   }
   const problems = await runRestorePass(load, archive, { section: 'pre-data', creates, reportMissing: defer })
+
   // pg_restore skips the properties of the database unless it creates the database, so they cannot be retried.
   const { final = [], deferred = [] } = Object.groupBy(waiting, ({ entry }) => (entry && !isAboutDatabase(entry) ? 'deferred' : 'final'))
   waiting = deferred
@@ -38,6 +40,7 @@ export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, c
   const hopeless = collectReachable(forbidden, ({ entry }) => waiting.filter((other) => other.entry?.needs.includes(entry?.id ?? 0)))
   const needsRows = hopeless.size < waiting.length
 
+  // The rows of extensions usually suffice, so they come first. Each stage repeats until a round creates no further definition.
   const loaded = new Set<TocEntry>()
   const extensionData = listExtensionData(archive.entries)
   const allData = archive.entries.filter(({ kind }) => kind === 'TABLE DATA')
@@ -48,6 +51,7 @@ export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, c
       const blocked = new Set(entries.map(qualifiedEntryName))
       const batch = stage.filter((entry) => !loaded.has(entry) && !blocked.has(qualifiedEntryName(entry)) && !load.shouldSkip?.(entry))
       if (batch.length === 0) break
+
       const early = await loadRowsEarly(load, archive, batch)
       for (const entry of early.loaded) loaded.add(entry)
       problems.push(...early.problems, ...(await runRestorePass(load, archive, { entries, reportMissing: defer })))
@@ -66,6 +70,7 @@ export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, c
   const remaining = load.tables ? extensionData.filter((entry) => !loaded.has(entry)) : []
   if (remaining.length > 0) problems.push(...(await restoreRowsOf(load, archive, remaining)))
   for (const entry of remaining) loaded.add(entry)
+
   return {
     problems: [...toLosses([...final, ...waiting]), ...problems],
     rest: { ...load, shouldSkip: (entry: TocEntry) => loaded.has(entry) || (load.shouldSkip?.(entry) ?? false) },

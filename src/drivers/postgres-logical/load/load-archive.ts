@@ -45,20 +45,27 @@ interface RestorePass {
 export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass: RestorePass): Promise<LoadProblem[]> {
   const { section, creates, withoutTriggers } = pass
   const restore = (run: RestoreRun) => restoreEntries(load, archive, { creates, withoutTriggers, ...run })
+
+  // Without a readable table of contents, nothing can be selected or retried.
   if (archive.entries.length === 0) return toLosses((await restore({ args: section ? [`--section=${section}`] : [] })).refused)
 
   const selected = (pass.entries ?? archive.entries).filter(
     (entry) => (!section || entry.section === section) && !load.shouldSkip?.(entry) && !isLeftToSuperuser(load, entry),
   )
+
+  // Only the errors of a serial run can be parsed, so it repeats whatever the parallel jobs have not restored.
   const inParallel = async (entries: readonly TocEntry[]) => (await restore({ entries, args: [`--jobs=${load.jobs}`] })).isClean
   const rest = load.jobs > 1 ? await restoreInParallel(load, selected, inParallel) : selected
   const refused = rest.length > 0 ? (await restore({ entries: rest })).refused : []
 
+  // Rejected rows may need their owner's role and search path. They come first, because a rejected definition may need them.
   const loadRows = async (entry: TocEntry) =>
     (await restore({ entries: [entry], args: entry.owner === '' || load.login ? [] : [`--role=${entry.owner}`], withoutTriggers: true }))
       .refused[0]?.error
   const rows = await prepareReload(load, [...archive.entries.filter(({ kind }) => kind === 'TABLE'), ...rest], refused)
   const reloaded = rows.toRetry.length > 0 ? await withDatabaseSearchPath(archive, () => reloadRows(load, rows.toRetry, loadRows)) : []
+
+  // An error that matches no entry of the archive cannot be retried.
   const definitions = matchRejectedDefinitions(rest, refused)
   const missing = toLosses([...rows.unresolved, ...definitions.unresolved])
   return [...reloaded, ...missing, ...(await retryDefinitions(load, definitions.toRetry, pass.reportMissing))]
@@ -100,16 +107,21 @@ async function withDatabaseSearchPath<T>({ path, entries }: LocalArchive, restor
 export async function restoreContents(load: LoadJob, archive: LocalArchive): Promise<LoadProblem[]> {
   const entries = await sortNotNullConstraints(load, archive.entries)
   if (!load.tables) return restoreRows(load, archive, entries)
+
+  // All definitions are restored, because the selected tables may need any of them.
   const tables = resolveTableNames(archive.entries, load.tables, load.manifest)
   const selected = entries.filter((entry) => !isData(entry) || isDataOfTables(tables, entry))
   const hasPartitions = selected.some((entry) => entry.kind === 'TABLE ATTACH' && tables.has(qualifiedEntryName(entry)))
   const problems = await (hasPartitions ? restoreKeysFirst : restoreRows)(load, archive, selected)
+
+  // A table restore would take missing rows for an empty table.
   const lost = problems.find(hasLostRows)
   if (lost !== undefined)
     throw errors.sourceUnfit(`Cannot restore ${load.tables.join(', ')}: ${formatProblem(lost)}`, {
       object: load.manifest.id,
       next: 'fix the reported problem, or restore another recovery point',
     })
+
   // A foreign key or CHECK constraint may need rows of tables that were not loaded. A table restore validates them in the target database.
   return problems.filter(({ kind }) => kind !== 'not-valid')
 }

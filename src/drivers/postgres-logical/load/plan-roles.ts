@@ -130,7 +130,8 @@ function planNewRoles({ job, target, rights }: PlanRequest, plan: LoadPlan, miss
 /** Checks that the roles of a requested mapping exist, and that the login can give objects to those which replace an owner. */
 const checkMapping = (roles: RoleMap, owners: ReadonlySet<string>, { user, roles: existing, assignable }: LoginRights): Obstacle[] =>
   [...roles].flatMap(([from, to]) => {
-    const [role, login] = [to, user].map(quoteIdentifier)
+    const role = quoteIdentifier(to)
+    const login = quoteIdentifier(user)
     if (!existing.includes(to))
       return { problem: `the role ${to}, which is to replace ${from}, is missing`, next: `run: create role ${role}` }
     if ((from !== '*' && !owners.has(from)) || assignable.includes(to)) return []
@@ -164,7 +165,8 @@ function checkRowSecurity(entries: readonly TocEntry[], owners: readonly string[
 }
 
 function describeUnmatchedOwner(role: string, { user, roles, superusers }: LoginRights): Obstacle {
-  const [name, login] = [role, user].map(quoteIdentifier)
+  const name = quoteIdentifier(role)
+  const login = quoteIdentifier(user)
   const map = `choose a role whose rights its functions may have, like --role ${quoteShellArg(`${role}=${user}`)}`
   if (!roles.includes(role)) return { problem: `the role ${role} is missing`, next: `run "create role ${name} role ${login}", or ${map}` }
   const isGrantable = !superusers.includes(role) && !findProvider(roles)?.roles.includes(role)
@@ -227,7 +229,8 @@ async function describeLostMemberships(
   const sql = `select exists (select from pg_roles where rolname = $2 and pg_has_role((select oid from pg_roles where rolname = $1), oid, 'member'))`
   const notes: string[] = []
   for (const { group, member } of memberships) {
-    const [to, newGroup] = [explicit.get(member), mapping.roles.get(group) ?? group]
+    const to = explicit.get(member)
+    const newGroup = mapping.roles.get(group) ?? group
     if (to === undefined || !(usedRoles.has(group) || group.startsWith('pg_'))) continue
     if (!newRoles.includes(newGroup) && (await queryValue<boolean>(target.server, sql, to, newGroup))) continue
     const repair = mapping.dropped.has(group)

@@ -61,31 +61,43 @@ async function retryDefinition(
 ): Promise<{ error?: ServerError | undefined; problem?: LoadProblem }> {
   // A login cannot assign owners.
   const statement = (load.login && entry?.sql.trim()) || withOwner
+
   // U+FFFD means that the statement was not UTF-8 and lost characters in decoding, so it must not run.
   if (statement.includes('\uFFFD')) return { error: first }
+
+  // `loadDatabase` retries the refreshes of a script at the end.
   if (load.login && statement.startsWith('REFRESH ')) {
-    // `loadDatabase` retries the refreshes of a script at the end.
     load.login.views.push(statement)
     return {}
   }
+
   // Only the owner gets the search path. An object without a recorded owner belongs to the restoring role.
   const owner = entry?.owner || String(client.user)
   const access = { owner, objects: entry?.schema ? [quoteIdentifier(entry.schema)] : [], privileges: ['usage', 'create'] }
   const asOwner = () =>
     withOwnerTransaction(client, access, () => runAsOwner(client, owner, [NO_ROW_SECURITY, statement], { isDefinition: true }))
+
+  // The plain statement may work now that other objects exist. Otherwise it may need the database's search path.
   let error = first
   for (const variant of [statement, load.login ? withUserSearchPath(statement) : asOwner]) {
     // The same rows would fail the statement again, after a possibly slow scan or index build.
     if (error.kind === 'duplicate-rows' || error.kind === 'constraint-violated') break
     const failure = await trySql(client, variant)
     if (failure === undefined) return {}
+
+    // In a scratch instance, it is harmless to make the owner a superuser for one transaction.
     const lifted = load.isIsolated && failure.kind === 'owner-denied' && withSuperuserOwner(statement)
     if (lifted) return { error: await trySql(client, lifted) }
+
     // If the statement needs a superuser, the superuser's error explains the problem.
     if (variant === statement || !isDenied(failure)) error = failure
   }
+
+  // The administrator may create what the login may not, provided that this runs no code of the source.
   if (load.login && !load.login.isImported && isDenied(error) && isInertDefinition(statement))
     return { error: await createAsSuperuser(load, statement, load.login.mapping.roles.get(owner) ?? owner) }
+
+  // The source has the violating rows too, so keep them, and let the constraint guard new rows.
   if (error.kind !== 'constraint-violated') return { error }
   const [, action, name = 'a constraint'] = CONSTRAINT_ACTION.exec(statement) ?? []
   const failure = action === 'VALIDATE' ? undefined : await addNotValid(client, statement)

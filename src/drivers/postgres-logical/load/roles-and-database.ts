@@ -24,7 +24,7 @@ import { prepareArchive, refreshViews } from './materialized-views.ts'
 import { retryDefinitions } from './retry-failed.ts'
 import { createRewriter, editFile, rewriteScript } from './rewrite-dump.ts'
 import { prepareUnprivilegedLoad } from './unprivileged-load.ts'
-import { type LoadProblem, type Loss, toLosses } from './load-problems.ts'
+import { type LoadProblem, type Loss, type MissingObject, toLosses } from './load-problems.ts'
 import { isUndefined, parseServerError } from './server-errors.ts'
 
 /** The roles that a restore creates on a live server. */
@@ -92,41 +92,46 @@ export const formatMissingPassword = (role: string): string =>
  */
 export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>): Promise<LoadProblem[]> {
   const load = skipOutsideSelection(limitJobs(job))
+
+  // pg_restore creates the database if it can, because it then also restores the settings and privileges.
   const creates = isCreatedByArchive(load)
-  const created = creates ? [] : await createDatabase(load)
+  const problems: LoadProblem[] = creates ? [] : await createDatabase(load)
   if (!creates) await onCreated()
+
+  // The administrator's statements must be taken from the dump before the login runs the rest.
   const script = findArtifact(load.manifest, 'plain')
-  if (script) {
-    const file = await fetchFile(load, script)
-    await rewriteScript(load, file)
-    const prepared = [...created, ...(await prepareUnprivilegedLoad(load, file))]
-    load.onProgress({ phase: 'restore' })
-    return withLoadProgress(load, async () => [
-      ...prepared,
-      ...(await loadScript(load, file)),
-      ...(await runExtensionSteps(load, 'afterLoad')),
-      ...(await refreshViews(load, load.login?.views.splice(0) ?? [])),
-    ])
-  }
-  const archive = await pinArchiveVersions(await fetchArchive(load), load.manifest)
-  const prepared = [...created, ...(await prepareUnprivilegedLoad(load, archive))]
+  const dump = script ? await fetchFile(load, script) : await pinArchiveVersions(await fetchArchive(load), load.manifest)
+  if (typeof dump === 'string') await rewriteScript(load, dump)
+  problems.push(...(await prepareUnprivilegedLoad(load, dump)))
+
   load.onProgress({ phase: 'restore' })
-  return withLoadProgress(load, async () => {
-    const { problems, rest } = await restoreDefinitions(load, archive, creates)
-    return [
-      ...prepared,
-      ...problems,
-      ...(await applyCorrections(load, CORRECTIONS_PART)),
-      ...(await restoreContents(rest, archive)),
-      // A constraint does not exist if it is outside the backup's selection, or has been reported as missing.
-      ...(load.tables
-        ? []
-        : await applyCorrections(load, VALIDATIONS_PART, (failed) => toLosses(failed.filter(({ error }) => !isUndefined(error))))),
-      // The query of a materialized view may use an extension.
-      ...(await runExtensionSteps(load, 'afterLoad')),
-      ...(load.tables ? [] : await refreshViews(load, archive.views)),
-    ]
-  })
+  const restore = () => (typeof dump === 'string' ? restoreScript(load, dump) : restoreArchive(load, dump, creates))
+  return [...problems, ...(await withLoadProgress(load, restore))]
+}
+
+async function restoreScript(load: LoadJob, file: string): Promise<LoadProblem[]> {
+  const problems = [...(await loadScript(load, file)), ...(await runExtensionSteps(load, 'afterLoad'))]
+
+  // The failed refreshes may work now that the extensions do. `refreshViews` adds them to the login's list again.
+  const views = load.login?.views ?? []
+  if (load.login) load.login.views = []
+  return [...problems, ...(await refreshViews(load, views))]
+}
+
+async function restoreArchive(load: LoadJob, archive: LocalArchive, creates: boolean): Promise<LoadProblem[]> {
+  // The rows may only fit the tables once the definitions that pg_dump omitted are in place.
+  const { problems, rest } = await restoreDefinitions(load, archive, creates)
+  problems.push(...(await applyCorrections(load, CORRECTIONS_PART)))
+  problems.push(...(await restoreContents(rest, archive)))
+
+  // A constraint does not exist if it is outside the backup's selection, or has been reported as missing.
+  const reportExisting = (failed: readonly MissingObject[]) => toLosses(failed.filter(({ error }) => !isUndefined(error)))
+  if (!load.tables) problems.push(...(await applyCorrections(load, VALIDATIONS_PART, reportExisting)))
+
+  // The query of a materialized view may use an extension.
+  problems.push(...(await runExtensionSteps(load, 'afterLoad')))
+  if (!load.tables) problems.push(...(await refreshViews(load, archive.views)))
+  return problems
 }
 
 /**

@@ -61,16 +61,23 @@ const tryAsAdmin = (load: LoadJob, statements: readonly AdminStatement[]) =>
 export async function prepareUnprivilegedLoad(load: LoadJob, dump: LocalArchive | string): Promise<Loss[]> {
   const { login } = load
   if (!login) return []
-  const [role, database] = [login.role, load.database].map(quoteIdentifier)
+  const role = quoteIdentifier(login.role)
+  const database = quoteIdentifier(load.database)
+
+  // The login may not create schemas and extensions, nor assign owners, so those statements are set aside.
   const script = typeof dump === 'string' ? dump : await writeDefinitions(load, dump)
   Object.assign(login, await extractAdminStatements(script, login.isImported))
   const prepare = login.prepare.map(({ statement, entry }) => ({
     statement: statement.replace(/^CREATE SCHEMA /, '$&IF NOT EXISTS '),
     entry,
   }))
+
+  // No other role may connect until the database is complete. A rejected extension can end the restore before any row is loaded.
   await queryRows(load.connection, `revoke all on database ${database} from public`)
   const losses = toLosses(await tryAsAdmin(load, prepare))
   load.onPrepared?.(losses)
+
+  // A temporary login starts without any privileges.
   if (!login.isTemporary) return losses
   await withLoadSession({ ...load, login: undefined }, async (client) => {
     await client.query((await queryColumn(client, GRANTS_SQL, login.role)).join(';'))
@@ -85,7 +92,8 @@ export async function prepareUnprivilegedLoad(load: LoadJob, dump: LocalArchive 
 
 /** Converts an archive to an SQL script without rows, and returns its path. Only pg_restore knows the statements that assign owners. */
 async function writeDefinitions(load: LoadJob, { path, entries }: LocalArchive): Promise<string> {
-  const [list, script] = [join(load.dir, 'entries'), join(load.dir, 'definitions.sql')]
+  const list = join(load.dir, 'entries')
+  const script = join(load.dir, 'definitions.sql')
   const definitions = entries.filter((entry) => !/^(?:TABLE DATA|BLOBS)$/.test(entry.kind) && !load.shouldSkip?.(entry))
   await writeFile(list, definitions.map(({ id }) => `${id};\n`).join(''))
   const args = [entries.length > 0 ? `--use-list=${list}` : '--schema-only', `--file=${script}`, path]
@@ -173,6 +181,8 @@ export async function handOver(job: LoadJob & { login: LoadLogin }, owner: strin
   const load = { ...job, login: undefined }
   const role = quoteIdentifier(login.role)
   const query = (sql: string) => withLoadSession(load, (client) => client.query(sql))
+
+  // Schemas need their owners before their objects do, and privileges are granted by the final owners.
   const {
     settings = [],
     schemas = [],
@@ -189,6 +199,8 @@ export async function handOver(job: LoadJob & { login: LoadLogin }, owner: strin
   // With its setting, TimescaleDB lets each of its internal tables and views get its own owner.
   settings.push({ statement: `${job.isSuperuser ? 'set timescaledb.restoring = on; ' : ''}set synchronous_commit = off;` })
   const runAll = (statements: AdminStatement[]) => tryAsAdmin(load, statements.length > 0 ? [...settings, ...statements] : [])
+
+  // No session of the login may run code while the objects change hands.
   await login.close()
   await withLoadSession(load, async (client) => client.query((await queryColumn(client, SCHEMA_OWNERS_SQL, owner)).join(';')))
   const rejected = await runAll(schemas)
@@ -211,6 +223,7 @@ export async function handOver(job: LoadJob & { login: LoadLogin }, owner: strin
   await query(lent.map((grant) => `revoke ${grant['privilege']} from ${grant['role']};`).join(''))
   rejected.push(...(await runAll(job.isSuperuser ? rest : grantAsOwners(rest, login))))
 
+  // Event triggers come last, so that the statements of the restore do not fire them.
   const { problems, warnings } = await refreshAsOwners(load, login)
   rejected.push(
     ...(await tryAsAdmin(
@@ -218,6 +231,8 @@ export async function handOver(job: LoadJob & { login: LoadLogin }, owner: strin
       login.eventTriggers.map((item) => adaptStatement(job, item)).filter(({ statement }) => statement !== ''),
     )),
   )
+
+  // A refused grantor or owner changes an object, but does not lose it.
   const {
     grantors = [],
     ownersOf = [],

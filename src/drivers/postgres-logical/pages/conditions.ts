@@ -109,6 +109,8 @@ export async function findLargeTables(
   relations: readonly SourceRelation[],
 ): Promise<LargeTables | undefined> {
   const { config, info } = job
+
+  // Only a table that is stored as a block of its own can be reused from the full backup.
   const minBytes = getSplitSizes(config).own
   const isPlain = (table: SourceRelation) => table.kind === 'r' && table.extension === null && !(info.replica && table.isUnlogged)
   const byOid = new Map(relations.filter((table) => isPlain(table) && isSelected(table)).map((table) => [table.oid, table]))
@@ -116,6 +118,7 @@ export async function findLargeTables(
   const candidates = sizes.flatMap(({ oid, bytes }) => (bytes >= minBytes && byOid.get(oid)) || [])
   if (candidates.length === 0) return undefined
 
+  // A change to any of these can change the text of a page without a write.
   const server = await queryRow<{ start: string; database: string; software: string }>(monitor, SERVER_SQL)
   const shared = {
     'the server was restarted or replaced': digest([await readSystemId(monitor), info.timeline, server.start]),
@@ -128,6 +131,7 @@ export async function findLargeTables(
     ]),
   }
 
+  // Each table that does not qualify gets a reason, which the backup reports.
   const large: LargeTables = { shared, tables: [], readWhole: new Map() }
   const extension = UNSAFE_EXTENSIONS.find((name) => name in info.extensions)
   for (const [oid, own] of await readTableConditions(monitor, job, candidates)) {
@@ -175,8 +179,9 @@ export function matchIndex(index: PageIndex, { shared }: LargeTables, table: Pag
   const indexed = index.tables.find(({ oid }) => oid === table.relation.oid)
   if (!indexed) return findChange(shared, index.tables[0]?.conditions) ?? 'the full backup has no page index for it'
   const changed = findChange(table.conditions, indexed.conditions)
+  if (changed !== undefined) return changed
   const distance = BigInt(horizon) - BigInt(index.horizon)
-  return changed ?? (distance > MAX_TRANSACTIONS ? 'the full backup is a billion transactions old' : indexed)
+  return distance > MAX_TRANSACTIONS ? 'the full backup is a billion transactions old' : indexed
 }
 
 /** Returns true if the table met the conditions of the index, but could not be indexed. Another full backup would fare no better. */

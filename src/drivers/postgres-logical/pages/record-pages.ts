@@ -44,6 +44,8 @@ export function createPageRecorder(session: PageSession, large: LargeTables, pre
     const allPages = large.tables.reduce((sum, other) => sum + other.pages, 0)
     const pagesPerRange = choosePagesPerRange(pages, allPages)
     const length = Math.ceil(pages / pagesPerRange)
+
+    // The previous index can be compared only if it is still valid, and its ranges are no larger.
     const matched = matchIndex(previous, large, table, session.horizon)
     const before = typeof matched === 'object' && matched.pagesPerRange <= pagesPerRange ? matched : undefined
     const scan = () => countRangeRows(session, { relation, pagesPerRange, length, horizon: before && previous.horizon })
@@ -119,30 +121,51 @@ function recordTable(length: number, scan: Promise<RangeCounts | undefined>, bef
   const ranges = new Uint32Array(length * RANGE_FIELDS)
   /** The length of each unassigned row, and the table's two sums after it. */
   const pending: number[] = []
-  let [range, rows, bytes, one, two] = [0, 0, 0, 0, 0]
-  let [isConsistent, isViolated] = [true, false]
+  let isConsistent = true
+  let isViolated = false
+
+  // The current range, its size so far, and the table's two sums at its start.
+  let range = 0
+  let rows = 0
+  let bytes = 0
+  let startOne = 0
+  let startTwo = 0
 
   function endRange(hasNewRows: boolean, sumOne: number, sumTwo: number): void {
-    const fields = [rows, bytes, (sumOne - one) >>> 0, (sumTwo - two) >>> 0]
+    // The sums run over the whole table, so their increase is the digest of this range. Each field has only 32 bits.
+    const fields = [rows, bytes, (sumOne - startOne) >>> 0, (sumTwo - startTwo) >>> 0]
     ranges.set(fields, range * RANGE_FIELDS)
     if (bytes >= 2 ** 32) isConsistent = false
+
+    // A delta would have skipped a range that looks unchanged, so its text must be the same as in the previous index.
     const earlier = (field: number) => before && sumRanges(before.ranges, field, range * before.scale, (range + 1) * before.scale) >>> 0
     const looksUnchanged = !hasNewRows && rows === earlier(ROWS)
     if (looksUnchanged && [BYTES, DIGEST_ONE, DIGEST_TWO].some((field) => earlier(field) !== fields[field])) isViolated = true
-    ;[range, rows, bytes, one, two] = [range + 1, 0, 0, sumOne, sumTwo]
+
+    range++
+    rows = 0
+    bytes = 0
+    startOne = sumOne
+    startTwo = sumTwo
   }
 
-  /** Stops at a range that needs more rows. */
+  /** Assigns the pending rows to their ranges. Stops at a range that needs more rows. */
   async function drain(): Promise<void> {
     const counts = await scan
     let at = 0
     while (counts && isConsistent && range < length) {
+      // Only the scan knows how many rows belong to this range.
       const wanted = counts.rows[range] as number
       for (; rows < wanted && at < pending.length; at += 3, rows++) bytes += pending[at] as number
       if (rows < wanted) break
-      const [sumOne, sumTwo] = wanted === 0 ? [one, two] : [pending[at - 2] as number, pending[at - 1] as number]
-      endRange(counts.hasNewRows[range] === 1, sumOne, sumTwo)
+
+      // A range ends with the sums after its last row. An empty range leaves them unchanged.
+      const hasNewRows = counts.hasNewRows[range] === 1
+      if (wanted === 0) endRange(hasNewRows, startOne, startTwo)
+      else endRange(hasNewRows, pending[at - 2] as number, pending[at - 1] as number)
     }
+
+    // Rows that fit no range mean that the scan and pg_dump disagree, so the table gets no index.
     if (!counts || at < pending.length) isConsistent = false
     pending.length = 0
   }

@@ -84,7 +84,8 @@ export function selectRanges(
     return { scan, sql: `${select} where width_bucket(u.ctid, ${bounds}) % 2 = 1` }
   }
   // OFFSET keeps the planner from flattening the subquery, so that the runs are read one after the other.
-  const [firsts, ends] = [toTids(runs.map(({ first }) => first)), toTids(runs.map(({ end }) => end))]
+  const firsts = toTids(runs.map(({ first }) => first))
+  const ends = toTids(runs.map(({ end }) => end))
   const rows = `${select} where u.ctid >= run.first and u.ctid < run.last offset 0`
   return { scan, sql: `select r.* from unnest(${firsts}, ${ends}) run (first, last), lateral (${rows}) r` }
 }

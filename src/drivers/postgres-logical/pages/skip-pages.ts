@@ -44,14 +44,21 @@ interface SkipperInput {
 /** Returns undefined if no table meets the conditions. Adds the reasons of the others to `large.readWhole`. */
 export function createPageSkipper({ session, large, index, base, round }: SkipperInput) {
   const { data = [], blocks = [] } = findSplitArchive(base) ?? {}
+
+  // Pages can be skipped only if the index is still valid for the table, and the full backup has its rows as a block.
   const tables: SkippedTable[] = []
   for (const table of large.tables) {
     const indexed = matchIndex(index, large, table, session.horizon)
-    const block = typeof indexed === 'object' ? blocks.find(({ id }) => id === indexed.id) : undefined
-    if (typeof indexed === 'object' && block) tables.push({ table, indexed, block })
-    else large.readWhole.set(table.relation.name, typeof indexed === 'string' ? indexed : 'the full backup is too small')
+    if (typeof indexed === 'string') {
+      large.readWhole.set(table.relation.name, indexed)
+      continue
+    }
+    const block = blocks.find(({ id }) => id === indexed.id)
+    if (block) tables.push({ table, indexed, block })
+    else large.readWhole.set(table.relation.name, 'the full backup is too small')
   }
   if (tables.length === 0) return undefined
+
   // A restore reads the objects of the full backup fastest in their order.
   tables.sort((a, b) => a.block.start - b.block.start)
   const totals = { readPages: 0, skippedPages: 0, skippedBytes: 0, sampledPages: 0, sampledBytes: 0 }
@@ -64,8 +71,12 @@ export function createPageSkipper({ session, large, index, base, round }: Skippe
     const { relation } = skipped.table
     const archive = await openArchive([Buffer.from(indexed.contents, 'base64')].values())
     const { columns } = parseCopyTarget(archive.entries[0]?.copy ?? '')
+
+    // The tables share the budget by size, so that the backup does not evict the application's pages.
     const cacheBudget = Math.max(RING_PAGES, (session.cachePages * CACHE_SHARE * countRanges(indexed)) / Math.max(1, allRanges))
     const whole = { ...skipped, relation, archive, columns, cacheBudget }
+
+    // A failed query costs only the saving for this table, which is then read whole.
     try {
       const planned = { ...whole, changed: await findChangedRuns(session, skipped, index.horizon) }
       const { ok, sampledPages, sampledBytes } = await checkSkipping(session, planned, round)
@@ -93,6 +104,7 @@ export function createPageSkipper({ session, large, index, base, round }: Skippe
       let planned = await Array.fromAsync(tables, planTable)
       if (violations.length > 0) planned = planned.map(({ changed: _, ...whole }) => whole)
 
+      // The tables follow each other in one stream, so each is recorded with its length.
       const segmentBytes = getSplitSizes(job.config).object
       const writer = job.sink.openChunked({ part: 'database/pages', role: DATA_ROLE, required: true, segmentBytes })
       const stored: DumpBlock[] = []
@@ -108,6 +120,8 @@ export function createPageSkipper({ session, large, index, base, round }: Skippe
         await writer.abort(error)
         throw error
       }
+
+      // A restore expects the blocks of the whole stream on its first segment.
       const artifacts = (await writer.end()).map(({ blocks: _, ...segment }, at) => (at === 0 ? { ...segment, blocks: stored } : segment))
       return { artifacts, stats }
     },
@@ -122,8 +136,11 @@ async function findChangedRuns(session: PageSession, { table, indexed }: Skipped
   const runs: SkipPlan['changed'] = []
   for (const [first, rows] of counts.rows.entries()) {
     if (!counts.hasNewRows[first] && rows === sumRanges(ranges, ROWS, first, first + 1)) continue
+
     // The last count is for all pages that were added since the full backup.
     const end = first < length ? first + 1 : Math.ceil(table.pages / pagesPerRange)
+
+    // Adjacent ranges form one run, which keeps the query short.
     const last = runs.at(-1)
     if (last?.end === first) Object.assign(last, { end, rows: last.rows + rows })
     else runs.push({ first, end, rows })
@@ -140,20 +157,28 @@ interface TableStore {
   readWhole: LargeTables['readWhole']
 }
 
+/** Writes the COPY text of one table, and returns the statistics that pg_dump's output for it would have. */
 async function storeTable(store: TableStore, table: PlannedTable): Promise<DumpStats> {
   const { session, writer } = store
   const { relation, archive, columns, changed } = table
   const start = writer.position
   const output = openTableOutput(store, table)
 
-  // COPY returns the rows in the same order, so it can continue wherever the query has stopped.
+  // Reading only the changed pages is the cheap way, but a table may have no plan for it, and its query may fail.
   const isComplete = changed !== undefined && (await storeChangedRuns(store, { ...table, changed }, output))
+
+  // The fallback reads the whole table. COPY returns the rows in the same order, so those that are already written are dropped.
   if (!isComplete) {
-    let storedRows = output.measure().rows
-    await session.copyTable(relation, columns, (batches) => output.writeRows(batches, () => storedRows-- <= 0))
+    const writtenRows = output.measure().rows
+    let seenRows = 0
+    const isUnwritten = () => ++seenRows > writtenRows
+    await session.copyTable(relation, columns, (batches) => output.writeRows(batches, isUnwritten))
   }
+
+  // Neither query returns the end marker that pg_dump writes after the rows.
   output.reuseEndMarker()
 
+  // A verification compares the count and digest of all rows, including the skipped ones.
   const { name } = parseCopyTarget(archive.entries[0]?.copy ?? '')
   return { ...archive.measure(), tables: { [name]: { ...output.measure(), columns } }, bytes: writer.position - start }
 }
@@ -168,17 +193,20 @@ async function storeChangedRuns({ session, totals, readWhole }: TableStore, plan
   totals.readPages += pages
 
   // The counts tell where the rows of each run begin.
-  let [next, remaining] = [0, 0]
+  let nextRun = 0
+  let remainingRows = 0
   const beginRow = (): true => {
-    while (remaining === 0) {
-      const run = changed[next++]
+    while (remainingRows === 0) {
+      const run = changed[nextRun++]
       if (!run) throw mismatch()
       output.beginRun(run)
-      remaining = run.rows
+      remainingRows = run.rows
     }
-    remaining--
+    remainingRows--
     return true
   }
+
+  // A sequential scan uses a buffer ring, so it is chosen if the changed pages would take too much of the cache.
   const filled = changed.filter(({ rows }) => rows > 0)
   try {
     const query = selectRanges({ relation, columns, pagesPerRange }, filled, pages > plan.cacheBudget ? 'sequential' : 'ranges')
@@ -190,8 +218,10 @@ async function storeChangedRuns({ session, totals, readWhole }: TableStore, plan
   }
 
   // Only empty runs and unchanged ranges may follow the last row.
-  const rest = changed.slice(next)
-  if (remaining > 0 || rest.some(({ rows }) => rows > 0)) throw mismatch()
+  const rest = changed.slice(nextRun)
+  if (remainingRows > 0 || rest.some(({ rows }) => rows > 0)) throw mismatch()
+
+  // An empty run at the end makes the output reuse the last unchanged ranges.
   const length = Math.max(countRanges(indexed), changed.at(-1)?.end ?? 0)
   for (const run of [...rest, { first: length, end: length }]) output.beginRun(run)
   return true
@@ -207,13 +237,16 @@ function openTableOutput({ writer, data, totals }: TableStore, { indexed, block 
   const read = new RowDigest()
   const skipped: RangeRun[] = []
   // The next range, and its position in the full backup.
-  let [range, position] = [0, block.start]
+  let range = 0
+  let position = block.start
 
+  /** Refers to bytes of the full backup, which may span several of its segments. */
   function reuse(start: number, bytes: number): void {
     chunker.pause()
     let offset = start
     for (const { key, plainBytes = 0 } of data) {
-      const [from, to] = [Math.max(0, offset), Math.min(plainBytes, offset + bytes)]
+      const from = Math.max(0, offset)
+      const to = Math.min(plainBytes, offset + bytes)
       if (from < to) writer.reuseRange(key, from, to - from)
       offset -= plainBytes
     }
