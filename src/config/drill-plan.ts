@@ -2,9 +2,10 @@
 import { hash } from 'node:crypto'
 import canonicalize from 'canonicalize'
 import { NO_SITE } from '../contract/drills.ts'
-import type { Config, DrillConfig } from './schema.ts'
+import { type Config, configSchema, type DrillConfig } from './schema.ts'
 import { listGroupSources } from './sites.ts'
 import { removeSite } from './without-site.ts'
+import { isCredential, mapSettings } from '../schema/setting-kinds.ts'
 
 /** Returns the name of the source, set, failover group or scenario that a drill tests. */
 export function getDrillTarget(drill: DrillConfig): string {
@@ -18,9 +19,6 @@ const UNRELATED_SETTINGS = [
   ...['ownedBy', 'service', 'description', 'people', 'ping', 'freshness', 'shrinkThreshold', 'sizeLimit'],
   ...['id', 'limit', 'bandwidth', 'concurrentBackups'],
 ]
-/** Names of settings that hold credentials. Rotating one must not invalidate a drill, and a published hash must not help to guess one. */
-const CREDENTIAL_SETTING =
-  /(password|secret|token|apiKey|accessKey(Id)?|nkeySeed|credentials|unsealKeys|authorization)$|^(env|certificate)$/i
 /** The password in a connection string or URL. */
 const INLINE_PASSWORD = /(?<=password=)('(\\.|[^'])*'|\S+)|(?<=:\/\/)[^/@\s]+(?=@)/gi
 
@@ -28,7 +26,12 @@ const INLINE_PASSWORD = /(?<=password=)('(\\.|[^'])*'|\S+)|(?<=:\/\/)[^/@\s]+(?=
  * Returns a hash (12 hexadecimal digits) of the settings that determine the recovery which a drill tests: its scenario, and either the
  * failover group with its steps, their applications and its sources, or the restored sources. A source includes its repository and checks.
  */
-export function hashDrillPlan(config: Config, drill: DrillConfig): string {
+export function hashDrillPlan(fullConfig: Config, drill: DrillConfig): string {
+  // Rotating a credential must not invalidate a drill, and a published hash must not help to guess one.
+  const config = mapSettings(configSchema, fullConfig, ({ kind, value }) =>
+    isCredential(kind) ? undefined : value.replace(INLINE_PASSWORD, ''),
+  )
+
   const scenario = drill.scenario === undefined ? undefined : config.scenarios[drill.scenario]
   const questions = drill.scope === 'tabletop' ? scenario?.questions : undefined
   // Without a site, a recovery depends on the replicas and on the site of each host.
@@ -37,12 +40,7 @@ export function hashDrillPlan(config: Config, drill: DrillConfig): string {
     ...collectTested(isOutage ? removeSite(config, { site: scenario?.lose ?? '' }) : config, drill),
     scenario: scenario && { ...omitUnrelated(scenario), questions },
   }
-  const withoutCredentials: unknown = JSON.parse(JSON.stringify(plan), (key, value: unknown) => {
-    const isPrivateKey = key === 'key' && typeof value === 'string'
-    if (isPrivateKey || CREDENTIAL_SETTING.test(key)) return undefined
-    return typeof value === 'string' ? value.replace(INLINE_PASSWORD, '') : value
-  })
-  return hash('sha256', canonicalize(withoutCredentials) ?? '').slice(0, 12)
+  return hash('sha256', canonicalize(plan) ?? '').slice(0, 12)
 }
 
 function collectTested(config: Config, drill: DrillConfig): object {

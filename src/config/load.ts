@@ -5,10 +5,11 @@ import { errors, type HoldfastError } from '../core/errors.ts'
 import { isAccessiblePath } from '../filesystem/missing-files.ts'
 import { explainIssue } from './error-messages.ts'
 import { validateSemantics } from './validate.ts'
-import { type ConfigPath, type ConfigProblem, findLine, formatConfigPath, type LocatedProblem } from './locate-problems.ts'
+import { type ConfigProblem, findLine, formatConfigPath, type LocatedProblem } from './locate-problems.ts'
 import { DEFAULT_CONFIG_FILE, readConfigFile } from './read-file.ts'
 import { type Config, configSchema } from './schema.ts'
-import { isVerbatimKey, mapFileReferences } from '../schema/secrets.ts'
+import { mapFileReferences } from '../schema/secrets.ts'
+import { isPath, isVerbatim, mapSettings, type Setting } from '../schema/setting-kinds.ts'
 
 /**
  * Reads a configuration file and makes its local paths absolute.
@@ -24,7 +25,7 @@ export async function loadConfigText(text: string, path: string): Promise<Config
   // Check only the relative paths that the user wrote in the file, not default values.
   const misplaced = await findMisplacedPaths(config, folder, (setting) => text.includes(setting))
   if (misplaced.length > 0) throw invalidConfigError(path, locate(misplaced))
-  return mapPaths(config, (setting) => resolve(folder, setting)) as Config
+  return mapPaths(config, (setting) => resolve(folder, setting))
 }
 
 /**
@@ -66,15 +67,10 @@ function invalidConfigError(file: string, problems: LocatedProblem[]): HoldfastE
   })
 }
 
-/** Matches the keys whose value is a path on the worker's machine. */
-const PATH_KEY = /(File|Dir)$|^pgbackrestConfig$/
-/** Configuration sections with user-defined keys. Their values are never resolved as paths, even if a key ends in `File` or `Dir`. */
-const USER_KEYED_MAPPINGS = ['publicKeys', 'env', 'config']
-
 /** Reports relative paths that exist under the working directory, but not under the directory of the configuration file. */
 async function findMisplacedPaths(config: Config, folder: string, isWritten: (path: string) => boolean): Promise<ConfigProblem[]> {
-  const found: { at: ConfigPath; path: string }[] = []
-  mapPaths(config, (path, at) => {
+  const found: { at: Setting['at']; path: string }[] = []
+  mapPaths(config, (path, { at }) => {
     if (isWritten(path)) found.push({ at, path })
     return path
   })
@@ -90,20 +86,10 @@ async function findMisplacedPaths(config: Config, folder: string, isWritten: (pa
 }
 
 /** Returns a copy of a configuration with `change` applied to each local path, in settings and in `${file:…}` references. */
-export function mapPaths(value: unknown, change: (path: string, at: ConfigPath) => string, at: ConfigPath = []): unknown {
-  if (typeof value === 'string') return isPathSetting(at) ? change(value, at) : mapFileReferences(value, (path) => change(path, at))
-  if (Array.isArray(value)) return value.map((inner, index) => mapPaths(inner, change, [...at, index]))
-  if (typeof value !== 'object' || value === null) return value
-  return Object.fromEntries(
-    Object.entries(value).map(([key, inner]) => [key, isVerbatimKey(key) ? inner : mapPaths(inner, change, [...at, key])]),
-  )
-}
-
-function isPathSetting(at: ConfigPath): boolean {
-  const [part, name, key, inner] = at
-  if (part === 'access' && String(name).endsWith('Dirs')) return true
-  if (part === 'repositories' && key === 'path') return true
-  if (part === 'servers') return key === 'sqlFiles'
-  if (part === 'sources' && key === 'gpg' && inner === 'home') return true
-  return PATH_KEY.test(String(at.at(-1))) && !USER_KEYED_MAPPINGS.includes(String(at.at(-2)))
+export function mapPaths<T>(config: T, change: (path: string, setting: Setting) => string): T {
+  return mapSettings(configSchema, config, (setting) => {
+    const { kind, value } = setting
+    if (isVerbatim(kind)) return value
+    return isPath(kind) ? change(value, setting) : mapFileReferences(value, (path) => change(path, setting))
+  })
 }

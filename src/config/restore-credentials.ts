@@ -12,6 +12,7 @@ import { hideSecret } from '../observability/redaction.ts'
 import { type ConnectionParams, formatConnection, parseConnection, parseKeywordValues } from '../postgres/conninfo.ts'
 import { type Config, isPostgres, type PostgresSourceConfig, type SourceConfig } from './schema.ts'
 import { resolveSecret } from '../schema/secrets.ts'
+import { getKind, isCredential } from '../schema/setting-kinds.ts'
 
 /** Requests the privileged login of a source. */
 export interface RestoreAccess {
@@ -28,10 +29,6 @@ export interface SourceLogin<C = SourceConfig> {
   config: C
   secret(reference: string): Promise<string>
 }
-
-/** The settings with which sources other than PostgreSQL log in. Each driver has some of them. */
-const USER_KEYS = ['user', 'username']
-const LOGIN_KEYS = [...USER_KEYS, 'password', 'token', 'apiKey', 'nkeySeed', 'credentials', 'accessKeyId', 'secretAccessKey']
 
 /**
  * Returns the source's settings with the privileged login in place of its own. They may contain secrets, so never store or log them.
@@ -99,7 +96,8 @@ export function mergePostgresLogin(source: ConnectionParams, login: string, orig
 /** Returns all login settings of the driver. Settings that the secret lacks are undefined, so that two logins are never mixed. */
 async function readLoginSettings({ driver }: SourceConfig, reference: string, origin: string): Promise<Record<string, string | undefined>> {
   const schema = DRIVERS[driver].config
-  const keys = LOGIN_KEYS.filter((key) => 'shape' in schema && key in schema.shape)
+  const kinds = new Map(Object.entries('shape' in schema ? schema.shape : {}).map(([key, field]) => [key, getKind(field, key)]))
+  const keys = [...kinds.keys()].filter((key) => kinds.get(key) === 'user' || isCredential(kinds.get(key)))
   if (keys.length === 0)
     throw errors.inputInvalid(`Cannot use credentials: the ${driver} driver has no login`, {
       object: 'credentials',
@@ -109,7 +107,7 @@ async function readLoginSettings({ driver }: SourceConfig, reference: string, or
   const names = Object.keys(given)
   if (names.length === 0 || names.some((name) => !keys.includes(name)))
     throw invalidLoginError(origin, `name=value pairs, with names from: ${keys.join(', ')}`)
-  for (const [name, value] of Object.entries(given)) if (!USER_KEYS.includes(name)) hideSecret(value)
+  for (const [name, value] of Object.entries(given)) if (kinds.get(name) !== 'user') hideSecret(value)
   return Object.fromEntries(keys.map((key) => [key, given[key]]))
 }
 

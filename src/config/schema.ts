@@ -8,7 +8,7 @@ import { failoverGroup } from '../schema/failover-groups.ts'
 import { notificationsSchema } from '../schema/notifications.ts'
 import { serverSchema } from '../schema/servers.ts'
 import { setSchema, sourceSchema } from './sources.ts'
-import { name } from '../schema/values.ts'
+import { credentialFile, name, plainUrl } from '../schema/values.ts'
 
 export * from '../schema/applications.ts'
 export * from '../schema/drills.ts'
@@ -32,7 +32,7 @@ export const configSchema = z.strictObject({
         .default('127.0.0.1:7233')
         .describe('host:port of the Temporal server. Set TLS and API keys with the TEMPORAL_* environment variables'),
       namespace: z.string().default('default'),
-      ui: z.url().optional().describe('URL of the Temporal UI, for links in the web UI'),
+      ui: plainUrl.optional().describe('URL of the Temporal UI, for links in the web UI'),
     })
     .default({ address: '127.0.0.1:7233', namespace: 'default' }),
   repositories: z.record(name, repositorySchema),
@@ -49,7 +49,7 @@ export const configSchema = z.strictObject({
       .min(1)
       .describe('public age keys; each matching identity can decrypt every backup'),
     breakGlass: z.string().regex(/^age1/).optional().describe('additional public key for emergencies, whose identity is stored offline'),
-    identityFile: z.string().optional().describe('file with the age identity of this worker, which it needs to verify and restore'),
+    identityFile: credentialFile.optional().describe('file with the age identity of this worker, which it needs to verify and restore'),
     check: z
       .union([z.string(), z.literal(false)])
       .default('weekly')
@@ -57,7 +57,7 @@ export const configSchema = z.strictObject({
   }),
   signing: z.strictObject({
     keyId: z.string().describe('ID of the key in publicKeys that this worker signs with'),
-    privateKeyFile: z.string().optional().describe('file with the private signing key (ed25519, PKCS#8 PEM)'),
+    privateKeyFile: credentialFile.optional().describe('file with the private signing key (ed25519, PKCS#8 PEM)'),
     publicKeys: z.record(z.string(), z.string()).describe('trusted public keys in base64, by key ID'),
   }),
   sources: z.record(

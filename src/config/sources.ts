@@ -2,6 +2,7 @@
 import { z } from 'zod'
 import { DRIVERS, getFormat } from '../drivers/registry.ts'
 import { name } from '../schema/values.ts'
+import { withKind } from '../schema/setting-kinds.ts'
 
 type SourceShape = (typeof DRIVERS)[keyof typeof DRIVERS]['config']
 const shapes = Object.values(DRIVERS).map(({ config }) => config) as unknown as readonly [SourceShape, ...SourceShape[]]
@@ -40,6 +41,13 @@ const operand = z.strictObject({
   metric: z.string().default('rows').describe('number to compare: rows of a table, or for example messages of a stream'),
 })
 
+const setCheck = z.strictObject({
+  name: z.string().describe('name of the check in reports'),
+  left: operand,
+  operator: z.enum(['=', '<=', '>=']),
+  right: operand,
+})
+
 /** An entry of `sets`: sources that are backed up together and restored in dependency order. */
 export const setSchema = z.strictObject({
   sources: z.array(member).min(1),
@@ -48,15 +56,7 @@ export const setSchema = z.strictObject({
     .default('dependency')
     .describe('restore order: dependency follows `after`; listed restores the sources sequentially'),
   parallel: z.number().int().min(1).max(16).default(2).describe('maximum number of concurrent backups'),
-  checks: z
-    .array(
-      z.strictObject({
-        name: z.string().describe('name of the check in reports'),
-        left: operand,
-        operator: z.enum(['=', '<=', '>=']),
-        right: operand,
-      }),
-    )
+  checks: withKind('verbatim', z.array(setCheck))
     .default([])
     .describe('comparisons between two sources, like the events in a table and the messages of a stream'),
   schedule: z

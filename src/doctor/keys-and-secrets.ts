@@ -2,14 +2,15 @@
 import { stat } from 'node:fs/promises'
 import { derivePublicKey } from '../repository/catalog/signing.ts'
 import { listRecipients, readKeyFile } from '../repository/key-files.ts'
-import type { Config } from '../config/schema.ts'
-import { isLiteralSecret, isVerbatimKey, resolveSecret } from '../schema/secrets.ts'
+import { type Config, configSchema, sourceSchema } from '../config/schema.ts'
+import { isLiteralSecret, resolveSecret } from '../schema/secrets.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { parseConnection, parseKeywordValues } from '../postgres/conninfo.ts'
 import { checkAgeKeys } from '../repository/stream/artifact-sink.ts'
 import { run } from '../process/run.ts'
 import { listUpcomingClockChanges } from '../temporal/schedules.ts'
 import type { DoctorRecorder } from './report.ts'
+import { isVerbatim, listSettings, type Setting } from '../schema/setting-kinds.ts'
 
 /** Checks that the signing key and the encryption keys are usable and private. */
 export async function checkConfig(config: Config, recorder: DoctorRecorder): Promise<void> {
@@ -59,44 +60,34 @@ async function checkFileMode(file: string, object: string, recorder: DoctorRecor
   else recorder.fail(object, 'file mode', `every user can read ${file}`, `chmod 600 ${file}`)
 }
 
-/** Configuration keys that hold secrets. Under these keys, a value that is not a secret reference is reported as a plaintext secret. */
-const SECRET_FIELDS = [
-  ...['secret', 'secretAccessKey', 'password', 'replicationPassword', 'apiKey', 'clientSecret'],
-  ...['token', 'restoredToken', 'unsealKeys', 'nkeySeed', 'credentials', 'routingKey', 'accountKey', 'sasToken'],
-]
-/** Configuration keys that hold an address, which may include a password. */
-const ADDRESS_FIELDS = ['connection', 'url']
-
 /** Checks that every secret reference resolves, and that no secret is written in plain text. Never reports the value of a secret. */
 export async function checkSecrets(config: Config, recorder: DoctorRecorder): Promise<void> {
-  for (const { path, field, value } of iterateStrings(config)) {
+  for (const setting of listSettings(configSchema, config)) {
+    const { at, kind, value } = setting
+    if (isVerbatim(kind)) continue
+    const path = at.join('.')
     if (!isLiteralSecret(value)) {
       await recorder.guard(path, 'reference', async () => {
         await resolveSecret(value)
         recorder.pass(path, 'reference', `${value.match(/\$\{[^}]*\}/g)?.join(', ')} has a value`)
       })
-    } else if (SECRET_FIELDS.includes(field) || (ADDRESS_FIELDS.includes(field) && hasPassword(value))) {
+    } else if (kind === 'secret' || ((kind === 'address' || kind === 'credential') && hasInlineSecret(config, setting))) {
       const next = 'move it to a file or an environment variable, and write ${file:/path} or ${env:NAME}'
       recorder.fail(path, 'literal', 'the configuration contains a secret, and everybody who can read it can see it', next)
     }
   }
 }
 
-function hasPassword(address: string): boolean {
+/** True if a URL, a connection string or a list of `name=value` pairs includes a secret. */
+function hasInlineSecret({ sources }: Config, { at: [section, name = ''], value }: Setting): boolean {
   try {
-    if (/^(?!postgres)[a-z]+:/.test(address)) return new URL(address).password !== ''
-    const params = address.startsWith('postgres') ? parseConnection(address) : parseKeywordValues(address)
-    return SECRET_FIELDS.some((field) => field in params)
+    if (/^(?!postgres)[a-z]+:/.test(value)) return new URL(value).password !== ''
+    const params = value.startsWith('postgres') ? parseConnection(value) : parseKeywordValues(value)
+
+    // The pairs of a restore login are settings of the source's driver, such as `apiKey`.
+    const driver = section === 'sources' ? sources[name]?.driver : undefined
+    return 'password' in params || listSettings(sourceSchema, { ...params, driver }).some(({ kind }) => kind === 'secret')
   } catch {
     return false
-  }
-}
-
-/** Yields every string of the configuration that may contain a secret reference, with its dotted path. */
-export function* iterateStrings(value: unknown, path: string[] = []): Generator<{ path: string; field: string; value: string }> {
-  // For a list element, `field` is the name of the list.
-  if (typeof value === 'string') yield { path: path.join('.'), field: path.findLast((key) => !/^\d+$/.test(key)) ?? '', value }
-  else if (typeof value === 'object' && value !== null) {
-    for (const [key, inner] of Object.entries(value)) if (!isVerbatimKey(key)) yield* iterateStrings(inner, [...path, key])
   }
 }

@@ -1,13 +1,13 @@
 /** Implements `doctor --bare`, which lists the keys, secrets, programs and services that a recovery from a total loss requires. */
-import type { Config, RepositoryConfig } from '../config/schema.ts'
+import { type Config, configSchema, type RepositoryConfig } from '../config/schema.ts'
 import { abbreviateRecipient } from '../core/format.ts'
 import type { RequiredProgram } from '../driver-kit/driver.ts'
 import { findBinDir } from '../postgres/programs.ts'
 import { findProgram } from '../process/command.ts'
 import { isAccessiblePath } from '../filesystem/missing-files.ts'
 import { listRequiredQueues } from '../temporal/task-queues.ts'
-import { iterateStrings } from './keys-and-secrets.ts'
 import { listRequiredTools } from './tools.ts'
+import { isFile, isVerbatim, listSettings, type SettingKind } from '../schema/setting-kinds.ts'
 
 export interface RecoveryPrerequisite {
   kind: 'configuration' | 'key' | 'secret' | 'file' | 'repository' | 'program' | 'host' | 'service'
@@ -18,28 +18,31 @@ export interface RecoveryPrerequisite {
   isPresent?: boolean
 }
 
-/** Matches configuration keys whose value is the path of a file that a worker reads. */
-const FILE_KEYS = /(File|Config)$|^servers\.[^.]+\.sqlFiles\./
-/**
- * Configuration keys to omit from the list of files needed for disaster recovery. The age identity file is reported in its own entry, and
- * the access tokens file can be recreated.
- */
-const EXCLUDED_FILE_KEYS = ['encryption.identityFile', 'access.tokensFile']
 const SECRET_REFERENCE = /\$\{(env|file):([^}]+)\}/g
 
 /** Matches the paths of certificates and other files in a PostgreSQL connection string. */
 export const CONNECTION_FILE = /(?<=\b(?:sslrootcert|sslcert|sslkey|sslcrl|passfile)='?)\/[^\s'&]+/g
 
-/** Lists the environment variables and the files that a configuration refers to. `setting` is a dotted path. */
-export function listSecretsAndFiles(config: Config): { kind: 'env' | 'secret' | 'file'; name: string; setting: string }[] {
-  return [...iterateStrings(config)].flatMap(({ path: setting, value }) => [
-    ...Array.from(value.matchAll(SECRET_REFERENCE), ([, scheme, name = '']) => ({
-      kind: scheme === 'env' ? ('env' as const) : ('secret' as const),
-      name,
-      setting,
-    })),
-    ...(FILE_KEYS.test(setting) ? [value] : (value.match(CONNECTION_FILE) ?? [])).map((name) => ({ kind: 'file' as const, name, setting })),
-  ])
+/** An environment variable, a file with a secret, or another file that a setting refers to. */
+interface ReferencedItem {
+  kind: 'env' | 'secret' | 'file'
+  name: string
+  /** The dotted path of the setting. */
+  setting: string
+  settingKind?: SettingKind
+}
+
+/** Lists the environment variables and the files that a configuration refers to. */
+export function listSecretsAndFiles(config: Config): ReferencedItem[] {
+  return listSettings(configSchema, config).flatMap(({ at, kind: settingKind, value }) => {
+    if (isVerbatim(settingKind)) return []
+    const toItem = (kind: ReferencedItem['kind'], name: string) => ({ kind, name, setting: at.join('.'), settingKind })
+    const secrets = Array.from(value.matchAll(SECRET_REFERENCE), ([, scheme, name = '']) =>
+      toItem(scheme === 'env' ? 'env' : 'secret', name),
+    )
+    const files = isFile(settingKind) ? [value] : (value.match(CONNECTION_FILE) ?? [])
+    return [...secrets, ...files.map((name) => toItem('file', name))]
+  })
 }
 
 /** Derives the prerequisites of a recovery from the configuration, and checks which of them exist on this machine. */
@@ -58,11 +61,12 @@ export async function listRecoveryPrerequisites(config: Config, configFile: stri
 
   for (const { kind, name, setting } of listSecretsAndFiles(config)) {
     if (kind === 'env') add('secret', `environment variable ${name}`, setting, process.env[name] !== undefined)
-    else if (!EXCLUDED_FILE_KEYS.includes(setting)) add(kind, name, setting, await isAccessiblePath(name))
+    // The age identity has its own entry above.
+    else if (setting !== 'encryption.identityFile') add(kind, name, setting, await isAccessiblePath(name))
   }
 
   const postgres = await findBinDir({ server: true }).catch(() => '')
-  const programs = [...findUserPrograms(config, []), ...(await listRequiredTools(config, postgres))]
+  const programs = [...listUserPrograms(config), ...(await listRequiredTools(config, postgres))]
   for (const [program, purpose] of new Map(programs.map(({ program, purpose }) => [program, purpose])))
     add('program', program, purpose, findProgram({ program }) !== undefined)
 
@@ -86,20 +90,11 @@ export function formatRecoveryPrerequisites(found: readonly RecoveryPrerequisite
   return found.map(({ kind, name, usedBy, isPresent }) => `${marker(isPresent)}${kind.padEnd(width)}  ${name}  (${usedBy})`)
 }
 
-const COMMAND_KEYS = new Set([
-  ...['start', 'stop', 'mask', 'unmask', 'isolate', 'release', 'running', 'run', 'check', 'command', 'provision', 'shell'],
-  ...['backup', 'restore', 'verify', 'counts', 'fingerprint', 'cleanup', 'openCheck'],
-])
-
-/**
- * Returns the programs that the commands in a configuration value run, searching the value recursively. `path` is the value's key path.
- * Skips verification checks, and program names that contain a `{placeholder}`.
- */
-function findUserPrograms(value: unknown, path: string[]): RequiredProgram[] {
-  const [key = '', parentKey] = path.toReversed()
-  const toPrograms = (program: string) => (program.includes('{') ? [] : [{ program, purpose: path.join('.') }])
-  if (typeof value === 'string') return parentKey === 'programs' ? toPrograms(value) : []
-  if (typeof value !== 'object' || value === null || key === 'checks') return []
-  if (Array.isArray(value) && COMMAND_KEYS.has(key) && typeof value[0] === 'string') return toPrograms(value[0])
-  return Object.entries(value).flatMap(([name, inner]) => findUserPrograms(inner, [...path, name]))
+/** Lists the programs that a configuration names. Skips verification checks, and program names that contain a `{placeholder}`. */
+function listUserPrograms(config: Config): RequiredProgram[] {
+  return listSettings(configSchema, config).flatMap(({ at, kind, value: program }) => {
+    if (program.includes('{')) return []
+    if (kind === 'command' && at.at(-1) === 0) return [{ program, purpose: at.slice(0, -1).join('.') }]
+    return kind === 'program' ? [{ program, purpose: at.join('.') }] : []
+  })
 }

@@ -1,13 +1,13 @@
 /** Configuration fields shared by all PostgreSQL sources. */
 import { z } from 'zod'
 import { buildRestoreSchema, buildVerifySchema, checkNameSchema, commonSourceFields } from '../schema/source-common.ts'
-import { binDir, name, osUser, secret } from '../schema/values.ts'
+import { address, binDir, name, osUser } from '../schema/values.ts'
 import type { SourceTraits } from '../driver-kit/description.ts'
 
 /** Zod schemas of the configuration fields that all PostgreSQL sources share. */
 export const postgresSourceFields = {
   ...commonSourceFields,
-  connection: secret.describe('connection string (libpq) of a role that can read all data'),
+  connection: address.describe('connection string (libpq) of a role that can read all data'),
   restore: buildRestoreSchema('user=postgres password=${file:/path}'),
   temporalPersistence: z
     .boolean()

@@ -1,7 +1,7 @@
 /** The schema of `access`: authentication and roles for the web UI and the API, and the folders that requests may name. */
 import { z } from 'zod'
 import { ROLES } from '../contract/queues-and-roles.ts'
-import { duration, secret } from './values.ts'
+import { duration, localPath, plainUrl, secret } from './values.ts'
 
 const proxySchema = z.strictObject({
   secret: secret.describe('secret that the proxy sends in X-Holdfast-Proxy, so that it cannot be bypassed; a secret reference'),
@@ -11,7 +11,7 @@ const proxySchema = z.strictObject({
 })
 
 const SECURE_URL = /^(https:\/\/|http:\/\/(localhost|127(\.\d+){3}|\[::1\])(:\d+)?(\/|$))/
-const secureUrl = z.url().regex(SECURE_URL, 'use https://, or http:// with localhost or 127.0.0.1')
+const secureUrl = plainUrl.regex(SECURE_URL, 'use https://, or http:// with localhost or 127.0.0.1')
 
 const oidcSchema = z.strictObject({
   issuer: secureUrl.describe('URL of the provider, without /.well-known/openid-configuration'),
@@ -32,13 +32,13 @@ export type OidcConfig = z.infer<typeof oidcSchema>
 
 /** The `access` section of holdfast.yaml. */
 export const accessSchema = z.strictObject({
-  tokensFile: z.string().default('tokens.json').describe('file for the names, roles and hashes of tokens'),
-  sessionsDir: z.string().default('sessions').describe('folder for the hashes of sessions and sign-in links; the server writes to it'),
+  tokensFile: localPath.default('tokens.json').describe('file for the names, roles and hashes of tokens'),
+  sessionsDir: localPath.default('sessions').describe('folder for the hashes of sessions and sign-in links; the server writes to it'),
   sessionLifetime: duration.default('12h').describe('how long a sign-in by link or OIDC lasts'),
-  credentialsDir: z.string().default('credentials').describe('folder on the workers with the files that a restore may name as credentials'),
-  importDirs: z.array(z.string().min(1)).default(['to-import']).describe('folders on the workers from which backups may be imported'),
+  credentialsDir: localPath.default('credentials').describe('folder on the workers with the files that a restore may name as credentials'),
+  importDirs: z.array(localPath.min(1)).default(['to-import']).describe('folders on the workers from which backups may be imported'),
   restoreDirs: z
-    .array(z.string().min(1))
+    .array(localPath.min(1))
     .default(['restored-data'])
     .describe('folders on the workers below which a restore with --into may write; the offline restore is not restricted'),
   oidc: oidcSchema.optional().describe('sign-in by OpenID Connect; users who match no entry of groups or emails are refused'),

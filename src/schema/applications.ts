@@ -1,6 +1,6 @@
 /** Schemas of two configuration sections: `applications` to stop during a restore in place, and `projections` to rebuild afterwards. */
 import { z } from 'zod'
-import { command, duration, name, secret, taskHost } from './values.ts'
+import { command, duration, name, plainUrl, requestBody, secret, taskHost } from './values.ts'
 
 const timing = {
   host: taskHost.optional(),
@@ -37,8 +37,8 @@ export type CommandApplicationConfig = z.infer<typeof commands>
 /** An entry of `projections`: the admin API that rebuilds one projection, which is a view that an application derives from its events. */
 export const projectionSchema = z.strictObject({
   host: taskHost.optional(),
-  rebuild: z.url().describe('URL that starts the rebuild on a POST request, like http://shop:8000/admin/replay'),
-  body: z.record(z.string(), z.json()).default({}).describe('JSON request body; holdfast projection rebuild --set overrides its values'),
+  rebuild: plainUrl.describe('URL that starts the rebuild on a POST request, like http://shop:8000/admin/replay'),
+  body: requestBody.default({}).describe('JSON request body; holdfast projection rebuild --set overrides its values'),
   token: secret.optional().describe('bearer token to send'),
   watermark: z
     .strictObject({
@@ -53,7 +53,7 @@ export const projectionSchema = z.strictObject({
     .describe('the rebuild is done when this watermark has gone back and then reached the last event'),
   status: z
     .strictObject({
-      url: z.url().describe('URL that reports the status, like http://shop:8000/admin/replay/status'),
+      url: plainUrl.describe('URL that reports the status, like http://shop:8000/admin/replay/status'),
       field: z.string().default('status').describe('response field that contains the status; a.b for a nested field'),
       running: z.array(z.string()).default(['running', 'in_progress', 'pending']).describe('status values of a running rebuild'),
       done: z.array(z.string()).default(['completed', 'done']),

@@ -2,17 +2,18 @@
 import { z } from 'zod'
 import { planStepsSchema } from './plan-steps.ts'
 import { trafficSchema } from './traffic.ts'
-import { binDir, command, duration, name, osUser, secret, taskHost } from './values.ts'
+import { address, binDir, command, duration, name, osUser, programConfig, secret, serverPath, taskHost } from './values.ts'
+import { withKind } from './setting-kinds.ts'
 
 const site = z.strictObject({
   host: taskHost,
   address: z.string().describe('address for clients and the other site; DNS points to it'),
   port: z.number().int().default(5432),
-  dataDir: z.string().describe('data directory of PostgreSQL on that host'),
+  dataDir: serverPath.describe('data directory of PostgreSQL on that host'),
   binDir,
   osUser,
-  configDir: z.string().optional().describe('folder of postgresql.conf, if that is outside the data directory'),
-  pgbackrestConfig: z.string().optional().describe('pgBackRest configuration of this site, if it differs from that of the source'),
+  configDir: serverPath.optional().describe('folder of postgresql.conf, if that is outside the data directory'),
+  pgbackrestConfig: programConfig.optional().describe('pgBackRest configuration of this site, if it differs from that of the source'),
   supervisor: z
     .strictObject({ start: command, stop: command, mask: command, unmask: command })
     .describe('commands that control the server, like systemctl. mask must prevent any start of the server'),
@@ -66,11 +67,11 @@ export const failoverGroup = z.strictObject({
   sites: z.record(name, site).refine((sites) => Object.keys(sites).length === 2, 'a failover group must have two sites'),
   fence: z.array(fence).min(1).describe('how to fence the old primary: stop-instance if its host is reachable, command otherwise'),
   traffic: z.array(trafficSchema).default([]),
-  clientConnection: secret
+  clientConnection: address
     .optional()
     .describe('libpq connection string that reaches the primary as clients do, such as through a pooler; the final test write uses it'),
   steps: planStepsSchema.prefault({}),
-  checks: z.array(check).default([]),
+  checks: withKind('verbatim', z.array(check)).default([]),
   objectives: z
     .strictObject({
       rto: duration.optional().describe('recovery time objective of a failover; the report shows whether it was met'),

@@ -1,13 +1,14 @@
 /** Schema of `notifications`: channels, and the delay and routing of each severity. */
 import { z } from 'zod'
 import { INCIDENT_KINDS, type IncidentKind, SEVERITIES } from '../contract/notify.ts'
-import { duration, name, secret } from './values.ts'
+import { duration, name, plainUrl, secret } from './values.ts'
+import { withKind } from './setting-kinds.ts'
 
 const audience = z
   .enum(['operators', 'customers'])
   .default('operators')
   .describe('customers are notified only when a failover interrupts the service and when the interruption ends')
-const url = z.string().min(1)
+const url = withKind('address', z.string().min(1))
 const token = secret.optional().describe('sent as a bearer token; a secret reference')
 
 const email = z.strictObject({
@@ -25,7 +26,7 @@ const email = z.strictObject({
 })
 const slack = z.strictObject({
   type: z.literal('slack'),
-  url: url.describe('URL of the incoming webhook. It grants permission to post, so use a secret reference'),
+  url: withKind('secret', url).describe('URL of the incoming webhook. It grants permission to post, so use a secret reference'),
   audience,
 })
 const webhook = z.strictObject({
@@ -77,7 +78,7 @@ export const notificationsSchema = z.strictObject({
     .partialRecord(z.enum(Object.keys(INCIDENT_KINDS) as IncidentKind[]), z.enum(SEVERITIES))
     .default({})
     .describe('overrides the severity of a kind of incident, like stale: P1'),
-  pageUrl: z.url().optional().describe('public URL of `holdfast serve`, for links in notifications'),
+  pageUrl: plainUrl.optional().describe('public URL of `holdfast serve`, for links in notifications'),
   contacts: z.array(z.string()).default([]).describe('emergency contacts to list in notifications'),
   heartbeat: url
     .optional()

@@ -1,7 +1,8 @@
 /** Schema of a failover group's `steps`: the user's own steps before the fence and after the promotion. */
 import { z } from 'zod'
 import { trafficSchema } from './traffic.ts'
-import { duration, name, secret, taskHost } from './values.ts'
+import { address, credentialFile, duration, file, name, reference, requestBody, secret, taskHost } from './values.ts'
+import { withKind } from './setting-kinds.ts'
 
 const BUILT_IN_STEP_NAMES = ['backup', 'checks', 'unfence']
 
@@ -18,7 +19,7 @@ const common = {
 const pgbouncer = z.strictObject({
   type: z.literal('pgbouncer'),
   ...common,
-  connection: secret.describe('libpq connection string of the admin console, like host=pool port=6432 user=admin password=${env:NAME}'),
+  connection: address.describe('libpq connection string of the admin console, like host=pool port=6432 user=admin password=${env:NAME}'),
   database: z
     .string()
     .regex(/^[\w.-]+$/, 'a database name may have letters, digits, ".", "-" and "_"')
@@ -41,10 +42,14 @@ const application = z.strictObject({
 })
 export type ApplicationStepConfig = z.infer<typeof application>
 
+/** True if the name of an HTTP header suggests a credential. The user's server defines the headers, so the schema cannot list them. */
+export const isSecretHeader = (header: string): boolean => /auth|token|key|secret|cookie|password|signature/i.test(header)
+const headerValue = withKind((header) => (isSecretHeader(header) ? 'secret' : 'address'), reference)
+
 const httpRequest = z.strictObject({
-  url: secret.describe('URL to call; it may be or contain a secret reference'),
+  url: address.describe('URL to call; it may be or contain a secret reference'),
   method: z.enum(['GET', 'POST', 'PUT', 'PATCH', 'DELETE']).default('POST'),
-  body: z.record(z.string(), z.json()).optional().describe('JSON request body, without secrets'),
+  body: requestBody.optional().describe('JSON request body, without secrets'),
   status: z.number().int().optional().describe('expected HTTP status; by default any 2xx'),
 })
 export type HttpStepRequest = z.infer<typeof httpRequest>
@@ -52,8 +57,11 @@ const http = z.strictObject({
   type: z.literal('http'),
   ...common,
   ...httpRequest.shape,
-  headers: z.record(z.string(), secret).default({}).describe('headers of all requests of the step; values may contain secret references'),
-  precheck: secret.optional().describe('URL that must answer a GET request with 2xx; by default, only the port of url is tested'),
+  headers: z
+    .record(z.string(), headerValue)
+    .default({})
+    .describe('headers of all requests of the step; values may contain secret references'),
+  precheck: address.optional().describe('URL that must answer a GET request with 2xx; by default, only the port of url is tested'),
   undo: httpRequest.optional().describe('request that reverts the step in a rollback'),
 })
 export type HttpStepConfig = z.infer<typeof http>
@@ -67,7 +75,7 @@ const redis = z.strictObject({
   username: z.string().optional().describe('ACL user'),
   password: secret.optional(),
   tls: z
-    .strictObject({ caFile: z.string().optional(), certFile: z.string().optional(), keyFile: z.string().optional() })
+    .strictObject({ caFile: file.optional(), certFile: credentialFile.optional(), keyFile: credentialFile.optional() })
     .optional()
     .describe('enables TLS; the files are in PEM format'),
 })

@@ -4,7 +4,7 @@ import { parseSizeBytes } from '../core/format.ts'
 import { POINT_KINDS } from '../core/ids.ts'
 import { STORAGE_CLASSES } from '../core/storage-classes.ts'
 import { bandwidthSchema, concurrentBackups } from './windows-and-bandwidth.ts'
-import { awsKey, duration, name, secret, size } from './values.ts'
+import { awsKey, credentialFile, duration, file, localPath, name, plainUrl, secret, serverPath, size } from './values.ts'
 
 const transitionsSchema = z
   .array(
@@ -61,9 +61,9 @@ const s3Repository = z.strictObject({
   id,
   bucket: z.string().describe('name of the bucket, which must exist'),
   region: z.string().default('us-east-1'),
-  endpoint: z.url().optional().describe('URL of the S3 endpoint, if not AWS'),
+  endpoint: plainUrl.optional().describe('URL of the S3 endpoint, if not AWS'),
   prefix: z.string().default('').describe('prefix of all keys'),
-  caFile: z.string().optional().describe('CA certificate for verifying the endpoint, in PEM format'),
+  caFile: file.optional().describe('CA certificate for verifying the endpoint, in PEM format'),
   accessKeyId: awsKey,
   secretAccessKey: secret.optional(),
   storageClass: z.string().optional().describe('storage class for backups, like STANDARD_IA'),
@@ -82,7 +82,7 @@ const s3Repository = z.strictObject({
 const folderRepository = z.strictObject({
   type: z.literal('folder'),
   id,
-  path: z.string().describe('folder that all workers can reach'),
+  path: localPath.describe('folder that all workers can reach'),
   ...commonFields,
 })
 const sshRepository = z.strictObject({
@@ -91,9 +91,9 @@ const sshRepository = z.strictObject({
   host: z.string().describe('Linux host with GNU coreutils and findutils; its host key must be in known_hosts'),
   port: z.number().int().optional(),
   user: z.string().optional().describe('user on that host; by default as in ssh_config'),
-  path: z.string().regex(/^\//, 'must be an absolute path').describe('folder on that host, which must exist'),
-  identityFile: z.string().optional().describe('private key without a passphrase; by default as in ssh_config'),
-  knownHostsFile: z.string().optional().describe('known_hosts file with the host key; by default as in ssh_config'),
+  path: serverPath.regex(/^\//, 'must be an absolute path').describe('folder on that host, which must exist'),
+  identityFile: credentialFile.optional().describe('private key without a passphrase; by default as in ssh_config'),
+  knownHostsFile: file.optional().describe('known_hosts file with the host key; by default as in ssh_config'),
   ...commonFields,
 })
 const azureRepository = z
@@ -109,12 +109,11 @@ const azureRepository = z
       .regex(/^[a-z0-9-]{3,63}$/, 'must be 3 to 63 lower case letters, digits and "-"')
       .describe('name of the container, which must exist'),
     prefix: z.string().default('').describe('prefix of all blob names'),
-    endpoint: z
-      .url()
+    endpoint: plainUrl
       .regex(/^[^?]*$/, 'must have no query; use sasToken')
       .optional()
       .describe('URL of the Blob service, if not https://ACCOUNT.blob.core.windows.net'),
-    caFile: z.string().optional().describe('CA certificate for verifying the endpoint, in PEM format'),
+    caFile: file.optional().describe('CA certificate for verifying the endpoint, in PEM format'),
     accountKey: secret.optional().describe('a secret reference; without accountKey and sasToken, DefaultAzureCredential is used'),
     sasToken: secret.optional().describe('a secret reference to a shared access signature'),
     ...commonFields,

@@ -34,9 +34,6 @@ export function isLiteralSecret(ref: string): boolean {
   return ref.match(REFERENCE) === null
 }
 
-/** Returns true for configuration keys that hold the user's SQL, commands or request bodies. In their values, `${…}` is not a secret reference. */
-export const isVerbatimKey = (key: string): boolean => ['checks', 'supervisor', 'fence', 'body'].includes(key)
-
 /** Returns the value with `change` applied to the path of each `${file:…}` reference. */
 export const mapFileReferences = (ref: string, change: (path: string) => string): string =>
   ref.replace(REFERENCE, (whole: string, inner: string) => {

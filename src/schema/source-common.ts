@@ -3,7 +3,8 @@ import { z } from 'zod'
 import { POINT_KINDS } from '../core/ids.ts'
 import { windowsSchema } from './windows-and-bandwidth.ts'
 import { retention, scheduleRules } from './retention.ts'
-import { command, duration, name, secret, size, taskHost } from './values.ts'
+import { command, credential, duration, localPath, name, programConfig, size, taskHost } from './values.ts'
+import { withKind } from './setting-kinds.ts'
 
 const timezone = z
   .string()
@@ -24,8 +25,7 @@ const replicaTarget = z.union([
     newest: z.number().int().positive().optional().describe('replicate only this number of the newest recovery points'),
     schedule: replicaSchedule.optional().describe('when to replicate; by default after each backup'),
     wal: z.boolean().default(true).describe('also replicate the WAL archived with holdfast wal push, for point-in-time recovery'),
-    pgbackrestConfig: z
-      .string()
+    pgbackrestConfig: programConfig
       .optional()
       .describe('for a source that uses pgBackRest: path of a second configuration file, whose repo1 is in the site of this replica'),
     verify: z.enum(['list', 'read']).default('read').describe('verification depth for each replica'),
@@ -56,14 +56,14 @@ export const buildVerifySchema = <C extends z.ZodType>(check: C) =>
     .strictObject({
       read: z.string().optional().describe('when to verify by reading all data, like weekly'),
       restore: z.string().optional().describe('when to verify by restoring, like weekly'),
-      checks: z.array(check).default([]).describe('custom checks of the restored data'),
+      checks: withKind('verbatim', z.array(check)).default([]).describe('custom checks of the restored data'),
     })
     .prefault({})
 
 /** Builds the schema of `restore`, for a driver that logs in to a server. `example` shows the driver's login settings as `name=value`. */
 export const buildRestoreSchema = (example: string) =>
   z
-    .strictObject({ connection: secret.describe(`privileged login that only restores into the live system use, like ${example}`) })
+    .strictObject({ connection: credential.describe(`privileged login that only restores into the live system use, like ${example}`) })
     .optional()
 
 /** The optional `name` of a user-defined check, which reports show. */
@@ -117,8 +117,7 @@ export const commonSourceFields = {
   repository: name.describe('repository that stores the backups'),
   awaitingRecovery: z.boolean().optional().describe('set by holdfast recover until the data is back; suspends all schedules of the source'),
   ownedBy: z.string().optional().describe('owner shown in notifications, like "Shop team, shop@example.com"'),
-  ping: z
-    .string()
+  ping: withKind('address', z.string())
     .optional()
     .describe('URL to ping after each backup, in the style of Healthchecks, including /start and /fail. May be a secret reference'),
   replicas: replicaTargets,
@@ -155,5 +154,5 @@ export const commonSourceFields = {
     .describe(
       `time after which a restored instance is removed unless it is kept, or never; by default ${DEFAULT_INSTANCE_EXPIRY} for PostgreSQL and for instances without a server, and otherwise never`,
     ),
-  scratchDir: z.string().optional().describe("folder for temporary restored instances; by default the system's temporary folder"),
+  scratchDir: localPath.optional().describe("folder for temporary restored instances; by default the system's temporary folder"),
 }

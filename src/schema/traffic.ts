@@ -1,6 +1,6 @@
 /** Schema of a DNS record that a failover changes, with RFC 2136 or in Route 53. */
 import { z } from 'zod'
-import { awsKey, name, secret } from './values.ts'
+import { awsKey, name, plainUrl, secret } from './values.ts'
 
 const ttl = z.number().int().default(30).describe('TTL of the record, in seconds')
 const rfc2136 = z.strictObject({
@@ -32,7 +32,7 @@ const route53 = z.strictObject({
     .describe('hosted zone ID of the ALIAS target, or one ID per site'),
   setIdentifier: z.string().optional().describe('identifier of a weighted record set'),
   weight: z.number().int().optional().describe('weight of that record set'),
-  endpoint: z.url().optional().describe('URL of a Route 53-compatible endpoint, if not AWS'),
+  endpoint: plainUrl.optional().describe('URL of a Route 53-compatible endpoint, if not AWS'),
   region: z.string().default('us-east-1'),
   accessKeyId: awsKey,
   secretAccessKey: secret.optional(),

@@ -4,32 +4,27 @@ import { readFile } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { setTimeout as delay } from 'node:timers/promises'
 import { listRecipients, openSigner } from '../repository/key-files.ts'
-import type { Config } from '../config/schema.ts'
+import { type Config, configSchema } from '../config/schema.ts'
 import { resolveSecret } from '../schema/secrets.ts'
 import { formatList } from '../core/format.ts'
 import type { KitFingerprint } from '../repository/catalog/kit-records.ts'
 import type { CatalogProvider } from './list-points.ts'
+import { formatRepositoryLocation } from './storage-locations.ts'
+import { isCredential, listSettings } from '../schema/setting-kinds.ts'
 
 /** The command that ends the reminder. */
 export const EXPORT_KIT_COMMAND = 'holdfast keys export'
 
-const LOCATION_SETTING = /^(type|endpoint|bucket|account|container|prefix|host|port|path)$/
-const CREDENTIAL_SETTING = /key|secret|token|password|identityFile/i
 const MAX_WAIT_MS = 3_000
 
 const digest = (value: unknown): string => createHash('sha256').update(JSON.stringify(value)).digest('hex')
 
-const listSettings = ({ repositories }: Config, pattern: RegExp): [repository: string, key: string, value: string][] =>
-  Object.entries(repositories)
-    .flatMap(([name, settings]) => Object.entries(settings).map(([key, value]): [string, string, string] => [name, key, String(value)]))
-    .filter(([, key]) => pattern.test(key))
-    .sort()
-
 /** Computes the digests of everything whose change makes a kit out of date. They reveal no secret. */
 export async function fingerprintInstallation(config: Config): Promise<KitFingerprint> {
+  const locations = Object.entries(config.repositories).map(([name, repository]) => [name, formatRepositoryLocation(repository)])
   return {
     keys: digest([listRecipients(config.encryption).sort(), Object.entries(config.signing.publicKeys).sort()]),
-    repositories: digest(listSettings(config, LOCATION_SETTING)),
+    repositories: digest(locations.sort()),
     sources: digest(Object.keys(config.sources).sort()),
     credentials: await digestCredentials(config).catch(() => undefined),
     machine: digest([hostname(), config.signing.keyId]),
@@ -40,9 +35,10 @@ export async function fingerprintInstallation(config: Config): Promise<KitFinger
 async function digestCredentials(config: Config): Promise<string | undefined> {
   const signer = await openSigner(config.signing)
   if (!signer) return undefined
-  const values = listSettings(config, CREDENTIAL_SETTING).map(([, key, value]) =>
-    key.endsWith('File') ? readFile(value, 'utf8') : resolveSecret(value),
-  )
+  const values = listSettings(configSchema, { repositories: config.repositories })
+    .filter(({ kind }) => isCredential(kind))
+    .sort((a, b) => (a.at.join('.') < b.at.join('.') ? -1 : 1))
+    .map(({ kind, value }) => (kind === 'credentialFile' ? readFile(value, 'utf8') : resolveSecret(value)))
   const text = JSON.stringify(await Promise.all(values))
   return createHmac('sha256', signer.deriveSecret('holdfast/v1 recovery kit')).update(text).digest('hex')
 }

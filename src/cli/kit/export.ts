@@ -4,7 +4,7 @@ import { basename, dirname, relative, resolve } from 'node:path'
 import { isDeepStrictEqual } from 'node:util'
 import { listRecipients, openSigner, readKeyFile } from '../../repository/key-files.ts'
 import { readConfigFile } from '../../config/read-file.ts'
-import type { Config } from '../../config/schema.ts'
+import { type Config, repositorySchema } from '../../config/schema.ts'
 import { errors, EXIT, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { checkAgeKeys } from '../../repository/stream/artifact-sink.ts'
 import { ensureBackupPrograms } from '../../programs/required-programs.ts'
@@ -15,6 +15,7 @@ import { listSecretsAndFiles } from '../../doctor/recovery-prerequisites.ts'
 import { writeNewFile } from '../init/create-installation.ts'
 import { encryptKit, openKit, type RecoveryKit, readPassphrase } from './kit-file.ts'
 import { isInFolder } from './unpack.ts'
+import { isCredential, listSettings } from '../../schema/setting-kinds.ts'
 
 /** Matches the settings without which the backups cannot be read or continued. */
 const ESSENTIAL_SETTING = /^(encryption|signing|repositories)\./
@@ -78,11 +79,10 @@ async function collectKit(config: Config, configFile: string): Promise<{ kit: Re
   const ownFolders = [folder, dirname(config.encryption.identityFile ?? configFile)]
   const files: RecoveryKit['files'] = []
   const [notHeld, warnings]: [string[], string[]] = [[], []]
-  const needed = listSecretsAndFiles(config).filter(({ setting }) => setting !== 'access.tokensFile')
-  for (const [origin, uses] of Map.groupBy(needed, ({ kind, name }) => (kind === 'env' ? `env:${name}` : name))) {
+  for (const [origin, uses] of Map.groupBy(listSecretsAndFiles(config), ({ kind, name }) => (kind === 'env' ? `env:${name}` : name))) {
     const variable = /^env:(.*)/.exec(origin)?.[1]
     const isEssential = uses.some(({ setting }) => ESSENTIAL_SETTING.test(setting))
-    const isOwn = ownFolders.some((own) => isInFolder(own, origin)) || uses.some(({ setting }) => setting.endsWith('.pgbackrestConfig'))
+    const isOwn = ownFolders.some((own) => isInFolder(own, origin)) || uses.some(({ settingKind }) => settingKind === 'programConfig')
     const content = variable ? isEssential && process.env[variable] : (isEssential || isOwn) && (await readText(origin))
     const description = `${variable ? `the environment variable ${variable}` : origin} (${uses[0]?.setting})`
     const name = isInFolder(folder, origin) ? relative(folder, origin) : `keys/${files.length}-${basename(variable ?? origin)}`
@@ -91,7 +91,7 @@ async function collectKit(config: Config, configFile: string): Promise<{ kit: Re
     if (!content && isEssential) warnings.push(`cannot read ${description}. Make it available, and export again`)
   }
   for (const [name, repository] of Object.entries(config.repositories)) {
-    const hasLogin = repository.type === 'folder' || Object.keys(repository).some((key) => /Key|^(identityFile|sasToken)$/.test(key))
+    const hasLogin = repository.type === 'folder' || listSettings(repositorySchema, repository).some(({ kind }) => isCredential(kind))
     if (!hasLogin) notHeld.push(`the login for the repository ${name}, which comes from this machine's environment`)
     if (repository.type === 'ssh' && !repository.knownHostsFile) notHeld.push(`the SSH host key of the repository ${name}`)
   }

@@ -76,7 +76,7 @@ const formatYaml = (document: Document): string => document.toString({ lineWidth
 
 /** Returns the kit's configuration with the paths of the new folder. Comments are kept, unless the file uses aliases. */
 function relocateConfig(kit: RecoveryKit, folder: string): Document {
-  const { repositories, sources } = parseConfig(kit.config, kit.configFile)
+  const { sources } = parseConfig(kit.config, kit.configFile)
   let document: Document = parseDocument(kit.config)
   const settings: unknown = document.toJS()
   visit(document, {
@@ -92,9 +92,8 @@ function relocateConfig(kit: RecoveryKit, folder: string): Document {
     return held.get(path) ?? (isInFolder(oldFolder, path) ? join(folder, relative(oldFolder, path)) : path)
   }
   const changed: ConfigPath[] = []
-  const relocated = mapPaths(settings, (path, at) => {
-    const isRemote = at.at(-1) === 'path' ? repositories[String(at[1])]?.type === 'ssh' : /^(data|bin)Dir$/.test(String(at.at(-1)))
-    if (!isRemote) changed.push(at)
+  const relocated = mapPaths(settings, (path, { at, kind }) => {
+    if (kind !== 'serverPath') changed.push(at)
     return relocate(path)
   })
   const values = new Document(relocated)

@@ -8,8 +8,9 @@ import {
   buildVerifySchema,
 } from '../../schema/source-common.ts'
 import { retention } from '../../schema/retention.ts'
-import { awsKey, duration, secret, size } from '../../schema/values.ts'
+import { awsKey, credential, duration, file, plainUrl, secret, size } from '../../schema/values.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
+import { withKind } from '../../schema/setting-kinds.ts'
 
 const objectCheck = z.strictObject({
   name: checkNameSchema,
@@ -27,9 +28,9 @@ const replication = z.strictObject({
   within: duration.default('15m').describe('maximum replication lag'),
   bucket: z.string().min(3).describe('bucket that the store replicates to'),
   region: z.string().optional().describe('region of that bucket. Region, endpoint, caFile and credentials default to the source'),
-  endpoint: z.url().optional(),
-  caFile: z.string().optional(),
-  accessKeyId: secret.optional(),
+  endpoint: plainUrl.optional(),
+  caFile: file.optional(),
+  accessKeyId: credential.optional(),
   secretAccessKey: secret.optional(),
 })
 
@@ -37,9 +38,9 @@ const copyTo = z.strictObject({
   bucket: z.string().min(3).describe('target bucket, which must have versioning enabled'),
   prefix: z.string().default('').describe('key prefix in the target bucket, like shop/'),
   region: z.string().optional().describe('region of that bucket. Region, endpoint, caFile and credentials default to the source'),
-  endpoint: z.url().optional().describe('URL of the target endpoint. If it is the endpoint of the source, objects are copied server-side'),
-  caFile: z.string().optional(),
-  accessKeyId: secret.optional(),
+  endpoint: plainUrl.optional().describe('URL of the target endpoint. If it is the endpoint of the source, objects are copied server-side'),
+  caFile: file.optional(),
+  accessKeyId: credential.optional(),
   secretAccessKey: secret.optional(),
 })
 
@@ -52,10 +53,10 @@ export const bucketSource = z.strictObject({
   retention: retention.prefault({ kinds: { scheduled: { keepLast: 7 }, incremental: { keepLast: 30 } } }),
   bucket: z.string().min(3).describe('name of the bucket'),
   region: z.string().default('us-east-1').describe('region of the bucket'),
-  endpoint: z.url().optional().describe('URL of the S3 endpoint, if not AWS, like https://s3.example:9000'),
-  caFile: z.string().optional().describe('CA certificate for verifying the endpoint, in PEM format'),
+  endpoint: plainUrl.optional().describe('URL of the S3 endpoint, if not AWS, like https://s3.example:9000'),
+  caFile: file.optional().describe('CA certificate for verifying the endpoint, in PEM format'),
   accessKeyId: awsKey,
-  secretAccessKey: awsKey,
+  secretAccessKey: withKind('secret', awsKey),
   restore: buildRestoreSchema('accessKeyId=${env:ID} secretAccessKey=${env:KEY}'),
   prefix: z.string().default('').describe('back up only keys with this prefix'),
   include: z.array(z.string()).default([]).describe('keys, prefixes that end in "/", or globs to back up; by default all objects'),

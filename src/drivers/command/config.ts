@@ -7,12 +7,14 @@ import {
   buildStallTimeoutSchema,
   buildVerifySchema,
 } from '../../schema/source-common.ts'
-import { duration, secret } from '../../schema/values.ts'
+import { credential, duration } from '../../schema/values.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
+import { withKind } from '../../schema/setting-kinds.ts'
 
-const program = z
-  .array(z.string().regex(/^(?![\s\S]*\$\{(?:env|file):)/, 'arguments are visible to all users of the machine: put secrets into env'))
-  .min(1)
+const argument = z
+  .string()
+  .regex(/^(?![\s\S]*\$\{(?:env|file):)/, 'arguments are visible to all users of the machine: put secrets into env')
+const program = withKind('command', z.array(argument).min(1))
 
 /** Schema of a source with `driver: command`, which is backed up, restored and verified by user-supplied commands. */
 export const commandSource = z.strictObject({
@@ -47,7 +49,7 @@ export const commandSource = z.strictObject({
   env: z
     .record(
       z.string().regex(/^(?!HOLDFAST_)[A-Za-z_][A-Za-z0-9_]*$/, 'use letters, digits and "_", and no name that begins with HOLDFAST_'),
-      secret,
+      credential,
     )
     .default({})
     .describe('additional environment variables for all commands'),

@@ -1,7 +1,7 @@
 /** Configuration schema of the `files` driver. */
 import { z } from 'zod'
 import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../schema/source-common.ts'
-import { duration } from '../../schema/values.ts'
+import { duration, localPath, verbatim } from '../../schema/values.ts'
 import { SECRET_NAMES } from './secrets.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
 
@@ -25,7 +25,7 @@ export const filesSource = z.strictObject({
       }),
     ]),
   ),
-  root: z.string().regex(/^\//, 'write the full path of the folder, like /etc/myapp').describe('full path of the folder'),
+  root: verbatim.regex(/^\//, 'write the full path of the folder, like /etc/myapp').describe('full path of the folder'),
   include: globs
     .min(1)
     .optional()
@@ -55,7 +55,7 @@ export const filesSource = z.strictObject({
   gpg: z
     .strictObject({
       recipients: z.array(z.string().min(1)).min(1).describe('keys in the keyring, by fingerprint or e-mail address'),
-      home: z.string().optional().describe('folder of the keyring, like GNUPGHOME'),
+      home: localPath.optional().describe('folder of the keyring, like GNUPGHOME'),
     })
     .optional()
     .describe('also encrypt with GPG. The worker then needs the secret key to verify and restore'),

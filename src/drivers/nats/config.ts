@@ -7,8 +7,9 @@ import {
   buildRestoreSchema,
   buildVerifySchema,
 } from '../../schema/source-common.ts'
-import { secret, size } from '../../schema/values.ts'
+import { credentialFile, file, program, secret, size } from '../../schema/values.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
+import { withKind } from '../../schema/setting-kinds.ts'
 
 const userCheckSchema = z.strictObject({
   name: checkNameSchema,
@@ -27,16 +28,16 @@ export const natsSource = z.strictObject({
     .min(1)
     .describe('one or more servers of the same cluster'),
   token: secret.optional(),
-  user: z.string().optional(),
+  user: withKind('user', z.string()).optional(),
   password: secret.optional(),
   nkeySeed: secret.optional(),
   credentials: secret.optional().describe('contents of a .creds file: ${file:/path}'),
   restore: buildRestoreSchema('user=admin password=${file:/path}'),
   tls: z
     .strictObject({
-      caFile: z.string().optional().describe('CA certificate for verifying the server, in PEM format'),
-      certFile: z.string().optional().describe('client certificate, if the server needs one'),
-      keyFile: z.string().optional(),
+      caFile: file.optional().describe('CA certificate for verifying the server, in PEM format'),
+      certFile: credentialFile.optional().describe('client certificate, if the server needs one'),
+      keyFile: credentialFile.optional(),
     })
     .optional(),
   jsDomain: z.string().optional().describe('JetStream domain, if it differs from the domain of the connection'),
@@ -53,7 +54,7 @@ export const natsSource = z.strictObject({
     .enum(['continue', 'refuse'])
     .default('continue')
     .describe('for streams that source from a replaced stream: resume at the correct message, or refuse the restore in place'),
-  programs: z.strictObject({ server: z.string().default('nats-server').describe('executable for temporary servers') }).prefault({}),
+  programs: z.strictObject({ server: program.default('nats-server').describe('executable for temporary servers') }).prefault({}),
   schedules: buildSchedulesSchema('scheduled'),
   verify: buildVerifySchema(userCheckSchema),
 })

@@ -1,7 +1,7 @@
 /** Configuration of a postgres-logical source. */
 import { z } from 'zod'
 import { buildSchedulesSchema, buildVerifySchema, checkNameSchema } from '../../schema/source-common.ts'
-import { command, duration, name } from '../../schema/values.ts'
+import { command, duration, name, verbatim } from '../../schema/values.ts'
 import { postgresSourceFields, getPostgresTraits } from '../../postgres/config.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
 
@@ -66,7 +66,7 @@ const eventsSchema = z.strictObject({
   baseline: z
     .strictObject({
       run: command.default(['make', 'baseline']),
-      cwd: z.string().min(1).describe('working directory of the command'),
+      cwd: verbatim.min(1).describe('working directory of the command'),
       timeout: duration.default('1h'),
     })
     .optional()

@@ -1,15 +1,14 @@
 /** Configuration schema of the postgres-physical driver. `engine` selects the program that takes the backups. */
 import { z } from 'zod'
 import { buildSchedulesSchema } from '../../schema/source-common.ts'
-import { command, duration, name, taskHost } from '../../schema/values.ts'
+import { command, duration, name, programConfig, serverPath, taskHost } from '../../schema/values.ts'
 import { postgresSourceFields, getPostgresTraits } from '../../postgres/config.ts'
 import { describeDriver, listArchives } from '../../driver-kit/description.ts'
 
 const clusterFields = {
   driver: z.literal('postgres-physical'),
   ...postgresSourceFields,
-  dataDir: z
-    .string()
+  dataDir: serverPath
     .regex(/^\/.*[^/]$/, 'write the full path, like /var/lib/postgresql/15/main')
     .optional()
     .describe('data directory on the database host. Needed to restore in place'),
@@ -37,7 +36,7 @@ export const pgbackrestSource = z.strictObject({
   schedules: buildSchedulesSchema('full', 'incremental', 'differential', 'walSwitch'),
   host: taskHost,
   stanza: name.describe('name of the pgBackRest stanza'),
-  pgbackrestConfig: z.string().describe('path of the pgBackRest configuration file on the database host'),
+  pgbackrestConfig: programConfig.describe('path of the pgBackRest configuration file on the database host'),
   pitrWindow: duration.default('7d').describe('point-in-time recovery window, like 7d; older WAL is deleted'),
 })
 export type PgbackrestConfig = z.infer<typeof pgbackrestSource>

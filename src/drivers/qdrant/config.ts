@@ -7,11 +7,11 @@ import {
   buildRestoreSchema,
   buildVerifySchema,
 } from '../../schema/source-common.ts'
-import { duration, secret, size } from '../../schema/values.ts'
+import { duration, file, secret, size } from '../../schema/values.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
+import { withKind } from '../../schema/setting-kinds.ts'
 
-const serverUrl = z
-  .string()
+const serverUrl = withKind('address', z.string())
   .regex(/^https?:\/\/[^@/?#]+(\/[^?#]*)?$/, 'write a server as http://host:6333 or https://host, without a key')
   .describe('URL, like https://qdrant:6333')
 
@@ -42,7 +42,7 @@ const shape = z.strictObject({
   restore: buildRestoreSchema('apiKey=${file:/path}'),
   tls: z
     .strictObject({
-      caFile: z.string().optional().describe('CA certificate that signed the server certificates, in PEM format'),
+      caFile: file.optional().describe('CA certificate that signed the server certificates, in PEM format'),
     })
     .prefault({}),
   collections: z

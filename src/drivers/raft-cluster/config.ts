@@ -1,15 +1,15 @@
 /** Configuration schema for Raft cluster sources: the nodes, their metrics and their WAL archive. */
 import { z } from 'zod'
 import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../schema/source-common.ts'
-import { command, duration, name } from '../../schema/values.ts'
+import { command, duration, name, program, serverPath, verbatim } from '../../schema/values.ts'
 import { describeDriver, listArchives } from '../../driver-kit/description.ts'
+import { withKind } from '../../schema/setting-kinds.ts'
 
-const folder = z.string().regex(/^\/.*[^/]$/, 'write the full path, like /var/lib/neumann')
+const folder = serverPath.regex(/^\/.*[^/]$/, 'write the full path, like /var/lib/neumann')
 const metric = (description: string, name: string) => z.string().default(name).describe(description)
 
 const node = z.strictObject({
-  url: z
-    .string()
+  url: withKind('address', z.string())
     .regex(/^https?:\/\/[^/\s]+$/, 'write a URL without a path, like http://10.0.0.1:9090')
     .describe("URL of the node's admin API"),
   dataDir: folder.describe('folder with raft/ and store/. Temporary copies are kept next to it, on the same file system'),
@@ -62,7 +62,7 @@ export const raftClusterSource = z.strictObject({
     })
     .prefault({}),
   programs: z
-    .strictObject({ admin: z.string().default('neumann-admin').describe('the admin program, on the worker and on each node') })
+    .strictObject({ admin: program.default('neumann-admin').describe('the admin program, on the worker and on each node') })
     .prefault({}),
   every: z
     .strictObject({ entries: z.number().int().positive().describe('number of new entries that triggers a backup') })
@@ -86,7 +86,7 @@ export const raftClusterSource = z.strictObject({
       start: command.describe('command that runs one node with {dataDir} and {configDir} in the foreground'),
       readable: z.array(folder).default([]).describe('files and folders that the command needs in the sandbox, besides its program'),
       config: z
-        .record(z.string().regex(/^[\w.-]+$/), z.string())
+        .record(z.string().regex(/^[\w.-]+$/), verbatim)
         .default({})
         .describe(
           'configuration files for a cluster with only this node and no archive; {addr}, {host}, {port} and {dataDir} are replaced',

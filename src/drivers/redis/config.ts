@@ -7,8 +7,9 @@ import {
   buildRestoreSchema,
   buildVerifySchema,
 } from '../../schema/source-common.ts'
-import { secret } from '../../schema/values.ts'
+import { address, credentialFile, file, program, reference, secret, serverPath } from '../../schema/values.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
+import { withKind } from '../../schema/setting-kinds.ts'
 
 const db = z.number().int().nonnegative().default(0).describe('database number')
 
@@ -32,21 +33,21 @@ const shape = z.strictObject({
   ...commonSourceFields,
   schedules: buildSchedulesSchema('scheduled'),
   verify: buildVerifySchema(userCheckSchema),
-  url: secret.describe('redis://host:port, or rediss:// for TLS'),
-  username: secret.optional().describe('ACL user; a secret reference'),
+  url: address.describe('redis://host:port, or rediss:// for TLS'),
+  username: withKind('user', reference).optional().describe('ACL user; a secret reference'),
   password: secret.optional().describe('password of the user; a secret reference'),
   restore: buildRestoreSchema('username=admin password=${file:/path}'),
   tls: z
     .strictObject({
-      caFile: z.string().optional().describe('CA certificate for verifying the server, in PEM format'),
-      certFile: z.string().optional().describe('client certificate, if the server requires it, in PEM format'),
-      keyFile: z.string().optional().describe('private key of the client certificate, in PEM format'),
+      caFile: file.optional().describe('CA certificate for verifying the server, in PEM format'),
+      certFile: credentialFile.optional().describe('client certificate, if the server requires it, in PEM format'),
+      keyFile: credentialFile.optional().describe('private key of the client certificate, in PEM format'),
     })
     .prefault({}),
   sentinel: z
     .strictObject({
       addresses: z.array(z.string()).min(1).describe('host:port that each Sentinel announces. The password is sent to no other address'),
-      username: secret.optional(),
+      username: withKind('user', reference).optional(),
       password: secret,
     })
     .optional()
@@ -55,13 +56,13 @@ const shape = z.strictObject({
     .enum(['replication', 'folder'])
     .default('replication')
     .describe('replication: read the data over the network; folder: let the server save it, and read the file on its host'),
-  dataDir: z.string().optional().describe('data folder of the server, if fetch is folder'),
+  dataDir: serverPath.optional().describe('data folder of the server, if fetch is folder'),
   dbfilename: z.string().default('dump.rdb').describe('name of the RDB file that the server saves, if fetch is folder'),
   programs: z
     .strictObject({
-      server: z.string().default('redis-server').describe('executable for temporary servers'),
-      cli: z.string().default('redis-cli'),
-      checkRdb: z.string().default('redis-check-rdb'),
+      server: program.default('redis-server').describe('executable for temporary servers'),
+      cli: program.default('redis-cli'),
+      checkRdb: program.default('redis-check-rdb'),
     })
     .prefault({})
     .describe('Redis executables, which must be at least as new as the server'),

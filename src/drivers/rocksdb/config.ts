@@ -8,7 +8,7 @@ import {
   buildVerifySchema,
 } from '../../schema/source-common.ts'
 import { retention } from '../../schema/retention.ts'
-import { command, taskHost } from '../../schema/values.ts'
+import { command, program, serverPath, taskHost, verbatim } from '../../schema/values.ts'
 import type { Job } from '../../driver-kit/job.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
 
@@ -28,10 +28,7 @@ export const rocksdbSource = z.strictObject({
   driver: z.literal('rocksdb'),
   ...commonSourceFields,
   host: taskHost,
-  path: z
-    .string()
-    .regex(/^\/.*[^/]$/, 'write the full path, like /srv/store/data')
-    .describe('folder of the database'),
+  path: verbatim.regex(/^\/.*[^/]$/, 'write the full path, like /srv/store/data').describe('folder of the database'),
   schedules: buildSchedulesSchema('scheduled', 'incremental'),
   verify: buildVerifySchema(z.union([keyCheck, commandCheck])),
   retention: retention.prefault({ kinds: { scheduled: { keepLast: 7 }, incremental: { keepLast: 10 } } }),
@@ -44,12 +41,11 @@ export const rocksdbSource = z.strictObject({
     })
     .optional()
     .describe('how to take a checkpoint; by default with ldb'),
-  checkpointDir: z
-    .string()
+  checkpointDir: serverPath
     .startsWith('/')
     .optional()
     .describe('folder for checkpoints, on the same file system as the database; by default <path>.checkpoints'),
-  programs: z.strictObject({ ldb: z.string().default('ldb') }).prefault({}),
+  programs: z.strictObject({ ldb: program.default('ldb') }).prefault({}),
   storeVersion: z
     .strictObject({
       name: z

@@ -1,7 +1,7 @@
 /** The configuration of a SQLite source. */
 import { z } from 'zod'
 import { buildSchedulesSchema, buildVerifySchema, commonSourceFields } from '../../schema/source-common.ts'
-import { duration } from '../../schema/values.ts'
+import { duration, verbatim } from '../../schema/values.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
 
 /** A user-defined check in `verify.checks`. */
@@ -15,7 +15,7 @@ export const sqlCheckSchema = z.strictObject({
 export const sqliteSource = z.strictObject({
   driver: z.literal('sqlite'),
   ...commonSourceFields,
-  path: z.string().startsWith('/', 'write an absolute path').describe('absolute path of the database file'),
+  path: verbatim.startsWith('/', 'write an absolute path').describe('absolute path of the database file'),
   busyTimeout: duration.default('30s').describe('how long to wait for a lock that another connection holds'),
   maxWriterPause: duration.default('3s').describe('rollback-journal mode: how long a backup may block writers'),
   copyTimeout: duration.default('10m').describe('rollback-journal mode: time limit of the incremental copy that follows maxWriterPause'),

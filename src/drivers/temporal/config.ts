@@ -7,7 +7,7 @@ import {
   buildRestoreSchema,
   buildVerifySchema,
 } from '../../schema/source-common.ts'
-import { duration, secret } from '../../schema/values.ts'
+import { credential, duration, program, reference, secret } from '../../schema/values.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
 
 const WORKFLOW_STATUS = ['Running', 'Completed', 'Failed', 'Canceled', 'Terminated', 'ContinuedAsNew', 'TimedOut'] as const
@@ -40,8 +40,8 @@ export const temporalSource = z.strictObject({
     .describe('address of the Temporal frontend'),
   tls: z
     .strictObject({
-      ca: secret.optional().describe('CA certificate for verifying the server, in PEM format'),
-      certificate: secret.optional().describe('client certificate, if the server requires it'),
+      ca: reference.optional().describe('CA certificate for verifying the server, in PEM format'),
+      certificate: credential.optional().describe('client certificate, if the server requires it'),
       key: secret.optional(),
       serverName: z.string().optional().describe('name in the certificate, if it is not the host of the address'),
     })
@@ -62,7 +62,7 @@ export const temporalSource = z.strictObject({
     .default(16)
     .describe('number of histories to read concurrently; each needs up to 50 MB of memory'),
   visibilityDelay: duration.default('1m').describe("maximum delay until a finished run appears in Temporal's listings"),
-  programs: z.strictObject({ temporal: z.string().default('temporal') }).prefault({}),
+  programs: z.strictObject({ temporal: program.default('temporal') }).prefault({}),
   schedules: buildSchedulesSchema('scheduled', 'incremental'),
   verify: buildVerifySchema(z.union([replayCheck, runCountCheck, scheduleCheck])),
 })

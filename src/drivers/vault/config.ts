@@ -7,15 +7,15 @@ import {
   buildRestoreSchema,
   buildVerifySchema,
 } from '../../schema/source-common.ts'
-import { duration, secret } from '../../schema/values.ts'
+import { duration, file, secret } from '../../schema/values.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
+import { withKind } from '../../schema/setting-kinds.ts'
 
-const serverUrl = z
-  .string()
+const serverUrl = withKind('address', z.string())
   .regex(/^https?:\/\/[^@/?#]+$/, 'write a server as https://host:8200, without a path')
   .describe('address of the active node, like https://vault:8200')
 const tls = z
-  .strictObject({ caFile: z.string().optional().describe('CA certificate that signed the server certificate, in PEM format') })
+  .strictObject({ caFile: file.optional().describe('CA certificate that signed the server certificate, in PEM format') })
   .prefault({})
 
 /** Schema of a source with `driver: vault`. */

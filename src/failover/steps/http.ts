@@ -1,5 +1,6 @@
 /** The step that calls an HTTP endpoint. Messages name only the origin of a URL, because its path and the response may be secret. */
 import type { HttpStepConfig, HttpStepRequest } from '../../config/schema.ts'
+import { isSecretHeader } from '../../schema/plan-steps.ts'
 import { isLiteralSecret, resolveSecret } from '../../schema/secrets.ts'
 import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
@@ -54,9 +55,6 @@ async function resolveUrl(reference: string): Promise<URL> {
   throw errors.configInvalid('A URL of the step does not begin with http:// or https://', { next: 'correct it in holdfast.yaml' })
 }
 
-/** Header names that suggest a credential. */
-const SECRET_HEADER = /auth|token|key|secret|cookie|password|signature/i
-
 async function resolveHeaders({ headers }: Step): Promise<Record<string, string>> {
   const resolve = async ([name, value]: [string, string]) => [name.toLowerCase(), await resolveSecret(value)]
   return Object.fromEntries(await Promise.all(Object.entries(headers).map(resolve)))
@@ -64,7 +62,7 @@ async function resolveHeaders({ headers }: Step): Promise<Record<string, string>
 
 function formatCurl({ name, headers }: Step, { method, url, body, status }: HttpStepRequest, variable: string): string {
   const lines = Object.entries(headers).map(([header, value]) => {
-    const format = SECRET_HEADER.test(header) ? formatSecret : formatTemplate
+    const format = isSecretHeader(header) ? formatSecret : formatTemplate
     return `${quoteShellArg(`${header}: `)}${format(value, `${name}_${header}`)}`
   })
   const curl = [
