@@ -4,7 +4,6 @@ import { resolve } from 'node:path'
 import type { Client } from '@temporalio/client'
 import {
   resolveLiveHost,
-  findGroupOfSource,
   findPrimarySite,
   resolveRepositoryHost,
   findSiteOnHost,
@@ -17,9 +16,10 @@ import { createRecordWitness } from '../src/temporal/record-witness.ts'
 import { type CatalogCache, createCatalogCache } from '../src/repository/catalog/memory-cache.ts'
 import { createVerifier, type Signer } from '../src/repository/catalog/signing.ts'
 import { openSigner } from '../src/repository/key-files.ts'
-import { getConfigEntry } from '../src/config/lookup.ts'
+import { getConfigEntry, listEngineRepositories } from '../src/config/lookup.ts'
+import { findSourceGroup } from '../src/config/sites.ts'
 import { applyRestoreLogin, type RestoreAccess, type SourceLogin } from '../src/config/restore-credentials.ts'
-import { type Config, isPostgres, type RepositoryConfig, type SiteConfig, type SourceConfig } from '../src/config/schema.ts'
+import type { Config, RepositoryConfig, SiteConfig, SourceConfig } from '../src/config/schema.ts'
 import type { BandwidthConfig } from '../src/schema/windows-and-bandwidth.ts'
 import { resolveSecret } from '../src/schema/secrets.ts'
 import { removeSite } from '../src/config/without-site.ts'
@@ -176,15 +176,14 @@ function listOwnStorage(config: Config, host: string | undefined): OwnStorage {
     buckets: repositories.flatMap((repository) =>
       repository.type === 's3' ? [{ bucket: repository.bucket, prefix: repository.prefix }] : [],
     ),
-    stanzas: sources.flatMap((source) => getTraits(source).stanza ?? []),
+    stanzas: sources.flatMap(listEngineRepositories).map(({ stanza }) => stanza),
   }
 }
 
-const resolveConfiguredConnection = async ({ config, secret }: SourceLogin): Promise<string> =>
-  isPostgres(config) ? secret(config.connection) : ''
+const resolveConfiguredConnection = ({ config, secret }: SourceLogin): Promise<string> => secret(getTraits(config).connection ?? '')
 
 async function resolveLiveConnection(config: Config, name: string, login: SourceLogin): Promise<string> {
-  const group = findGroupOfSource(config, name)?.[1]
+  const group = findSourceGroup(config, name)
   const site = group?.sites[await findPrimarySite(group)]
   return site ? resolveSiteConnection(site, login) : resolveConfiguredConnection(login)
 }

@@ -10,7 +10,8 @@ import { reservationKey } from '../../src/repository/catalog/layout.ts'
 import { type StagedBackup, writeStagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/repository/key-files.ts'
 import { getConfigEntry, listReplicaTargets, listSourceRepositories, listStanzaCatalogs } from '../../src/config/lookup.ts'
-import { isCluster, type SourceConfig, usesPgbackrest } from '../../src/config/schema.ts'
+import { isCluster, type SourceConfig } from '../../src/config/schema.ts'
+import { findGroupOfPhysicalSource, findSourceGroup } from '../../src/config/sites.ts'
 import type { WalCatchUp } from '../../src/contract/results.ts'
 import { canUseBase, findSimilarPoint, planDelta, usesDeltas } from '../../src/core/delta-policy.ts'
 import { errors } from '../../src/core/errors.ts'
@@ -29,14 +30,7 @@ import { createArtifactSource } from '../../src/repository/stream/artifact-sourc
 import { measureTransfer } from '../runtime/estimate-completion.ts'
 import { type AttemptContext, withContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { getSlotRequest } from '../runtime/concurrency-limit.ts'
-import {
-  resolveLiveHost,
-  findGroupOfSource,
-  resolveRestoreHost,
-  findGroupOfPhysicalSource,
-  findPrimarySite,
-  resolveRepositoryHost,
-} from './source-host.ts'
+import { resolveLiveHost, resolveRestoreHost, findPrimarySite, resolveRepositoryHost } from './source-host.ts'
 import { countStoredBytes, createPublishActivities } from './publish.ts'
 import { openSourceRepository, type RecoveryPointRef, resolveRepositoryName, type Services, getSourceConfig } from '../runtime/services.ts'
 import { resolveSite } from '../failover/resolve-site.ts'
@@ -280,7 +274,8 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
     const planned = { source, id, kind, driver, settings, recipients: listRecipients(encryption), estimateBytes, signal }
     const { base, deltas, note, warning } = await selectBasePoint(catalog, store, planned)
     const sink = createSink({ base, deltas })
-    const recordedLabels = await listLabels(services, { source, repository })
+    const ownCatalogs = listStanzaCatalogs(services.config, source, repository).filter((shared) => shared.source === source)
+    const recordedLabels = await listLabels(services, ownCatalogs)
     const abandoned = recordedLabels.length > 0 ? (await catalog.listEarlierPoints(source, id)).filter(isAbandonedPoint) : []
     const artifacts = createArtifactSource({ store, identityFile: encryption.identityFile, findHeaders: catalog.headers(), signal })
     const previousCheckpoint = checkpoint && { checkpoint, source: artifacts }
@@ -410,17 +405,15 @@ async function removeSnapshot(services: Services, context: AttemptContext, { sou
   await (await services.driver(source)).snapshots?.remove(context, id)
 }
 
-/** Lists the pgBackRest labels of a source's recovery points. Other engines have no labels. */
-async function listLabels(services: Services, { source, repository }: Omit<RecoveryPointRef, 'id'>): Promise<string[]> {
-  if (!usesPgbackrest(getSourceConfig(services.config, source))) return []
-  const { catalog } = await openSourceRepository(services, source, repository)
-  return (await catalog.listPoints(source)).flatMap(({ label }) => label ?? [])
+/** Lists the pgBackRest labels of the recovery points in these catalogs. */
+async function listLabels(services: Services, catalogs: { source: string; repository: string }[]): Promise<string[]> {
+  const listings = catalogs.map(async ({ source, repository }) => (await services.catalog(repository)).listPoints(source))
+  return (await Promise.all(listings)).flat().flatMap(({ label }) => label ?? [])
 }
 
 /** Lists the pgBackRest backup labels recorded by this source and by all other sources that use the same pgBackRest stanza. */
-export async function listStanzaLabels(services: Services, source: string, repository?: string): Promise<string[]> {
-  return (await Promise.all(listStanzaCatalogs(services.config, source, repository).map((catalog) => listLabels(services, catalog)))).flat()
-}
+export const listStanzaLabels = (services: Services, source: string, repository?: string): Promise<string[]> =>
+  listLabels(services, listStanzaCatalogs(services.config, source, repository))
 
 /** Archives the current WAL segment of a source, and copies missed WAL between its pgBackRest repositories. */
 async function switchWal(services: Services, source: string): Promise<{ segment: string; repositories?: WalCatchUp[] }> {
@@ -433,7 +426,7 @@ async function switchWal(services: Services, source: string): Promise<{ segment:
       next: archived.length > 0 ? `choose one of ${archived.join(', ')}` : 'add a source with the driver postgres-physical',
     })
   }
-  const group = findGroupOfSource(config, source)?.[1]
+  const group = findSourceGroup(config, source)
   // Writes a timestamped row into the segment that is about to be archived. A failover reads it to bound the data loss.
   if (group?.database.canary) await writeCanary(await resolveSite(group, await findPrimarySite(group)), { epoch: 0, note: 'wal switch' })
   const segment = await pointInTime.switchWal()

@@ -1,8 +1,8 @@
 /** Activities that plan, record and find recovery sets, which are groups of sources that are backed up together. */
 import { createHash } from 'node:crypto'
 import { formatSetId } from '../../src/repository/catalog/set-records.ts'
-import { getConfigEntry, listSourceRepositories } from '../../src/config/lookup.ts'
-import { type Config, isCluster, isPostgres } from '../../src/config/schema.ts'
+import { getConfigEntry, listPostgresSources, listSourceRepositories } from '../../src/config/lookup.ts'
+import { type Config, isCluster } from '../../src/config/schema.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { NEW_INSTANCE_FINGERPRINT } from '../../src/core/ids.ts'
@@ -191,9 +191,10 @@ export type SetActivities = ReturnType<typeof createSetActivities>
 async function findCurrentSet(services: Services, records: SetRecord[], repositories: string[], warnings: string[]) {
   const [newest] = records
   if (!newest) return undefined
+  const postgresSources = new Map(listPostgresSources(services.config))
   const listings = newest.members.flatMap(({ source }) => {
-    const settings = services.config.sources[source]
-    if (!settings || !isPostgres(settings)) return []
+    const settings = postgresSources.get(source)
+    if (!settings) return []
     const { listPoints } = createPointLister(services, source)
     // The restore of the source reports a repository that cannot be listed.
     return listSourceRepositories(settings).flatMap((name) => (repositories.includes(name) ? listPoints(name).catch(() => []) : []))

@@ -1,13 +1,7 @@
 /** Decides which host runs the activities of a source. A source in a failover group moves with the primary. */
 import { listReplicaTargets } from '../../src/config/lookup.ts'
-import {
-  type Config,
-  type FailoverGroupConfig,
-  isPostgres,
-  type SiteConfig,
-  type SourceConfig,
-  usesPgbackrest,
-} from '../../src/config/schema.ts'
+import { type Config, type FailoverGroupConfig, type SiteConfig, type SourceConfig, usesPgbackrest } from '../../src/config/schema.ts'
+import { findGroupOfPhysicalSource, listSourceSites } from '../../src/config/sites.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
 import type { PgbackrestConfig } from '../../src/drivers/postgres-physical/config.ts'
 import { readPosition, withSite } from '../../src/failover/site.ts'
@@ -15,12 +9,7 @@ import { requireLocalSite } from '../../src/failover/site-location.ts'
 import { getSourceConfig } from '../runtime/services.ts'
 import { resolveSite, resolveSitePair } from '../failover/resolve-site.ts'
 
-/** Returns the name and configuration of the failover group that a source belongs to, if any. */
-export function findGroupOfSource(config: Config, source: string): [string, FailoverGroupConfig] | undefined {
-  const configured = config.sources[source]
-  const named = configured && isPostgres(configured) ? configured.group : undefined
-  return Object.entries(config.failoverGroups).find(([name, group]) => name === named || group.source === source)
-}
+export { listSourceHosts } from '../../src/config/sites.ts'
 
 /**
  * Returns the name of the site that currently accepts writes.
@@ -120,20 +109,11 @@ export async function resolveRepositoryHost(config: Config, name: string): Promi
 }
 
 /**
- * Returns the name and configuration of the failover group of a pgBackRest source. Returns undefined if the source has no group or does not
- * use pgBackRest.
- */
-export const findGroupOfPhysicalSource = (config: Config, name: string): [string, FailoverGroupConfig] | undefined =>
-  usesPgbackrest(getSourceConfig(config, name)) ? findGroupOfSource(config, name) : undefined
-
-const listSites = (config: Config, name: string): SiteConfig[] => Object.values(findGroupOfPhysicalSource(config, name)?.[1].sites ?? {})
-
-/**
  * Returns the site (primary or standby server) of the source's failover group that runs on `host`. Returns undefined if no site runs on
  * that host, or if the source does not use pgBackRest.
  */
 export function findSiteOnHost(config: Config, name: string, host: string | undefined): SiteConfig | undefined {
-  return listSites(config, name).find((site) => site.host === host)
+  return listSourceSites(config, name).find((site) => site.host === host)
 }
 
 /**
@@ -145,12 +125,6 @@ export async function requireLocalSourceSite(config: Config, name: string, host:
   const [, group] = findGroupOfPhysicalSource(config, name) ?? []
   const site = Object.entries(group?.sites ?? {}).find(([, site]) => site.host === host)?.[0]
   if (group && site) await requireLocalSite(...(await resolveSitePair(group, site)))
-}
-
-/** Lists all hosts that may have files of this source. Empty if any data worker runs its activities. */
-export function listSourceHosts(config: Config, name: string): string[] {
-  const locations = [getSourceConfig(config, name), ...listSites(config, name)]
-  return [...new Set(locations.flatMap(({ host }) => host ?? []))]
 }
 
 /**

@@ -15,7 +15,7 @@ import { listRuns, typesQuery } from '../../src/status/read-temporal.ts'
 import { type GroupObservations, ignoreMissingWorkflow, readGroupObservations } from '../../src/temporal/group-watch.ts'
 import type { RunListing } from '../../src/temporal/runs/describe.ts'
 import { ignoreMissingSchedule, SCHEDULE_PREFIX } from '../../src/temporal/schedules.ts'
-import { findGroupOfSource } from '../backup/source-host.ts'
+import { findGroupOfSource } from '../../src/config/sites.ts'
 import { reportProgress } from '../runtime/heartbeat-context.ts'
 import { resolveSite } from './resolve-site.ts'
 

@@ -1,11 +1,12 @@
 /** Previews and copies tables from a restored instance back into the live database. */
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { isPostgres, type SourceConfig, isDump } from '../../src/config/schema.ts'
+import { isPostgres, type SourceConfig } from '../../src/config/schema.ts'
 import type { Preview } from '../../src/contract/decisions.ts'
 import type { CopyBackInput } from '../../src/contract/inputs.ts'
 import type { CopyBackResult, LostDependents, RestoredTable } from '../../src/contract/results.ts'
 import type { Manifest } from '../../src/core/records.ts'
+import { loadDriver } from '../../src/drivers/registry.ts'
 import { copyTablesBack, notRestoredError } from '../../src/table-restore/copy-tables.ts'
 import { previewTables, type TablesPreview } from '../../src/table-restore/preview.ts'
 import { listReferencingTables } from '../../src/table-restore/related-tables.ts'
@@ -102,14 +103,14 @@ interface RestoredInstance {
 }
 
 /** Returns true if a restore of selected tables leaves the other tables empty. Works while a failover group has no primary. */
-const isPartial = (config: SourceConfig): boolean => isDump(config) && !config.events
+const isPartial = async (config: SourceConfig): Promise<boolean> => (await loadDriver(config)).restoreOptions?.includes('tables') ?? false
 
 /**
  * Returns the tables of a recovery point that must be restored with `tables`, because they may have lost rows together with them. Returns
  * an empty list if the live database is unreachable. A later copy-back then warns about the tables that it cannot check.
  */
 export async function listRelatedTables(services: Services, { source, content }: Manifest, tables: readonly string[], signal: AbortSignal) {
-  if (!content || !isPartial(getSourceConfig(services.config, source))) return []
+  if (!content || !(await isPartial(getSourceConfig(services.config, source)))) return []
   const backedUp = new Set([...Object.keys(content.tables), ...Object.values(content.partitionParents ?? {})].map(normalizeQuoting))
   const referencing = await services
     .liveConnection(source)
@@ -129,7 +130,7 @@ export async function prepareCopyBack(
   const { source, instance, connection, signal } = restored
   const config = getSourceConfig(services.config, source)
   if (!isPostgres(config)) return { tables: [], warnings: [] }
-  const related = isPartial(config) ? (restored.relatedTables ?? []) : undefined
+  const related = (await isPartial(config)) ? (restored.relatedTables ?? []) : undefined
   const databases = { restored: connection, restoredTables: related, binDir: config.binDir, suffix: getTableSuffix(instance), signal }
   const { tables, unknown, restoredTables, ...dependents }: TablesPreview = restored.tables
     ? await previewTables(

@@ -1,6 +1,5 @@
 /** Records the new timeline of a cluster that was restored in place. Until its next backup, nothing else in the catalog shows the fork. */
-import { listSourceRepositories } from '../../src/config/lookup.ts'
-import { isPostgres } from '../../src/config/schema.ts'
+import { listPostgresSources, listSourceRepositories } from '../../src/config/lookup.ts'
 import { messageOf } from '../../src/core/errors.ts'
 import { getBranchKey, markForks } from '../../src/core/forked-history.ts'
 import type { PointSummary, TimelineSighting } from '../../src/core/records.ts'
@@ -35,7 +34,7 @@ export async function recordTimeline(services: Services, source: string, signal:
     // A copy of a cluster has the same system identifier. Its restore says nothing about the history of the original.
     const record = (name: string) =>
       storeSighting(services, name, sighting, async () => name === source || (await readStartTime(name)) === startTime)
-    const names = Object.entries(services.config.sources).flatMap(([name, settings]) => (isPostgres(settings) ? name : []))
+    const names = listPostgresSources(services.config).map(([name]) => name)
     return (await Promise.all(names.map((name) => record(name).then(() => [], warn(name))))).flat()
   }
   return recordForAll().catch(warn(source))

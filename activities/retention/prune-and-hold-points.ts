@@ -1,7 +1,7 @@
 /** Activities that plan retention, delete recovery points and host snapshots, and manage holds. */
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { hasManualHold } from '../../src/repository/catalog/annotations.ts'
-import { listReplicatedArchives, listArchiveRetention, listSourceRepositories } from '../../src/config/lookup.ts'
+import { listReplicatedArchives, listArchiveRetention, listEngineRepositories } from '../../src/config/lookup.ts'
 import { findBackupInterval, resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
 import { type Config, usesPgbackrest } from '../../src/config/schema.ts'
 import type { RetentionReport, SnapshotExpiry } from '../../src/contract/results.ts'
@@ -170,10 +170,12 @@ export function createRetentionActivities(services: Services) {
  * request names a repository, only a pgBackRest backup is looked up in the replica repositories, because it exists nowhere else.
  */
 async function locatePoint(services: Services, { source, id, repository }: DeletionRequest): Promise<string | undefined> {
-  const configured = getSourceConfig(services.config, source)
-  if (repository !== undefined || !usesPgbackrest(configured)) return repository
+  if (repository !== undefined) return repository
+  const replicas = listEngineRepositories(getSourceConfig(services.config, source))
+    .slice(1)
+    .map((engine) => engine.repository)
   const hasPoint = async (name: string) => ((await (await services.catalog(name)).hasManifest(source, id)) ? name : undefined)
-  return (await tryRepositories(listSourceRepositories(configured).slice(1), hasPoint)).found
+  return (await tryRepositories(replicas, hasPoint)).found
 }
 
 /** Only the database host can delete the backups of pgBackRest. */
@@ -252,7 +254,7 @@ function toRetentionReport(
 ): RetentionReport {
   const configured = getSourceConfig(config, source)
   const isReplica = repository !== configured.repository
-  const hasOriginals = !isReplica || usesPgbackrest(configured)
+  const hasOriginals = [configured, ...listEngineRepositories(configured)].some((holder) => holder.repository === repository)
   const failed = findUnclearedFailures(points).map(({ id }) => id)
   const healthy = failed.length === 0
   const now = new Date()

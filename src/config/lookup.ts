@@ -2,11 +2,11 @@
 import { errors } from '../core/errors.ts'
 import { kindOfSchedule } from '../core/ids.ts'
 import { ENTRY_RANGE_PATTERN } from '../core/wal-entry-ranges.ts'
-import { listPgbackrestRepositories, type PgbackrestRepository } from '../drivers/postgres-physical/pgbackrest/repositories.ts'
-import { type Config, type DrillConfig, type SourceConfig, usesPgbackrest } from './schema.ts'
+import type { EngineRepository } from '../driver-kit/description.ts'
+import { type Config, type DrillConfig, isPostgres, type PostgresSourceConfig, type SourceConfig } from './schema.ts'
 import { getTraits } from '../drivers/registry.ts'
 
-export { listPgbackrestRepositories, type PgbackrestRepository }
+export { listPgbackrestRepositories } from '../drivers/postgres-physical/pgbackrest/repositories.ts'
 
 /**
  * Returns the entry with this name from a section of the configuration.
@@ -42,6 +42,10 @@ export const getDrillConfig = ({ drills }: Pick<Config, 'drills'>, name: string)
  */
 export const getSourceConfig = ({ sources }: Pick<Config, 'sources'>, name: string): SourceConfig => getConfigEntry('source', sources, name)
 
+/** Returns the name and the configuration of each source that is on a PostgreSQL server. */
+export const listPostgresSources = ({ sources }: Pick<Config, 'sources'>) =>
+  Object.entries(sources).filter((entry): entry is [string, PostgresSourceConfig] => isPostgres(entry[1]))
+
 /** An entry of a source's `replicas`: a replica repository, and which recovery points it receives. */
 export type ReplicaSettings = Exclude<SourceConfig['replicas'][number], string>
 
@@ -55,6 +59,9 @@ export function listSourceRepositories(source: Pick<SourceConfig, 'repository' |
   return [source.repository, ...listReplicaTargets(source).map(({ to }) => to)]
 }
 
+/** Returns the repositories in which the source's engine keeps its backups, the source's own first. Empty if Holdfast stores them. */
+export const listEngineRepositories = (source: SourceConfig): EngineRepository[] => getTraits(source).engineRepositories ?? []
+
 /**
  * Lists the catalogs that can refer to the backups and WAL of one pgBackRest repository: one for each source that uses the stanza there,
  * including the source `name`. Empty if that source does not use pgBackRest.
@@ -62,16 +69,14 @@ export function listSourceRepositories(source: Pick<SourceConfig, 'repository' |
  * @param repository - A replica repository of the source. By default, its own repository.
  */
 export function listStanzaCatalogs(config: Pick<Config, 'sources'>, name: string, repository?: string) {
-  const own = getSourceConfig(config, name)
-  if (!usesPgbackrest(own)) return []
-  const replicaFile = listReplicaTargets(own).find(({ to }) => to === repository)?.pgbackrestConfig
+  const [own, ...replicas] = listEngineRepositories(getSourceConfig(config, name))
+  const replica = replicas.find((candidate) => candidate.repository === repository)
   return Object.entries(config.sources).flatMap(([source, other]) => {
-    if (!usesPgbackrest(other) || other.stanza !== own.stanza) return []
-    const match = listPgbackrestRepositories(other).find(
-      ({ pgbackrestConfig }) => pgbackrestConfig === (replicaFile ?? own.pgbackrestConfig),
-    )
+    const candidates = listEngineRepositories(other).filter(({ stanza }) => stanza === own?.stanza)
+    const match = candidates.find(({ pgbackrestConfig }) => pgbackrestConfig === (replica ?? own)?.pgbackrestConfig)
     // The paths of two sources can differ for the same repository, for example because they are on different hosts.
-    return match || !replicaFile ? { source, repository: (match ?? other).repository } : []
+    const shared = replica ? match : (match ?? candidates[0])
+    return shared ? { source, repository: shared.repository } : []
   })
 }
 

@@ -1,6 +1,6 @@
-/** Failure domains: the sites that the configuration names, and the sources that belong to a failover group. */
-import { getHostSite } from './lookup.ts'
-import type { Config, FailoverGroupConfig } from './schema.ts'
+/** Failure domains: the sites that the configuration names, the sources that belong to a failover group, and their hosts. */
+import { getHostSite, getSourceConfig } from './lookup.ts'
+import { type Config, type FailoverGroupConfig, type SiteConfig, usesPgbackrest } from './schema.ts'
 import { getTraits } from '../drivers/registry.ts'
 
 /**
@@ -23,6 +23,26 @@ export const listGroupSources = ({ sources, failoverGroups }: Config, group: str
     name === failoverGroups[group]?.source || getTraits(source).group === group ? name : [],
   )
 
+/** Returns the name and configuration of the failover group that a source backs up, if any. */
+export const findGroupOfSource = (config: Config, source: string): [string, FailoverGroupConfig] | undefined =>
+  Object.entries(config.failoverGroups).find(([name]) => listGroupSources(config, name).includes(source))
+
 /** Returns the failover group that a source backs up, if any. */
-export const findSourceGroup = (config: Config, source: string): FailoverGroupConfig | undefined =>
-  Object.entries(config.failoverGroups).find(([name]) => listGroupSources(config, name).includes(source))?.[1]
+export const findSourceGroup = (config: Config, source: string): FailoverGroupConfig | undefined => findGroupOfSource(config, source)?.[1]
+
+/**
+ * Returns the name and configuration of the failover group of a pgBackRest source. Returns undefined if the source has no group or does not
+ * use pgBackRest.
+ */
+export const findGroupOfPhysicalSource = (config: Config, name: string): [string, FailoverGroupConfig] | undefined =>
+  usesPgbackrest(getSourceConfig(config, name)) ? findGroupOfSource(config, name) : undefined
+
+/** Returns the sites of the failover group of a pgBackRest source. The host of each can read the pgBackRest repositories. */
+export const listSourceSites = (config: Config, name: string): SiteConfig[] =>
+  Object.values(findGroupOfPhysicalSource(config, name)?.[1].sites ?? {})
+
+/** Lists all hosts that may have files of this source, its configured host first. Empty if any data worker runs its activities. */
+export function listSourceHosts(config: Config, name: string): string[] {
+  const locations = [getSourceConfig(config, name), ...listSourceSites(config, name)]
+  return [...new Set(locations.flatMap(({ host }) => host ?? []))]
+}

@@ -281,12 +281,12 @@ function checkReplicaTargets(source: Fields, repositories: unknown, report: Repo
   for (const [index, replica] of replicas.entries()) {
     const { to, schedule, pgbackrestConfig } = replica
     const path = ['replicas', index]
-    if (usesPgbackrest(source) && pgbackrestConfig === undefined)
-      report(path, 'a replica of a source that uses pgBackRest needs its own pgbackrestConfig: see docs/two-regions.md')
-    for (const key of usesPgbackrest(source) ? ['kinds', 'newest', 'schedule'] : [])
-      if (key in replica)
+    if (usesPgbackrest(source)) {
+      if (pgbackrestConfig === undefined)
+        report(path, 'a replica of a source that uses pgBackRest needs its own pgbackrestConfig: see docs/two-regions.md')
+      for (const key of ['kinds', 'newest', 'schedule'].filter((setting) => setting in replica))
         report([...path, key], 'each pgBackRest repository takes its own backups, on the schedules of the source: remove this setting')
-    if (!usesPgbackrest(source) && pgbackrestConfig !== undefined)
+    } else if (pgbackrestConfig !== undefined)
       report([...path, 'pgbackrestConfig'], 'this source does not use pgBackRest: remove this setting')
     checkReference(path, to, 'repository', repositories, report)
     checkSchedule([...path, 'schedule'], schedule, report)

@@ -1,8 +1,8 @@
 /** Derives the configuration that remains after the loss of a site. A drill works with it, and so cannot reach that site. */
 import type { SiteOutage } from '../contract/drills.ts'
-import { getHostSite, listArchiveRepositories, listReplicaTargets } from './lookup.ts'
-import { type Config, type FailoverGroupConfig, type SourceConfig, usesPgbackrest } from './schema.ts'
-import { findSourceGroup, listGroupSources } from './sites.ts'
+import { getHostSite, getSourceConfig, listArchiveRepositories, listEngineRepositories, listReplicaTargets } from './lookup.ts'
+import type { Config, FailoverGroupConfig, SourceConfig } from './schema.ts'
+import { listGroupSources, listSourceHosts } from './sites.ts'
 
 /**
  * Removes the repositories, hosts and servers that are in the lost site or name no site. Each source and WAL archive moves to its first
@@ -18,18 +18,16 @@ export function removeSite(config: Config, { site: lost, host: spareHost }: Site
     const replicas = listReplicaTargets(source).filter(({ to }) => hasRepository(to))
     const replacement = hasRepository(source.repository) ? undefined : replicas.shift()
     const repository = replacement?.to ?? source.repository
-    // Both hosts of a failover group can read the pgBackRest repositories.
-    const groupHosts = usesPgbackrest(source) ? Object.values(findSourceGroup(config, name)?.sites ?? {}).map(({ host }) => host) : []
-    const host = source.host && ([source.host, ...groupHosts].find(hasHost) ?? spareHost)
+    const host = source.host && (listSourceHosts(config, name).find(hasHost) ?? spareHost)
     const pgbackrest = replacement?.pgbackrestConfig && { pgbackrestConfig: replacement.pgbackrestConfig }
     return hasRepository(repository) ? ({ ...source, ...pgbackrest, repository, replicas, host } as SourceConfig) : undefined
   }
   const reduceGroup = (group: FailoverGroupConfig, name: string): FailoverGroupConfig => {
     // A server's pgbackrestConfig leads to the source's own repository, so it is lost with that repository.
-    const hasMoved = listGroupSources(config, name).some((source) => {
-      const settings = config.sources[source]
-      return usesPgbackrest(settings) && !hasRepository(settings.repository)
-    })
+    const ownRepositories = listGroupSources(config, name).flatMap(
+      (source) => listEngineRepositories(getSourceConfig(config, source))[0] ?? [],
+    )
+    const hasMoved = ownRepositories.some(({ repository }) => !hasRepository(repository))
     const sites = mapEntries(group.sites, (site) =>
       hasHost(site.host) ? { ...site, ...(hasMoved && { pgbackrestConfig: undefined }) } : undefined,
     )

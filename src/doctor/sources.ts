@@ -1,16 +1,10 @@
 /** Checks the sources and their PostgreSQL servers. */
 import { join } from 'node:path'
 import { TLSSocket } from 'node:tls'
-import { listArchiveOwners, listPgbackrestRepositories, type PgbackrestRepository } from '../config/lookup.ts'
-import {
-  type Config,
-  type FailoverGroupConfig,
-  isCluster,
-  isPostgres,
-  type PostgresSourceConfig,
-  usesPgbackrest,
-} from '../config/schema.ts'
+import { listArchiveOwners, listPostgresSources } from '../config/lookup.ts'
+import { type Config, type FailoverGroupConfig, isCluster, type PostgresSourceConfig, usesPgbackrest } from '../config/schema.ts'
 import { applyRestoreLogin } from '../config/restore-credentials.ts'
+import { findSourceGroup } from '../config/sites.ts'
 import { resolveSecret } from '../schema/secrets.ts'
 import { createSilentContext } from '../core/progress.ts'
 import { formatRestoreLoginHint, RESTORE_ROLE } from '../core/shell.ts'
@@ -25,7 +19,8 @@ import { checkServerHealth } from '../failover/checks/archiver-and-slots.ts'
 import { findClusterManager } from '../failover/checks/cluster-managers.ts'
 import { findSiteArchive } from '../failover/checks/wal-commands.ts'
 import { siteConnectionString, resolveSiteBinDir, type Site } from '../failover/site.ts'
-import type { PgbackrestConfig } from '../drivers/postgres-physical/config.ts'
+import type { EngineRepository } from '../driver-kit/description.ts'
+import { getTraits } from '../drivers/registry.ts'
 import { readStanzaSettings } from '../drivers/postgres-physical/pgbackrest/config-file.ts'
 import { checkSiteLoss } from '../status/site-loss.ts'
 import { createConnection } from '../network/temporal-connection.ts'
@@ -42,13 +37,15 @@ export async function checkSources(config: Config, recorder: DoctorRecorder, ser
   checkArchiveOwners(config, recorder)
   await checkSites(config, recorder, services)
   for (const [name, source] of Object.entries(config.sources)) {
-    const repositories: Partial<PgbackrestRepository>[] = usesPgbackrest(source) ? listPgbackrestRepositories(source) : [{}]
+    // A source whose backups Holdfast stores has one preflight, for its own repository.
+    const engines: (EngineRepository | undefined)[] = getTraits(source).engineRepositories ?? [undefined]
     // The checks of the server are the same for every repository, and are reported once.
     const reported = new Set<string>()
-    for (const { repository = source.repository, pgbackrestConfig } of repositories) {
+    for (const engine of engines) {
+      const { repository } = engine ?? source
       const object = repository === source.repository ? name : `${name} in ${repository}`
-      if (pgbackrestConfig && usesPgbackrest(source) && !(await hasStanza({ ...source, pgbackrestConfig }))) {
-        const detail = `${pgbackrestConfig} is not on this machine or lacks the stanza ${source.stanza}, so the host was not checked`
+      if (engine && !(await hasStanza(engine))) {
+        const detail = `${engine.pgbackrestConfig} is not on this machine or lacks the stanza ${engine.stanza}, so the host was not checked`
         recorder.fail(object, 'preflight', detail, `also run holdfast doctor on the host ${source.host}`)
         continue
       }
@@ -82,7 +79,7 @@ function checkArchiveOwners(config: Config, recorder: DoctorRecorder): void {
 }
 
 /** Returns false for a missing file, and for an unrelated one such as Debian's default pgbackrest.conf. */
-const hasStanza = ({ pgbackrestConfig, stanza }: PgbackrestConfig): Promise<boolean> =>
+const hasStanza = ({ pgbackrestConfig, stanza }: EngineRepository): Promise<boolean> =>
   readStanzaSettings(pgbackrestConfig, stanza).then(
     (settings) => 'pg1-path' in settings,
     () => false,
@@ -96,9 +93,6 @@ async function checkSites(config: Config, recorder: DoctorRecorder, services: Op
   for (const check of await checkSiteLoss(options, Object.keys(config.sources)).finally(() => connection.close()))
     recorder.record('sites', check.name, { ...check, next })
 }
-
-const findFailoverGroup = ({ failoverGroups }: Config, name: string, source: PostgresSourceConfig): FailoverGroupConfig | undefined =>
-  Object.entries(failoverGroups).find(([groupName, group]) => groupName === source.group || group.source === name)?.[1]
 
 interface SourceCoverage {
   source: string
@@ -120,12 +114,12 @@ const DATABASES_QUERY = `select system_identifier::text as server, current_datab
  */
 async function checkDatabaseCoverage(config: Config, recorder: DoctorRecorder): Promise<void> {
   const coverages: SourceCoverage[] = []
-  for (const [name, source] of Object.entries(config.sources)) {
+  for (const [name, source] of listPostgresSources(config)) {
     // The connection check has already reported an unreachable server.
     const isUnreachable = recorder.all.some(({ object, name: check, ok }) => object === name && check === 'connection' && !ok)
-    if (!isPostgres(source) || isUnreachable) continue
+    if (isUnreachable) continue
     // A failover group has no fixed server, and its physical source covers all databases.
-    if (findFailoverGroup(config, name, source)) continue
+    if (findSourceGroup(config, name)) continue
     await recorder.guard(name, 'other databases', async () => {
       const connection = await resolveSecret(source.connection)
       const { server, own, databases } = await queryRow<{ server: string; own: string; databases: string[] }>(connection, DATABASES_QUERY)
@@ -167,12 +161,11 @@ const MAX_CLOCK_OFFSET_MS = 1_000
 
 /** Connects to the PostgreSQL server of each source and site, and checks its TLS, clock, version and privileges. */
 export async function checkServers(config: Config, recorder: DoctorRecorder): Promise<void> {
-  for (const [name, source] of Object.entries(config.sources)) {
-    if (!isPostgres(source)) continue
+  for (const [name, source] of listPostgresSources(config)) {
     await recorder.guard(name, 'connection', async () => {
       for (const server of await listSourceServers(config, name, source)) await checkServer(server, recorder)
       // A whole cluster is restored without a superuser, and the sites of a failover group have their own addresses.
-      if (!findFailoverGroup(config, name, source) && (source.restore || !isCluster(source)))
+      if (!findSourceGroup(config, name) && (source.restore || !isCluster(source)))
         await recorder.guard(name, 'restore login', () => checkRestoreLogin(config, name, source, recorder))
     })
   }
@@ -201,7 +194,7 @@ async function checkRestoreLogin({ access }: Config, name: string, source: Postg
 /** Returns the server of a source, or one server per site if the source belongs to a failover group. */
 async function listSourceServers(config: Config, name: string, source: PostgresSourceConfig): Promise<ServerTarget[]> {
   const params = parseConnection(await resolveSecret(source.connection))
-  const failoverGroup = findFailoverGroup(config, name, source)
+  const failoverGroup = findSourceGroup(config, name)
   const endpoints = failoverGroup
     ? Object.values(failoverGroup.sites).map(({ address, port }) => ({ host: address, port: String(port), hostaddr: undefined }))
     : [{}]
@@ -212,7 +205,7 @@ async function listSourceServers(config: Config, name: string, source: PostgresS
     binDir: source.binDir,
     sameVersion: physical,
     roles: async (client, recorder) => {
-      const missing = await backupGrants(client, { physical, barrier: isCluster(source) && source.barrier })
+      const missing = await backupGrants(client, { physical, barrier: physical && source.barrier })
       recordGrants(recorder, name, 'backup', missing)
       // A logical dump is verified on a separate cluster as a superuser, so it needs no grants.
       recordGrants(recorder, name, 'verify', usesPgbackrest(source) ? await verifyGrants(client) : [])

@@ -1,6 +1,6 @@
 /** Checks that the external programs that the configuration requires are installed, and reports their versions. */
 import { join } from 'node:path'
-import { type Config, isPostgres, type SourceConfig } from '../config/schema.ts'
+import type { Config } from '../config/schema.ts'
 import type { RequiredProgram } from '../driver-kit/driver.ts'
 import { loadDriver } from '../drivers/registry.ts'
 import { run } from '../process/run.ts'
@@ -46,8 +46,9 @@ export async function listRequiredTools(config: Config, postgresBinDir?: string)
     { program: 'setpriv', purpose: 'stops child processes when their worker exits' },
   ]
   if (hasType(config.repositories, 'ssh')) tools.push({ program: 'ssh', purpose: 'reaches a repository', args: ['-V'] })
-  for (const source of Object.values(config.sources))
-    tools.push(...(await listDriverPrograms(isPostgres(source) ? { ...source, binDir: source.binDir ?? postgresBinDir } : source)))
+  // Only the PostgreSQL drivers read binDir.
+  const sources = Object.values(config.sources).map((source) => ({ binDir: postgresBinDir, ...source }))
+  for (const source of sources) tools.push(...((await loadDriver(source)).programs?.(source) ?? []))
 
   const purpose = 'stops and starts applications'
   if (hasType(config.applications, 'kubernetes')) tools.push({ program: 'kubectl', purpose, args: ['version', '--client'] })
@@ -60,8 +61,4 @@ export async function listRequiredTools(config: Config, postgresBinDir?: string)
     tools.push({ program: 'dig', purpose: 'queries name servers', args: ['-v'] })
   }
   return [...new Map(tools.map((tool) => [tool.program, tool])).values()]
-}
-
-async function listDriverPrograms(source: SourceConfig): Promise<RequiredProgram[]> {
-  return (await loadDriver(source)).programs?.(source) ?? []
 }

@@ -2,6 +2,16 @@
 import type { z } from 'zod'
 import type { BackupFormat } from '../core/driver-results.ts'
 
+/** A repository in which pgBackRest keeps the backups and the WAL of a source. */
+export interface EngineRepository {
+  /** The name of the Holdfast repository that stores the manifests of these backups. */
+  repository: string
+  /** The pgBackRest stanza, which other sources may share. */
+  stanza: string
+  /** The path of the pgBackRest configuration file on the database host. */
+  pgbackrestConfig: string
+}
+
 /** The properties of one source that follow from its configuration. Values may be secret references. */
 export interface SourceTraits {
   /** The local file or folder that has the data. */
@@ -16,8 +26,8 @@ export interface SourceTraits {
   group?: string
   /** True if the source is the database of Holdfast's own Temporal server. */
   isTemporalDatabase?: boolean
-  /** The pgBackRest stanza, which other sources may share. */
-  stanza?: string
+  /** The repositories in which the engine keeps the backups itself: the source's own first, then one for each replica. */
+  engineRepositories?: EngineRepository[]
   /** The archives of `holdfast wal push`: the current one first, then the source's earlier archives. */
   archives?: string[]
   /** How far back point-in-time recovery must reach, such as `7d`. */

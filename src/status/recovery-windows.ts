@@ -5,8 +5,8 @@
 import { randomUUID } from 'node:crypto'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Client } from '@temporalio/client'
-import { getSourceConfig, listArchiveRepositories, listSourceRepositories } from '../config/lookup.ts'
-import { type Config, usesPgbackrest } from '../config/schema.ts'
+import { getSourceConfig, listArchiveRepositories, listSourceArchives, listSourceRepositories } from '../config/lookup.ts'
+import { type Config, type SourceConfig, usesPgbackrest } from '../config/schema.ts'
 import { findSourceGroup, listSiteNames } from '../config/sites.ts'
 import { CONTROL_QUEUE, hostQueue } from '../contract/queues-and-roles.ts'
 import type { WalInspection, WalInspections, WindowQuery } from '../contract/recovery-windows.ts'
@@ -20,7 +20,6 @@ import { callPeer } from '../network/circuit-breaker.ts'
 import { withoutWatchdog } from '../concurrency/watchdog.ts'
 import type { CatalogProvider } from './list-points.ts'
 import { countWorkers } from '../temporal/task-queues.ts'
-import { getTraits } from '../drivers/registry.ts'
 
 /** Opens the operations of a source's driver that only read from a repository. See `Services.repositoryDriver`. */
 export interface WalDrivers {
@@ -182,19 +181,16 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
   const inspectPgbackrest = createPgbackrestInspector()
   const cache = new Map<string, { key: string; expiresAt: number; found: WalInspections }>()
 
-  const read = async (source: string, { now, unusable = [], isOffline }: InspectionRequest): Promise<WalInspections> => {
-    const settings = getSourceConfig(config, source)
-    const archive = getTraits(settings).archives?.[0]
-    if (archive === undefined && !usesPgbackrest(settings)) return {}
-    const all = archive === undefined ? listSourceRepositories(settings) : listArchiveRepositories(config, archive)
-    const repositories = all.filter((name) => !unusable.includes(name))
-    if (repositories.length === 0) return { [all[0] ?? '']: { problem: `cannot read the repository ${all.join(' or ')}` } }
-    if (usesPgbackrest(settings)) {
-      const hosts = Object.values(findSourceGroup(config, source)?.sites ?? [settings]).map(({ host }) => host)
-      const answer = isOffline ? {} : await askHosts(options, { source, repositories }, hosts)
-      if (Object.keys(answer).length > 0) return answer
-      return inspectPgbackrest({ source, repositories }, (repository) => readLocally(options, source, repository, hosts))
-    }
+  const readFromHosts = async (source: string, repositories: string[], { isOffline }: InspectionRequest): Promise<WalInspections> => {
+    const hosts = Object.values(findSourceGroup(config, source)?.sites ?? [getSourceConfig(config, source)]).flatMap(
+      ({ host }) => host ?? [],
+    )
+    const answer = isOffline ? {} : await askHosts(options, { source, repositories }, hosts)
+    if (Object.keys(answer).length > 0) return answer
+    return inspectPgbackrest({ source, repositories }, (repository) => readLocally(options, source, repository, hosts))
+  }
+
+  const readArchive = (source: string, repositories: string[], { now }: InspectionRequest): Promise<WalInspections> => {
     // Without sites, it does not matter which repository has the WAL.
     const isSeparate = listSiteNames(config).length > 0
     return inspectEach(isSeparate ? repositories : repositories.slice(0, 1), (repository) => {
@@ -203,18 +199,34 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
     })
   }
 
+  /** Returns the repositories that have the WAL of a source and the way to read them, or undefined if it archives no WAL. */
+  const locateWal = (settings: SourceConfig) => {
+    if (usesPgbackrest(settings)) return { all: listSourceRepositories(settings), read: readFromHosts, cacheMs: hostCacheMs }
+    const [archive] = listSourceArchives(settings)
+    return archive === undefined ? undefined : { all: listArchiveRepositories(config, archive), read: readArchive, cacheMs: WAL_CACHE_MS }
+  }
+
   const readCached = async (source: string, request: InspectionRequest): Promise<WalInspections> => {
     const { now = Date.now(), unusable = [] } = request
     const key = unusable.toSorted().join()
     const cached = cache.get(source)
     if (cached?.key === key && now < cached.expiresAt) return cached.found
-    const found = await read(source, request)
+
     const settings = getSourceConfig(config, source)
+    const location = locateWal(settings)
+    if (!location) return {}
+    const { all, read, cacheMs } = location
+    const repositories = all.filter((name) => !unusable.includes(name))
+    const found: WalInspections =
+      repositories.length > 0
+        ? await read(source, repositories, request)
+        : { [all[0] ?? '']: { problem: `cannot read the repository ${all.join(' or ')}` } }
+
     const rpoMs = 1000 * parseDurationSeconds(settings.objectives?.rpo ?? '0s')
     const expiries = Object.values(found).map((one) =>
       one.wal?.windows.length === 0 || one.problem ? now + MINUTE_MS : findWindowEnd(one) + rpoMs,
     )
-    const expiresAt = Math.min(now + (usesPgbackrest(settings) ? hostCacheMs : WAL_CACHE_MS), ...expiries.filter((at) => at > now))
+    const expiresAt = Math.min(now + cacheMs, ...expiries.filter((at) => at > now))
     cache.set(source, { key, expiresAt, found })
     return found
   }

@@ -1,5 +1,5 @@
 /** Answers for each site which sources could be restored without it, and up to when. Uses the contents of the other repositories. */
-import { getHostSite, getSourceConfig, listSourceRepositories } from '../config/lookup.ts'
+import { getHostSite, getSourceConfig, listEngineRepositories, listSourceRepositories } from '../config/lookup.ts'
 import { type Config, usesPgbackrest } from '../config/schema.ts'
 import { findSourceGroup, listGroupSources, listSiteNames } from '../config/sites.ts'
 import type { ReadinessCheck } from '../contract/failover.ts'
@@ -56,6 +56,7 @@ export function assessSiteLoss(config: Config, source: string, observation: Sour
     const exists = (point: PointSummary) => !usesPgbackrest(settings) || listWindows(repository).some((window) => contains(window, point))
     return points.filter((point) => !failed.includes(point) && Date.parse(point.createdAt) <= now && exists(point))
   }
+  const uninspected = listEngineRepositories(settings).flatMap(({ repository }) => (inspections[repository]?.wal ? [] : repository))
   const dataSite = settings.host && !findSourceGroup(config, source) ? getHostSite(config, settings.host) : undefined
 
   const assess = (site: string): SiteLoss => {
@@ -71,7 +72,7 @@ export function assessSiteLoss(config: Config, source: string, observation: Sour
       const detail = `from ${formatList(holders)}, up to ${upTo} (${formatDuration(lossSeconds)} ago)`
       return { site, state: 'restorable', detail, upTo, lossSeconds }
     }
-    const unread = surviving.filter((name) => unusable.includes(name) || (usesPgbackrest(settings) && !inspections[name]?.wal))
+    const unread = surviving.filter((name) => unusable.includes(name) || uninspected.includes(name))
     if (unread.length > 0) return { site, state: 'unknown', detail: `cannot read the backups in ${formatList(unread)}` }
     const explain = (name: string) =>
       survives(name) ? `${name} has no usable backup` : getSite(name) ? `${name} is in ${site}` : `repositories.${name}.site is not set`

@@ -7,8 +7,8 @@ import { parse } from 'yaml'
 import { previewRepositoryChanges, saveRepositoryChanges } from '../../config/edit-repository.ts'
 import { isLastValid } from '../../config/last-valid.ts'
 import { loadConfig, loadConfigText } from '../../config/load.ts'
-import { getConfigEntry, listSourceRepositories } from '../../config/lookup.ts'
-import { type Config, type RepositoryConfig, usesPgbackrest } from '../../config/schema.ts'
+import { getConfigEntry, listEngineRepositories } from '../../config/lookup.ts'
+import type { Config, RepositoryConfig } from '../../config/schema.ts'
 import type { WorkflowType } from '../../contract/inputs.ts'
 import { errors, EXIT, ignoreErrorCodes, messageOf } from '../../core/errors.ts'
 import { formatBytes, formatList, formatShortList, plural } from '../../core/format.ts'
@@ -154,7 +154,9 @@ async function awaitIdle({ output }: CommandContext, { temporal }: Config, signa
 }
 
 function listUnmoved({ sources, archives }: Config, name: string, { site }: RepositoryConfig): string[] {
-  const physical = Object.entries(sources).filter(([, source]) => usesPgbackrest(source) && listSourceRepositories(source).includes(name))
+  const physical = Object.entries(sources).filter(([, source]) =>
+    listEngineRepositories(source).some(({ repository }) => repository === name),
+  )
   const ownArchives = Object.entries(archives).filter(([, { repository }]) => repository === name)
   return [
     ...physical.map(([source]) => `pgBackRest's own repository for ${source} was not moved. Do not delete it`),

@@ -4,6 +4,7 @@ import { buildSchedulesSchema } from '../../schema/source-common.ts'
 import { command, duration, name, taskHost } from '../../schema/values.ts'
 import { postgresSourceFields, getPostgresTraits } from '../../postgres/config.ts'
 import { describeDriver, listArchives } from '../../driver-kit/description.ts'
+import { listPgbackrestRepositories } from './pgbackrest/repositories.ts'
 
 const clusterFields = {
   driver: z.literal('postgres-physical'),
@@ -80,5 +81,5 @@ export const usesPgbackrest = (source: { driver?: unknown; engine?: unknown } | 
 export const physical = describeDriver(physicalSource, 'cluster', (source) => ({
   ...getPostgresTraits(source),
   pitrWindow: source.pitrWindow,
-  ...(source.engine === 'basebackup' ? { archives: listArchives(source.wal) } : { stanza: source.stanza }),
+  ...(source.engine === 'basebackup' ? { archives: listArchives(source.wal) } : { engineRepositories: listPgbackrestRepositories(source) }),
 }))
