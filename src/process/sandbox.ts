@@ -132,28 +132,53 @@ function emptyEnvironment({ env }: Command): Command['env'] {
 
 /** Builds the chain of programs: the host's forwarder, bubblewrap, the change of user, the sandbox's forwarder, and the command. */
 function wrap(command: Command, sandbox: Partial<Sandbox> | undefined, { isPrivileged, hasProc }: Mode): Command {
+  // A root worker must not run untrusted data as root. For any other worker, there is no user to change to.
   const user = sandbox?.keepsRoot ? undefined : (resolveRunAsUser(command.user) ?? resolveRunAsUser(SCRATCH_USER))
-  const capabilities = user ? ['SETUID', 'SETGID', 'DAC_READ_SEARCH'] : ['DAC_OVERRIDE']
   const setUser = user ? [requireProgram({ program: 'setpriv' }), `--reuid=${user.uid}`, `--regid=${user.gid}`, '--clear-groups'] : []
+
+  // Hide the host's processes and network. Only the forwarders carry connections into and out of the sandbox.
+  const bwrap = [requireProgram({ program: 'bwrap' }), '--unshare-pid', '--unshare-net', '--unshare-ipc', '--seccomp', '9']
   const { hostSide, sandboxSide } = buildForwarders(sandbox)
-  const programs = [command.program, ...sandboxSide.slice(0, 2)]
-  const bwrap = [
-    ...[requireProgram({ program: 'bwrap' }), '--unshare-pid', '--unshare-net', '--unshare-ipc', '--seccomp', '9'],
-    ...(isPrivileged ? ['--cap-drop', 'ALL', ...capabilities.flatMap((name) => ['--cap-add', `CAP_${name}`])] : []),
-    ...(sandbox?.outlivesWorker && hostSide.length === 0 ? [] : ['--die-with-parent']),
-    // Temporal does not start without this link, and the dynamic loader needs it to find the libraries next to a program.
-    ...(hasProc ? ['--proc', '/proc'] : ['--symlink', realpathSync(command.program), '/proc/self/exe']),
-    ...['--dev', '/dev', ...['/tmp', '/dev/shm'].flatMap((path) => ['--perms', '1777', '--tmpfs', path])],
-    ...buildMounts(programs, sandbox),
-    ...['--perms', '0644', '--ro-bind-data', '8', '/etc/passwd'],
-    ...['--chdir', sandbox?.dir ? realpathSync(sandbox.dir) : '/', '--'],
-  ]
-  const inputs = `8< <(printf '%s\\n' "$(</etc/passwd)" ${SCRATCH_PASSWD_ENTRY}) 9< <(printf '${buildSeccompFilter()}')`
-  const withFilter = [requireProgram({ program: 'bash' }), '--norc', '-c', `exec "$@" ${inputs}`, 'sandbox']
-  const inner = isPrivileged
-    ? [...withFilter, ...bwrap, ...setUser, ...(user ? ['--inh-caps=-all'] : [])]
-    : [...setUser, ...withFilter, ...bwrap]
-  const [program = '', ...args] = [...hostSide, ...inner, ...sandboxSide, command.program, ...command.args]
+
+  // Root keeps only the capabilities that it needs to change the user, or to use the files of other users.
+  if (isPrivileged) {
+    const capabilities = user ? ['SETUID', 'SETGID', 'DAC_READ_SEARCH'] : ['DAC_OVERRIDE']
+    bwrap.push('--cap-drop', 'ALL')
+    for (const name of capabilities) bwrap.push('--cap-add', `CAP_${name}`)
+  }
+
+  // With a forwarder on the host, the parent is that forwarder and not the worker, and the sandbox is useless without it.
+  if (!sandbox?.outlivesWorker || hostSide.length > 0) bwrap.push('--die-with-parent')
+
+  // Temporal does not start without /proc/self/exe, and the dynamic loader needs it to find the libraries next to a program.
+  if (hasProc) bwrap.push('--proc', '/proc')
+  else bwrap.push('--symlink', realpathSync(command.program), '/proc/self/exe')
+
+  // The file system starts empty. The sandbox's forwarder runs inside, so it needs its interpreter and its script too.
+  const forwarderFiles = sandboxSide.slice(0, 2)
+  bwrap.push('--dev', '/dev')
+  for (const path of ['/tmp', '/dev/shm']) bwrap.push('--perms', '1777', '--tmpfs', path)
+  bwrap.push(...buildMounts([command.program, ...forwarderFiles], sandbox))
+  bwrap.push('--perms', '0644', '--ro-bind-data', '8', '/etc/passwd')
+  bwrap.push('--chdir', sandbox?.dir ? realpathSync(sandbox.dir) : '/', '--')
+
+  // bubblewrap reads /etc/passwd and the seccomp filter from file descriptors 8 and 9, so a shell opens them first.
+  const passwdInput = `8< <(printf '%s\\n' "$(</etc/passwd)" ${SCRATCH_PASSWD_ENTRY})`
+  const filterInput = `9< <(printf '${buildSeccompFilter()}')`
+  const openInputs = [requireProgram({ program: 'bash' }), '--norc', '-c', `exec "$@" ${passwdInput} ${filterInput}`, 'sandbox']
+
+  // A privileged bubblewrap needs root, so the user changes inside the sandbox. Otherwise it changes before bubblewrap starts.
+  const chain = [...hostSide]
+  if (isPrivileged) {
+    chain.push(...openInputs, ...bwrap)
+    if (user) chain.push(...setUser, '--inh-caps=-all')
+  } else {
+    chain.push(...setUser, ...openInputs, ...bwrap)
+  }
+  chain.push(...sandboxSide, command.program, ...command.args)
+
+  // The chain changes the user itself, so the launcher must not.
+  const [program = '', ...args] = chain
   return { ...command, program, args, user: undefined, hasBulkOutput: false }
 }
 

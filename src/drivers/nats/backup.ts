@@ -112,67 +112,104 @@ async function backUpOrOmitStream(job: NatsBackupJob, js: JetStream, name: strin
  */
 const hasOwnReplicaCount = ({ config }: ConsumerInfo): boolean => Number(config['num_replicas'] ?? 0) > 1
 
+/**
+ * Backs up one stream, which stays open for writes. The stream is therefore inspected before and after its snapshot, and a verification
+ * expects only what both inspections agree on.
+ *
+ * @throws SOURCE_UNFIT (retryable) if the stream was deleted and recreated meanwhile.
+ */
 async function backUpStream(job: NatsBackupJob, js: JetStream, before: StreamInfo, omissions: OmissionCollector): Promise<StreamBackup> {
   const { created, sources, cluster } = before
   const { name } = before.config
-  const [folder, version] = [streamFolderName(name), getSnapshotVersion(js, before)]
-  const part = (kind: keyof typeof STREAM_PARTS) => ({ part: `${folder}/${STREAM_PARTS[kind].file}`, role: STREAM_PARTS[kind].role })
   job.onProgress({ phase: `stream ${name}`, totalBytes: before.state.bytes })
-  const { available: consumersBefore, offline } = await listAllConsumers(js, name)
-  // A snapshot with consumers needs an answer from each of them.
-  const withoutConsumers = offline.size > 0 || consumersBefore.some(hasOwnReplicaCount)
-  const isExact = !isOlder(version, EXACT_SNAPSHOTS_VERSION)
-  const canListSubjects = isExact && (before.state.num_subjects ?? 0) <= MAX_LISTED_SUBJECTS
-  const subjectsBefore = canListSubjects ? new Set(await Array.fromAsync(listSubjects(js, name, '>'), ([subject]) => subject)) : undefined
-  const opened = await openSnapshot(js, name, { created, withoutConsumers })
-  const { response, config, state } = opened
-  const { stream, extension } = isExact ? extendSnapshot(job, js, opened, subjectsBefore) : { ...opened, extension: undefined }
-  const snapshot = await job.sink.storeChunked({ ...part('snapshot'), required: true, stream })
+
+  // A snapshot with consumers needs an answer from each of them, so an offline consumer would fail it.
+  const consumersBefore = await listAllConsumers(js, name)
+  const withoutConsumers = consumersBefore.offline.size > 0 || consumersBefore.available.some(hasOwnReplicaCount)
+  const { artifact, response, config, state, version, isExact, extension } = await storeSnapshot(job, js, before, withoutConsumers)
 
   // Messages that still exist after the snapshot were present for all of it, so verification can compare them exactly.
   const digestLimit = parseSizeBytes(job.config.digestUpTo)
   const range = { ...state, last_seq: extension?.contiguousSeq ?? state.last_seq }
   const content = digestLimit > 0 && state.bytes <= digestLimit ? await digestStreamContent(job, js, name, range) : undefined
-  const listed = await listAllConsumers(js, name)
-  for (const consumer of new Set([...offline.keys(), ...listed.offline.keys()])) omissions.add(OFFLINE_REASON, [`${name}/${consumer}`])
-  const consumersAfter = new Map(listed.available.map((consumer) => [consumer.name, consumer]))
+
+  // Only a consumer that answered both before and after the snapshot has a known range of positions.
+  const consumersAfter = await listAllConsumers(js, name)
+  const laterByName = new Map(consumersAfter.available.map((consumer) => [consumer.name, consumer]))
+  const consumers = consumersBefore.available.filter((consumer) => laterByName.has(consumer.name))
+  const offline = new Set([...consumersBefore.offline.keys(), ...consumersAfter.offline.keys()])
+  for (const consumer of offline) omissions.add(OFFLINE_REASON, [`${name}/${consumer}`])
+
+  // Read the stream's state last, so that it also reveals a stream that was replaced during any of the other reads.
   const subjects = (state.num_subjects ?? 0) <= MAX_LISTED_SUBJECTS ? await digestSubjects(js, name) : undefined
   const incomplete = isObjectStore(name) ? await listIncompleteObjects(job, js, name, extension?.lastSeq ?? state.last_seq) : undefined
   const after = await streamInfo(js, name, { deleted_details: (state.num_deleted ?? 0) <= MAX_LISTED_DELETES })
   if (after.created !== created)
     throw errors.sourceUnfit(`the stream ${name} was deleted and recreated during the backup`, { object: name, retryable: true })
 
-  const consumers = consumersBefore.filter((consumer) => consumersAfter.has(consumer.name))
+  // The inventory is what a verification expects. It leaves out temporary consumers, which the server removes by itself.
   const permanent = consumers.filter(isPermanentConsumer)
   const facts = buildStreamFacts({ config, before: state, after: after.state, isExact, extension, content, subjects })
   const inventory: Inventory = { [`stream ${name}`]: { ...facts, consumers: permanent.length } }
   for (const consumer of permanent) {
-    const later = consumersAfter.get(consumer.name) ?? consumer
+    const later = laterByName.get(consumer.name) ?? consumer
     inventory[`consumer ${name}/${consumer.name}`] = buildConsumerFacts(consumer, later, state, Boolean(cluster?.replicas?.length))
   }
 
-  const compared = content?.messages === state.messages && !extension?.messages ? undefined : content?.ranges
+  // If the digest does not cover exactly the messages of the snapshot, a verification must know which ranges to compare.
+  const isDigestComplete = content?.messages === state.messages && !extension?.messages
+  const compared = isDigestComplete ? undefined : content?.ranges
   const record: ConsumersRecord = { stream: name, created, sources: sources ?? [], consumers, withoutConsumers, compared }
-  // The stream's limits may also remove an older message from the restored copy.
+
+  // Require only the subjects whose message the stream still has: its limits may also remove an older message from the restored copy.
   const required = [...(extension?.subjects ?? [])].filter(([, seq]) => seq >= after.state.first_seq)
   if (required.length > 0) record.subjects = required.map(([subject]) => subject)
+
+  // An object that lacks chunks cannot be read after a restore. The backup says so, and a verification does not fail on it.
   if (incomplete) {
     record.unreadableObjects = { names: incomplete, expiredBelow: config.max_age > 0 ? after.state.first_seq : 0 }
     for (const object of incomplete) omissions.add(INCOMPLETE_OBJECT, [`${name}/${object}`])
     for (const object of extension?.unstableObjects ?? []) omissions.add(UNSTABLE_OBJECT, [`${name}/${object}`])
   }
-  const artifacts = [
-    snapshot,
-    await job.sink.storeBytes({ ...part('response'), required: true, bytes: Buffer.from(response) }),
-    await job.sink.storeBytes({ ...part('consumers'), required: true, bytes: Buffer.from(JSON.stringify(record)) }),
-  ]
+
+  // A restore needs the server's description of the snapshot, and the record to recreate the consumers.
+  const responseArtifact = await job.sink.storeBytes({ ...describePart(name, 'response'), bytes: Buffer.from(response) })
+  const recordArtifact = await job.sink.storeBytes({ ...describePart(name, 'consumers'), bytes: Buffer.from(JSON.stringify(record)) })
+
+  // Without a digest, nothing shows which of the deleted messages the snapshot has.
   const removed = countRemovedMessages(state, after.state)
   const warning = `${name}: up to ${removed} messages were deleted during the backup. The stream is larger than digestUpTo, so a verification compares only the number of messages`
+
+  const folder = streamFolderName(name)
   return {
     name,
-    artifacts,
+    artifacts: [artifact, responseArtifact, recordArtifact],
     record: { folder, created, version, bytes: state.bytes, storage: config.storage, subjects: config.subjects ?? [] },
     inventory,
     warning: removed > 0 && !content ? warning : undefined,
   }
+}
+
+/** Takes the snapshot of a stream and uploads it. `config` and `state` of the result describe the stream when the snapshot began. */
+async function storeSnapshot(job: NatsBackupJob, js: JetStream, before: StreamInfo, withoutConsumers: boolean) {
+  const { name } = before.config
+  const version = getSnapshotVersion(js, before)
+  const isExact = !isOlder(version, EXACT_SNAPSHOTS_VERSION)
+
+  // List the subjects first, so that the extension can tell a subject that the snapshot lost from a new one.
+  const canListSubjects = isExact && (before.state.num_subjects ?? 0) <= MAX_LISTED_SUBJECTS
+  const subjectsBefore = canListSubjects ? new Set(await Array.fromAsync(listSubjects(js, name, '>'), ([subject]) => subject)) : undefined
+
+  // An exact snapshot lacks a message that is replaced while the snapshot is read, so it is extended with the replacement.
+  const snapshot = await openSnapshot(js, name, { created: before.created, withoutConsumers })
+  const extended = isExact ? extendSnapshot(job, js, snapshot, subjectsBefore) : undefined
+  const artifact = await job.sink.storeChunked({ ...describePart(name, 'snapshot'), stream: extended?.stream ?? snapshot.stream })
+
+  const { response, config, state } = snapshot
+  return { artifact, response, config, state, version, isExact, extension: extended?.extension }
+}
+
+function describePart(stream: string, kind: keyof typeof STREAM_PARTS) {
+  const { file, role } = STREAM_PARTS[kind]
+  return { part: `${streamFolderName(stream)}/${file}`, role, required: true }
 }
