@@ -9,8 +9,6 @@ import { requireLocalSite } from '../../src/failover/site-location.ts'
 import { getSourceConfig } from '../runtime/services.ts'
 import { resolveSite, resolveSitePair } from '../failover/resolve-site.ts'
 
-export { listSourceHosts } from '../../src/config/sites.ts'
-
 /**
  * Returns the name of the site that currently accepts writes.
  *

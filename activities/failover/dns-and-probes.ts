@@ -127,7 +127,7 @@ async function firstWrite({ group, site, signal }: SiteJob, input: SiteRef & { e
   const checks = await runServiceChecks(group.checks, { connection: siteConnectionString(site) }, signal)
   const failures = checks.filter(({ ok }) => !ok).map(({ name, detail }) => `${name}: ${detail}`)
   if (failures.length > 0) throw errors.checkFailed(failures.join('; '), { object: input.group })
-  return { at, site: site.name, checks: checks.map(({ name, ok, detail }) => ({ name, ok, detail })) }
+  return { at, site: site.name, checks: checks.map(({ kind, name, ok, detail }) => ({ kind, name, ok, detail })) }
 }
 
 /**

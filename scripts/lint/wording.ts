@@ -81,10 +81,9 @@ export function findWordingDecisions(files: ReadonlyMap<string, string>): string
   return comparisons.flatMap(({ file, name, pattern }) => {
     if (!MESSAGE_NAME.test(name)) return []
     const phrases = listLiteralParts(constants.get(getName(pattern)) ?? pattern).flatMap((part) => part.match(PHRASE) ?? [])
-    // Words in capitals are SQL or part of a protocol.
-    const own = phrases.filter((phrase) => /[a-z]/.test(phrase) && sentences.includes(phrase))
-    return own.length > 0 && own.length * 2 > phrases.length
-      ? `${file}: ${name} is compared with "${own[0]}". Decide by an ID or a typed field`
-      : []
+    // The longest phrase decides. Words in capitals are SQL or part of a protocol.
+    const [phrase = ''] = phrases.sort((a, b) => b.length - a.length)
+    const isOwn = /[a-z]/.test(phrase) && sentences.includes(phrase)
+    return isOwn ? `${file}: ${name} is compared with "${phrase}". Decide by an ID or a typed field` : []
   })
 }

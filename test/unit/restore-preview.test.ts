@@ -4,7 +4,9 @@ import { describeRestorePreview } from '../../activities/restore/describe-previe
 import type { Manifest } from '../../src/core/records.ts'
 
 it('does not present omitted role passwords as a loss', () => {
-  const omissions = [{ cause: 'unavailable', reason: 'only a superuser may read them', count: 1, names: ['role passwords'] }]
+  const omissions = [
+    { id: 'role-passwords', cause: 'unavailable', reason: 'only a superuser may read them', count: 1, names: ['role passwords'] },
+  ]
   const manifest = { id: 'id', driver: 'postgres-logical', createdAt: new Date().toISOString(), omissions } as Manifest
   const target = { name: 'shop', fingerprint: 'shop', condition: 'this is the right server' }
   const { notes } = describeRestorePreview({ manifest, options: {}, safetyBackup: true, target })

@@ -69,10 +69,10 @@ interface RestoreCommandOptions {
 
 const RESTORE_EXAMPLES = `
 Examples:
-  holdfast restore orders                                     # to a new instance
-  holdfast restore orders --in-place                          # over the live data
-  holdfast restore orders --server staging --into orders_copy # to a server
-  holdfast restore orders --offline --into /srv/restored      # to a folder`
+  holdfast restore orders                               # to a new instance
+  holdfast restore orders --in-place                    # over the live data
+  holdfast restore orders --server staging --into copy  # to a server
+  holdfast restore orders --offline --into /srv/orders  # to a folder`
 
 /** Registers `restore`, `instance` and `projection`. */
 export function addRestoreCommands(program: CliCommand): void {
@@ -83,7 +83,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .description('restore a recovery point (by default the newest), a point in time, or a table')
     .optionsGroup('Where to restore to (by default, a new instance):')
     .option('--into <target>', 'folder, name, database or new table to restore into')
-    .option('--server <name>', 'PostgreSQL server: an entry of servers or, with --offline, also a connection string')
+    .option('--server <name>', 'an entry of servers; with --offline, also a connection string')
     .option('--in-place', 'replace the live data, after a preview, a confirmation and a safety backup')
     .optionsGroup('What to restore (by default, everything):')
     .option('--table <name>', 'restore this table, and show what a copy-back would change; repeatable', collectRepeated)

@@ -72,7 +72,8 @@ export interface ServerRequest extends Pick<DriverRestoreOptions, 'roles' | 'cre
  * `check` throws CONFIRM_MISMATCH if the database exists and `confirm` is not its fingerprint.
  */
 export function createServerSteps({ source, connection, confirm: given, onLimit, ...options }: ServerRequest): DestinationSteps {
-  const config = logicalSource.parse({ driver: 'postgres-logical', connection: 'x', repository: 'offline' })
+  // The load reads only settings that have defaults. The schema requires the other two.
+  const config = logicalSource.parse({ driver: 'postgres-logical', connection: options.server.name, repository: 'offline' })
   const inPlace = openSource(logicalDriver(config), { source, config, connection, secret: resolveSecret }).inPlace as NonNullable<
     Source['inPlace']
   >

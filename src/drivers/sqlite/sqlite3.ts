@@ -41,7 +41,7 @@ export async function runSqlite(
   } catch (cause) {
     if (!hasErrorCode(cause, 'PROCESS_FAILED') || !cause.details['stderr']) throw cause
     const stderr = String(cause.details['stderr'])
-    const message = `sqlite3 failed on ${path}: ${stderr}`
+    const message = formatSqliteError(path, stderr)
     if (!isStrict && SCHEMA_ERROR.test(stderr)) {
       // The setting also hides other damage, so it is only a fallback. Unlike the pragma, it works in defensive mode, and prints one line.
       const output = await runSqlite(job, path, ['.dbconfig writable_schema on', ...commands], { ...options, isStrict: true })
@@ -54,3 +54,6 @@ export async function runSqlite(
     throw errors.processFailed(message, { object: path, cause })
   }
 }
+
+/** Formats the message of an error that sqlite3 has reported for a database. */
+export const formatSqliteError = (path: string, stderr: string): string => `sqlite3 failed on ${path}: ${stderr}`

@@ -5,7 +5,7 @@ import type { Inventory, Manifest, VerificationCheck } from '../../core/records.
 import { compareInventories, runCheck } from '../../driver-kit/checks.ts'
 import { digestOfFile } from '../../filesystem/digest.ts'
 import { requireManifestPart } from '../../driver-kit/manifest.ts'
-import { runSqlite, SCHEMA_ERROR, type SqliteJob } from './sqlite3.ts'
+import { formatSqliteError, runSqlite, SCHEMA_ERROR, type SqliteJob } from './sqlite3.ts'
 
 /** The name of the only artifact of a recovery point, and of the restored file. */
 export const DATABASE_PART = 'database.sqlite'
@@ -80,7 +80,7 @@ async function findLimitation(job: CopyJob, path: string, problems: string): Pro
   // quick_check computes no index entries. It reports the pages of a table that it cannot parse as never used.
   if (/disk image is malformed|^(?!.*never used).*\bpage \d/im.test(await query('PRAGMA quick_check'))) return undefined
   const version = await query('SELECT sqlite_version()')
-  const reason = problems.replace(`sqlite3 failed on ${path}: `, '').replaceAll('\n', '; ')
+  const reason = problems.replace(formatSqliteError(path, ''), '').replaceAll('\n', '; ')
   if (MISSING_FEATURE.test(problems)) return `the worker's SQLite ${version} lacks a feature that the database uses: ${reason}`
   if (SCHEMA_ERROR.test(problems) && !/invalid rootpage/.test(problems))
     return `the worker's SQLite ${version} cannot parse the schema, which needs a newer version or is damaged: ${reason}`

@@ -109,7 +109,7 @@ export function describeDestination({ target, database, server }: RestoreReport)
 }
 
 /** Formats the report of a restore or of a point-in-time recovery. */
-export function formatRestoreReport(report: RestoreReport | RecoveryReport): Lines {
+function formatRestoreReport(report: RestoreReport | RecoveryReport): Lines {
   const { repository, warnings, host, connection, connect, notes = [] } = report
   const isRecovery = 'base' in report
   return [

@@ -129,7 +129,7 @@ describe('invalid arguments', () => {
     [['--engine-setting', 'a=b'], '--engine-setting needs --offline'],
     [['--offline', '--mode', 'upsert'], '--mode cannot be combined with --offline, which restores the whole recovery point'],
     [['--server', 'staging'], '--server needs --into'],
-    [['--server', 'staging', '--into', 'copy', '--sql-file', 'mask.sql'], '--sql-file needs --offline'],
+    [['--server', 'staging', '--into', 'copy', '--sql-file', 'mask.sql'], '--sql-file needs --offline and a connection string in --server'],
     [['--confirm', 'abc'], '--confirm needs --in-place or --server'],
     [['--no-safety-backup'], '--no-safety-backup needs --in-place or --server'],
     [['--credentials', '${file:orders}'], '--credentials needs --in-place, or --table with --into'],

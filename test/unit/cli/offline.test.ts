@@ -70,6 +70,7 @@ describe('restore --offline', () => {
     expect(code).toBe(0)
     expect(JSON.parse(stdout)).toEqual({
       id: NEW,
+      notes: [],
       files: [join(into, 'globals'), join(into, 'database')],
       warnings: [],
       next: [

@@ -1,9 +1,9 @@
 import { expect, it } from 'vitest'
-import { formatRestoreReport } from '../../../src/temporal/runs/format.ts'
+import { formatWorkflowResult } from '../../../src/temporal/runs/format.ts'
 
 it('a recovery report prints runnable commands, and only a warning for a table that did not exist', () => {
   const copyBack = 'holdfast instance copy-back shop pitr-1 --table public.kept'
-  const lines = formatRestoreReport({
+  const lines = formatWorkflowResult('pointInTimeRecovery', {
     source: 'shop',
     target: { endOfLog: true },
     database: 'shop',
@@ -16,12 +16,13 @@ it('a recovery report prints runnable commands, and only a warning for a table t
     tables: [{ name: 'public.kept', rows: 5, copyBack, changes: ['It is gone'] }],
     warnings: ['the restored database has no table nope'],
   })
-  expect(lines.slice(2)).toEqual([
+  expect(lines.slice(1)).toEqual([
+    'warning: the restored database has no table nope',
+    'connect: psql "host=/tmp"',
     'public.kept: 5 rows',
     '  It is gone',
     'the live database was not changed',
     `to copy back: ${copyBack}`,
-    'warning: the restored database has no table nope',
     'to remove the restored instance: holdfast instance discard shop pitr-1',
   ])
 })

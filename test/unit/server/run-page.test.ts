@@ -38,7 +38,14 @@ it('shows the progress with the remaining time, and offers Cancel only before th
 })
 
 it('offers a secret reference if a restore lacks privileges, and does not repeat its confirmation or its requester', () => {
-  const failure = { code: 'SOURCE_UNFIT', message: 'no superuser', next: formatRestoreLoginHint('a superuser'), object: null, exitCode: 1 }
+  const failure = {
+    code: 'SOURCE_UNFIT',
+    message: 'no superuser',
+    next: formatRestoreLoginHint('a superuser'),
+    object: null,
+    exitCode: 1,
+    needsLogin: true as const,
+  }
   const page = render({ status: 'FAILED', endedAt: AT, failure })
   expect(page).toContain('name="credentials"')
   expect(page).not.toMatch(/ab12|somebody/)

@@ -64,7 +64,7 @@ describe('the store probes of holdfast doctor', () => {
     const store = createMemoryStore()
     const checks = await probeStore({ ...store, ...breakIt(store) })
     const failed = checks.filter(({ ok }) => !ok)
-    expect(failed.map(({ name }) => name)).toEqual(expect.arrayContaining(names.map((name) => `store: ${name}`)))
+    expect(failed.map(({ name }) => name)).toEqual(expect.arrayContaining(names))
     expect(failed.every(({ next, detail }) => next && detail)).toBe(true)
   })
 

@@ -52,15 +52,15 @@ export async function runPgRestore(command: Command, signal: AbortSignal): Promi
 }
 
 function parseRejections(message: string): MissingObject[] {
-  const { reason = 'the server refused it', table } = ERROR.exec(message)?.groups ?? {}
-  const error = parseServerError(reason)
+  const { reason: serverText = 'the server refused it', table } = ERROR.exec(message)?.groups ?? {}
+  const error = parseServerError(serverText)
   const statement = COMMAND.exec(message)?.[1]?.trim()
   const rowErrors = table === undefined ? [] : [{ error, table }]
   if (statement === undefined) return table === undefined && ERROR.test(message) ? [{ error }] : rowErrors
   // Ignore a rejected setting from a newer version. The server's default is sufficient.
   if (/^SET \w+ = /.test(statement)) return rowErrors
   // The superuser has created the schemas, and the entries of an archive in an unsupported format cannot be skipped.
-  if (/^schema .* already exists$/.test(reason)) return rowErrors
+  if (/^schema .* already exists$/.test(serverText)) return rowErrors
   const { quoted, plain } = LOAD_STATEMENT.exec(statement)?.groups ?? {}
   const failedTable = quoted?.replaceAll('""', '"') ?? plain
   return [...rowErrors, failedTable === undefined ? { error, statement } : { error, table: failedTable }]

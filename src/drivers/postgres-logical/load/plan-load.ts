@@ -218,7 +218,7 @@ async function planFunctionSettings({ job, target, rights }: PlanRequest, plan: 
  */
 function planPublicSchema({ job, rights }: PlanRequest, plan: LoadPlan): void {
   if (rights.versionNumber < 150_000 || parseMajorVersion(job.manifest.versions['pg_dump'] ?? '15') >= 15) return
-  const acl = plan.entries.find(({ kind, name }) => kind === 'ACL' && name === 'SCHEMA public')
+  const acl = plan.entries.find(({ kind, name: tag }) => kind === 'ACL' && tag === 'SCHEMA public')
   if (acl?.sql.includes(' FROM PUBLIC;')) return
   plan.firstGrants.push('GRANT CREATE ON SCHEMA public TO PUBLIC;')
   plan.notes.push(
