@@ -168,7 +168,8 @@ async function openConfiguredSource(
 
 /** Lists the storage that a source on `host` may contain. A worker without a host role can run on any machine. */
 function listOwnStorage(config: Config, host: string | undefined): OwnStorage {
-  const [repositories, sources] = [Object.values(config.repositories), Object.values(config.sources)]
+  const repositories = Object.values(config.repositories)
+  const sources = Object.values(config.sources)
   const nearby = sources.filter((source) => host === undefined || (source.host ?? host) === host)
   return {
     repositories: repositories.flatMap((repository) => (repository.type === 'folder' ? [resolve(repository.path)] : [])),

@@ -71,7 +71,8 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
     facts: addListenAddresses(group, facts, ports),
   })
   const { from, to, epoch } = decision
-  const [primary, standby] = [await resolveSite(group, from, signal), await resolveSite(group, to, signal)]
+  const primary = await resolveSite(group, from, signal)
+  const standby = await resolveSite(group, to, signal)
   const measured = await measureLag(facts[from]?.role === 'primary' ? primary : undefined, standby)
   const sites = { group: name, mode, from, to, facts }
   const lag = addProof(summarizeLag(measured, facts, decision, createWalCommands(config, group, primary) !== undefined), sites)
@@ -187,7 +188,8 @@ function summarizeLag(lag: ReplicationLag, facts: FactsBySite, { from, to }: Fai
     const time = bytes > 0 && age !== undefined ? `, its last transaction is ${formatDuration(age)} old` : ''
     return { ...positions, known: true, bytes, seconds: age, text: `${bytes} bytes of WAL behind${time}` }
   }
-  const [old, standby] = [facts[from], facts[to]]
+  const old = facts[from]
+  const standby = facts[to]
   const drainable = archived && old?.reachable && old.walReadable && old.role === 'down'
   if (drainable && standby?.role === 'standby' && standby.timeline === old.timeline)
     return { ...positions, known: true, text: 'the old primary is down, but its WAL can be read, and is archived first' }

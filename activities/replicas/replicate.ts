@@ -92,7 +92,8 @@ export function createReplicationActivities(services: Services) {
         const rules = resolveRetentionRules(getSourceConfig(config, source), to)
         const { store, catalog } = await openSourceRepository(services, source)
         await (await services.catalog(to)).checkRepositoryId()
-        const [points, replicas] = [await catalog.listPoints(source), await (await services.catalog(to)).listPoints(source)]
+        const points = await catalog.listPoints(source)
+        const replicas = await (await services.catalog(to)).listPoints(source)
         const now = new Date()
         const choose = (retrieved?: ReadonlySet<string>) =>
           selectPointsToReplicate(points, replicas, { kinds, newest, rules, maxPoints: MAX_POINTS_PER_RUN, retrieved }, now)

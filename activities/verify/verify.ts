@@ -116,7 +116,8 @@ async function verifyInstance(services: Services, context: AttemptContext, input
   } as const
   const userChecks = getSourceConfig(services.config, source).verify.checks.map(withDefaultName)
   const all = requireAnyCheck(await driver.verify(context, manifest, target, { depth: 'full', checks: userChecks }))
-  const [failed, passed] = [all.filter(({ ok }) => !ok), all.filter(({ ok }) => ok)]
+  const failed = all.filter(({ ok }) => !ok)
+  const passed = all.filter(({ ok }) => ok)
   const listed = [...failed.slice(0, MAX_PROBLEMS_LISTED), ...passed.slice(0, MAX_PROBLEMS_LISTED)]
   const total = { name: `all ${all.length} checks`, ok: failed.length === 0, expected: '0 failed', actual: `${failed.length} failed` }
   const checks = [...listed, ...(listed.length < all.length ? [total] : [])].map(({ name, ok, expected, actual }) => ({

@@ -191,7 +191,9 @@ async function awaitEnd(
 ) {
   const { stallTimeout } = rebuild.config
   let isFresh = before.map(({ position }) => position === 0n)
-  let [last, movedAt, hasStarted] = [before, Date.now(), false]
+  let last = before
+  let movedAt = Date.now()
+  let hasStarted = false
   for (;;) {
     const readings = await readAgain(last, hasStarted ? SLOW_POLLS : 1)
     isFresh = readings.map(({ position, version }, index) => {

@@ -56,7 +56,8 @@ function editKey(text: string, name: string, key: string, value: unknown): strin
   const found = pairs.find((pair) => pair.key === key)
   const anchor = found ?? pairs.find((pair) => pair.key === 'id') ?? pairs[0]
   if (!anchor || (!found && value === undefined)) return text
-  const [before, after] = [text.slice(0, anchor.start), text.slice(anchor.end)]
+  const before = text.slice(0, anchor.start)
+  const after = text.slice(anchor.end)
   if (value === undefined) {
     if (entry.flow) return /^\s*,/.test(after) ? before + after.replace(/^\s*,\s*/, '') : before.replace(/,\s*$/, '') + after
     return /^ *(\r?\n|$)/.test(after) ? before.replace(/ *$/, '') + after.replace(/^ *\r?\n?/, '') : before + after.trimStart()

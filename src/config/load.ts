@@ -76,7 +76,8 @@ async function findMisplacedPaths(config: Config, folder: string, isWritten: (pa
   })
   const problems = await Promise.all(
     found.map(async ({ at, path }) => {
-      const [resolved, inCwd] = [resolve(folder, path), resolve(path)]
+      const resolved = resolve(folder, path)
+      const inCwd = resolve(path)
       if (resolved === inCwd || (await isAccessiblePath(resolved)) || !(await isAccessiblePath(inCwd))) return []
       const message = `there is no ${resolved}. Relative paths start at the folder of the configuration: did you mean ${inCwd}?`
       return [{ path: at, message }]

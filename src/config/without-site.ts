@@ -37,7 +37,8 @@ export function removeSite(config: Config, { site: lost, host: spareHost }: Site
     const repository = listArchiveRepositories(config, name).find(hasRepository)
     return repository === undefined ? undefined : { ...archive, repository }
   })
-  const [sources, failoverGroups] = [mapEntries(config.sources, moveSource), mapEntries(config.failoverGroups, reduceGroup)]
+  const sources = mapEntries(config.sources, moveSource)
+  const failoverGroups = mapEntries(config.failoverGroups, reduceGroup)
   return { ...config, repositories, archives, sources, failoverGroups }
 }
 

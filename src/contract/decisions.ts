@@ -71,7 +71,8 @@ export function findGreaterLoss(shown: Pick<Preview, 'fingerprint' | 'atRisk'>, 
   if (current.fingerprint !== shown.fingerprint) return `the target is now ${current.fingerprint}, not ${shown.fingerprint}`
   if (!shown.atRisk) return undefined
   if (!current.atRisk) return 'the affected items can no longer be listed'
-  const [before, now] = [shown.atRisk, current.atRisk]
+  const before = shown.atRisk
+  const now = current.atRisk
   const factor = now.isBackedUp ? 2 : 1
   if (now.count > before.count * factor) return `the number of items to overwrite or remove has grown from ${before.count} to ${now.count}`
   if (now.removed > before.removed * factor) return `the number of items to remove has grown from ${before.removed} to ${now.removed}`

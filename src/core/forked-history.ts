@@ -87,7 +87,9 @@ function collectBranches(points: readonly PositionedPoint[]): Map<string, Branch
   ])
   const branches = new Map<string, Branch>()
   for (const sighting of sightings) {
-    const [key, lsn, at] = [getBranchKey(sighting), parseLsn(sighting.lsn), Date.parse(sighting.at)]
+    const key = getBranchKey(sighting)
+    const lsn = parseLsn(sighting.lsn)
+    const at = Date.parse(sighting.at)
     const { firstLsn = lsn, firstSeenAt = at, lastSeenAt = at, isOnlyArchived = true } = branches.get(key) ?? {}
     branches.set(key, {
       timeline: sighting.timeline,

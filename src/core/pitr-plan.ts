@@ -333,7 +333,8 @@ const firstTimeAfter = (stoppedAt: string): string => new Date(Date.parse(stoppe
 function outOfRangeError(target: RecoveryTargetSpec, bases: PitrBase[], archive: WalArchiveListing, timelines: number[]): HoldfastError {
   const { windows, gaps } = computePitrWindows(archive, bases)
   const shown = windows.filter((window) => timelines.includes(window.timeline) && !window.isBackupOnly)
-  const [first, last] = [shown[0]?.from, shown.at(-1)?.to]
+  const first = shown[0]?.from
+  const last = shown.at(-1)?.to
   const range =
     first && last
       ? `the first recoverable moment is ${firstTimeAfter(first.time)} (${first.lsn}), the last ${last.time} (${last.lsn})`

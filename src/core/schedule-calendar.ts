@@ -137,7 +137,8 @@ function parseMonthly(rest: string[], text: string): Pick<Calendar, 'minute' | '
 
 function parseTimeOfDay(word: string, text: string): { hour: number; minute: number } {
   const found = /^(\d?\d):(\d\d)$/.exec(word)
-  const [hour, minute] = [Number(found?.[1]), Number(found?.[2])]
+  const hour = Number(found?.[1])
+  const minute = Number(found?.[2])
   if (!found || hour > 23 || minute > 59) throw invalidCalendarError(text, `"${word}" is not a time from 00:00 to 23:59`)
   return { hour, minute }
 }
@@ -184,9 +185,11 @@ export function findClockChanges(timeZone: string, begin: number, end: number): 
   const offsetAt = createOffsetReader(timeZone)
   const found: ClockChange[] = []
   for (let at = begin - (begin % MINUTE_MS); at < end; at += OFFSET_SAMPLE_MS) {
-    const [before, after] = [offsetAt(at), offsetAt(at + OFFSET_SAMPLE_MS)]
+    const before = offsetAt(at)
+    const after = offsetAt(at + OFFSET_SAMPLE_MS)
     if (before === after) continue
-    let [low, high] = [at, at + OFFSET_SAMPLE_MS]
+    let low = at
+    let high = at + OFFSET_SAMPLE_MS
     while (high - low > MINUTE_MS) {
       const middle = low + Math.floor((high - low) / 2 / MINUTE_MS) * MINUTE_MS
       if (offsetAt(middle) === before) low = middle
@@ -275,7 +278,8 @@ export function findLastDueTime(calendar: Calendar, timezone: string, now: numbe
 
 /** Returns the first time after `now` at which the calendar is due, in epoch milliseconds. It accounts for clock changes. */
 export function findNextDueTime(calendar: Calendar, timezone: string, now: number): number {
-  let [low, high] = [now, now + MAX_SEARCH_MS]
+  let low = now
+  let high = now + MAX_SEARCH_MS
   // Binary search: no run lies between `now` and `low`, and at least one lies between `now` and `high`.
   while (high - low > MINUTE_MS) {
     const middle = Math.floor((low + high) / 2)

@@ -87,7 +87,8 @@ export function evaluateSetCheck({ name, left, operator, right }: SetCheck, poin
     const table = manifest?.content?.tables[item]
     return table && metric === 'rows' ? table.rows : manifest?.inventory?.[item]?.[metric]
   }
-  const [a, b] = [read(left), read(right)]
+  const a = read(left)
+  const b = read(right)
   const ok = a !== undefined && b !== undefined && compare(a, b, operator)
   const describe = (operand: SetCheckOperand, value: string | number | undefined) =>
     `${operand.source} ${operand.item} ${operand.metric} ${value ?? 'not known'}`

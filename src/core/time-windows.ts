@@ -40,7 +40,8 @@ export function parseWeeklyWindow(text: string): WeeklyWindow {
   if (!found) throw invalid('it needs days and two times')
   const [, days = '', ...times] = found
   const [fromHour = 0, fromMinute = 0, toHour = 0, toMinute = 0] = times.map(Number)
-  const [from, to] = [fromHour * 60 + fromMinute, toHour * 60 + toMinute]
+  const from = fromHour * 60 + fromMinute
+  const to = toHour * 60 + toMinute
   if (fromMinute > 59 || toMinute > 59 || from >= DAY_MINUTES || to > DAY_MINUTES) throw invalid('a time must be between 00:00 and 24:00')
   if (from === to) throw invalid('it begins and ends at the same time')
   return { days: days.toLowerCase() === 'daily' ? new Set(DAYS.keys()) : parseDays(days, invalid), from, to }

@@ -179,7 +179,8 @@ export function listBranchTimelines(archive: WalArchiveListing): number[] {
 /** Returns the LSN at which the histories of two timelines diverge, or undefined if they have no common ancestor. */
 export function findDivergenceLsn(a: number, b: number, histories: WalArchiveListing['histories']): bigint | undefined {
   const getTimelineHistory = (timeline: number) => [...(histories[timeline] ?? []), { timeline, lsn: undefined }]
-  const [left, right] = [getTimelineHistory(a), getTimelineHistory(b)]
+  const left = getTimelineHistory(a)
+  const right = getTimelineHistory(b)
   let index = 0
   while (left[index + 1] && left[index + 1]?.timeline === right[index + 1]?.timeline) index += 1
   if (left[index]?.timeline !== right[index]?.timeline) return undefined

@@ -292,7 +292,8 @@ async function checkServerVersion(server: ServerTarget, version: string, recorde
   const { object, binDir, sameVersion } = server
   const folder = binDir ?? (await findBinDir({ version, newer: !sameVersion, server: true }))
   const programVersion = await readProgramVersion(join(folder, sameVersion ? 'postgres' : 'pg_dump'))
-  const [programMajor, serverMajor] = [parseMajorVersion(programVersion), parseMajorVersion(version)]
+  const programMajor = parseMajorVersion(programVersion)
+  const serverMajor = parseMajorVersion(version)
   recorder.record(object, 'versions', {
     ok: sameVersion ? programMajor === serverMajor : programMajor >= serverMajor,
     detail: `the server is PostgreSQL ${version}; the programs are ${programVersion} in ${folder}, ${binDir ? 'which binDir names' : "found by the server's version"}`,

@@ -161,7 +161,8 @@ const TAR = "tar --extract --same-permissions --acls --xattrs --xattrs-include='
 function listExtractCommands(manifest: Manifest, into: string): string[] {
   const [found] = listPlainFiles(manifest.artifacts.filter(({ role }) => role === 'tree'))
   if (!found) return []
-  const [file, tree] = [quoteShellArg(join(into, found.part)), quoteShellArg(join(into, 'tree'))]
+  const file = quoteShellArg(join(into, found.part))
+  const tree = quoteShellArg(join(into, 'tree'))
   const isGpg = found.segments[0]['inner'] === 'gpg'
   const open = isGpg ? `gpg --decrypt ${file} | zstd -d | ${TAR} --directory=${tree}` : `${TAR} --directory=${tree} --file=${file}`
   return [...listOwnerCheckCommands(manifest), `mkdir ${tree}`, open]

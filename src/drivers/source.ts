@@ -53,7 +53,8 @@ export interface NewInstanceRequest extends Pick<RestoreJob<unknown>, 'promote' 
 
 /** Binds a driver to a source. No connection is opened until a method of the result is called. */
 export function openSource<C extends { driver: string }>(driver: Driver<C>, source: SourceContext<C>) {
-  const [runJob, runLiveJob] = [createJobRunner(source), createJobRunner(source, { usesLiveData: true })]
+  const runJob = createJobRunner(source)
+  const runLiveJob = createJobRunner(source, { usesLiveData: true })
   const bindJobs = <T extends object>(capability: T | undefined) =>
     bind<T, DriverContext>(capability, (method, context: DriverContext, ...rest) => runJob(context, (job) => method(job, ...rest)))
   const destroy = async ({ dir }: { dir: string }) => {
@@ -246,7 +247,8 @@ function refuseUnsupportedOptions<C extends { driver: string }>(
   options: DriverRestoreOptions,
   isInPlace: boolean,
 ): void {
-  const [inPlace, newInstance] = [driver.inPlace?.restoreOptions ?? [], driver.restoreOptions ?? []]
+  const inPlace = driver.inPlace?.restoreOptions ?? []
+  const newInstance = driver.restoreOptions ?? []
   const [supported, other] = isInPlace ? [inPlace, newInstance] : [newInstance, inPlace]
   const given = Object.keys(options) as RestoreOption[]
   const option = given.find((name) => name !== 'tables' && options[name] !== undefined && !supported.includes(name))

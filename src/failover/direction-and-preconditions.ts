@@ -145,7 +145,8 @@ export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): Pla
   const synced = new Set(facts[to]?.slots?.filter((slot) => slot.synced).map(({ name }) => name))
   const missing = old.filter(({ name }) => name !== own && !synced.has(name))
   const names = (kind: 'logical' | 'physical') => missing.filter((slot) => slot.kind === kind).map(({ name }) => name)
-  const [logical, physical] = [names('logical'), names('physical')]
+  const logical = names('logical')
+  const physical = names('physical')
   const warnings = [
     logical.length > 0 &&
       `${to} does not have the slots ${logical.join(', ')} of ${from}, so their consumers miss changes. Create them on ${to}, and let each consumer read its tables again; PostgreSQL 17 copies slots that have failover = true`,

@@ -148,7 +148,8 @@ export const parseLocalPort = (address: string): number | undefined =>
 
 /** Creates the TEMPORAL_UNREACHABLE error for a failed connection. */
 export function temporalUnreachableError(address: string, cause: unknown): HoldfastError {
-  const [port, uid] = [parseLocalPort(address), process.getuid?.()]
+  const port = parseLocalPort(address)
+  const uid = process.getuid?.()
   const owner = port && uid ? (findListenerUid(port) ?? uid) : uid
   if (owner !== uid) {
     const hint = `It runs as another user (ID ${owner}), and holdfast up accepts only its own user and root`

@@ -62,7 +62,8 @@ export interface MappedFiles {
 
 /** Lists the shared, writable mappings of all processes that the worker may inspect. See proc_pid_maps(5). */
 export async function listMappedFiles(): Promise<MappedFiles> {
-  const [inodes, listedAt] = [new Set<bigint>(), Date.now()]
+  const inodes = new Set<bigint>()
+  const listedAt = Date.now()
   for (const pid of await listPids()) {
     const maps = await readProc(readFile(`/proc/${pid}/maps`, 'latin1'))
     if (typeof maps === 'string') for (const [, inode = 0] of maps.matchAll(/^\S+ .w.s \S+ \S+ (\d+)/gm)) inodes.add(BigInt(inode))
@@ -145,7 +146,9 @@ export function createUsageProbe(kind: ProgramKind): (pid: number) => Promise<bo
     const elapsedMs = at - previous.at
     const growth = (field: keyof Usage) =>
       [...usages].reduce((sum, [member, usage]) => sum + usage[field] - (previous.usages.get(member)?.[field] ?? 0), 0)
-    const [cpuMs, read, written] = [growth('cpuMs'), growth('readBytes'), growth('writtenBytes')]
+    const cpuMs = growth('cpuMs')
+    const read = growth('readBytes')
+    const written = growth('writtenBytes')
     previous = { at, usages }
     if (kind === 'tool' && written > 0) return true
     // A single tick may be a rounding effect.

@@ -233,8 +233,13 @@ function buildForwarders({ listens = [], peers = [] }: Partial<Sandbox> = {}): {
  */
 function buildSeccompFilter(): string {
   const [architecture, calls] = FORBIDDEN_CALLS[process.arch] ?? [0, []]
-  const [load, ifEqual, ifAtLeast, exit] = [0x20, 0x15, 0x35, 0x06]
-  const [allow, refuse, firstX32Call] = [0x7fff0000, 0x00050001, 0x40000000]
+  const load = 0x20
+  const ifEqual = 0x15
+  const ifAtLeast = 0x35
+  const exit = 0x06
+  const allow = 0x7fff0000
+  const refuse = 0x00050001
+  const firstX32Call = 0x40000000
   // An instruction has a code, the distances to jump if its condition is true and false, and an operand.
   const instructions: [number, number, number, number][] = [
     [load, 0, 0, 4],

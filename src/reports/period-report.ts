@@ -63,7 +63,8 @@ const formatMinute = (at: string): string => at.slice(0, 16).replace('T', ' ')
 const flagCount = (count: number): RichText => (count === 0 ? '0' : { status: String(count), tone: 'bad' })
 
 function summarize({ sources, backups, tests, failures, auditLog, notBackedUp }: Evidence): ReportDocument['summary'] {
-  const [due, passed] = [sum(tests, ({ due, pendingAt }) => due - (pendingAt ? 1 : 0)), sum(tests, ({ passed }) => passed)]
+  const due = sum(tests, ({ due, pendingAt }) => due - (pendingAt ? 1 : 0))
+  const passed = sum(tests, ({ passed }) => passed)
   const unresolved = failures.filter(({ resolvedAt }) => resolvedAt === undefined).length
   const withoutBackup = backups.filter(({ completed }) => completed === 0).length
   const unverified = sources.filter(({ newestVerifiedAt }) => newestVerifiedAt === undefined).length

@@ -27,7 +27,8 @@ function renderBlock(block: ReportBlock): string {
 function renderTable(columns: string[], rows: RichText[][]): string {
   // A pipe ends a cell even within a code span.
   const renderCells = (cells: RichText[]) => cells.map((cell) => renderText(cell).replaceAll('|', '\\|'))
-  const [head, body] = [renderCells(columns), rows.map(renderCells)]
+  const head = renderCells(columns)
+  const body = rows.map(renderCells)
   const widths = head.map((title, at) => body.reduce((width, cells) => Math.max(width, cells[at]?.length ?? 0), Math.max(3, title.length)))
   const padded = widths.map((width) => Math.min(width, MAX_PADDED_WIDTH))
   const renderRow = (cells: string[]) => `| ${cells.map((cell, at) => cell.padEnd(padded[at] ?? 0)).join(' | ')} |`

@@ -83,7 +83,8 @@ async function authenticateProxyUser(
 }
 
 function isEqualInConstantTime(actual: string, expected: string): boolean {
-  const [actualBytes, expectedBytes] = [Buffer.from(actual), Buffer.from(expected)]
+  const actualBytes = Buffer.from(actual)
+  const expectedBytes = Buffer.from(expected)
   return actualBytes.length === expectedBytes.length && timingSafeEqual(actualBytes, expectedBytes)
 }
 

@@ -24,7 +24,9 @@ const unitPath = (command: ServiceCommand): string => `/etc/systemd/system/${UNI
  */
 export async function installService(service: ServiceDefinition, report: (message: string) => void): Promise<string> {
   const { command, configFile, stateDir } = service
-  const [unit, path, text] = [UNIT_NAMES[command], unitPath(command), renderUnit(service)]
+  const unit = UNIT_NAMES[command]
+  const path = unitPath(command)
+  const text = renderUnit(service)
   await requireSystemd()
   const installedFor = await readInstalledConfigPath(command)
   if (installedFor !== undefined && installedFor !== configFile)

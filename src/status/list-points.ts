@@ -176,6 +176,7 @@ export async function diffRecoveryPoints(
 ): Promise<PointDifference & { warnings: string[] }> {
   const read = (id: string) =>
     readWithReplicaFallback(services, config, location, ({ catalog }) => catalog.readManifest(location.source, id))
-  const [from, to] = [await read(first), await read(second)]
+  const from = await read(first)
+  const to = await read(second)
   return { ...diffManifests(from.found.manifest, to.found.manifest), warnings: [...new Set([...from.warnings, ...to.warnings])] }
 }

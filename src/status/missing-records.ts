@@ -29,7 +29,8 @@ export function createMissingRecordFinder({ catalog: open }: CatalogProvider, co
     const { id } = config.repositories[repository] ?? {}
     const isMetered = isObjectStorage(config.repositories[repository])
     if (!id) return []
-    const [catalog, witness] = [await open(repository), createRecordWitness(await connect(), id)]
+    const catalog = await open(repository)
+    const witness = createRecordWitness(await connect(), id)
     const sources = Object.entries(config.sources).filter(([, source]) => listSourceRepositories(source).includes(repository))
     const found = await mapConcurrently([...sources.map(([name]) => name), SETS_SCOPE, AUDIT_SCOPE], async (scope) => {
       const expected = await witness.read(scope)

@@ -142,7 +142,8 @@ function computeMaxVerifiedAge({ freshness, settings, restoreSeconds = 0 }: Sour
 
 export function buildSourceFacts(source: string, input: SourceFactsInput): SourceFacts {
   const { driver, freshness, points, runs, next, wal, now } = input
-  const [newest, verified] = [findNewestPoint(points), findNewestVerified(points)]
+  const newest = findNewestPoint(points)
+  const verified = findNewestVerified(points)
   const sourceRuns = runs.filter(({ subject }) => subject === source)
   const lastVerification = sourceRuns.find(({ type, endedAt }) => type === 'verifyRestore' && endedAt !== undefined)
   const futureDated = points.filter((point) => isFutureDated(point, now)).map(({ id }) => id)

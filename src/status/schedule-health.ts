@@ -36,7 +36,8 @@ export async function inspectSchedules(
   now: number,
 ): Promise<ScheduleStatus[]> {
   const found = new Map(summaries.map((summary) => [summary.scheduleId, summary]))
-  const [dueAt, backupDueAt] = [createLastDueLookup(now - GRACE_MS), createLastDueLookup(now - BACKUP_GRACE_MS)]
+  const dueAt = createLastDueLookup(now - GRACE_MS)
+  const backupDueAt = createLastDueLookup(now - BACKUP_GRACE_MS)
   return Promise.all(
     planSchedules(config).map(async (desired): Promise<ScheduleStatus> => {
       const status = { schedule: desired.id.slice(SCHEDULE_PREFIX.length), sources: listScheduledSources(config, desired) }

@@ -68,7 +68,8 @@ export function assessSiteLoss(config: Config, source: string, observation: Sour
       const windows = Object.keys(inspections).filter(survives).flatMap(listWindows)
       const replayable = windows.filter((window) => !window.isBackupOnly && points.some((point) => contains(window, point)))
       const end = Math.max(...points.map((point) => Date.parse(getDataTime(point))), ...replayable.map(getWindowEnd))
-      const [upTo, lossSeconds] = [new Date(end).toISOString(), Math.max(0, now - end) / 1000]
+      const upTo = new Date(end).toISOString()
+      const lossSeconds = Math.max(0, now - end) / 1000
       const detail = `from ${formatList(holders)}, up to ${upTo} (${formatDuration(lossSeconds)} ago)`
       return { site, state: 'restorable', detail, upTo, lossSeconds }
     }

@@ -71,7 +71,8 @@ function isSignedKey(key: string): boolean {
 
 /** Counts the objects whose first version is not current. `asOf` is the last time (ISO 8601) before the first of them was hidden. */
 export async function findHiddenObjects(histories: Histories): Promise<{ count: number; asOf: string } | undefined> {
-  let [count, first] = [0, Number.POSITIVE_INFINITY]
+  let count = 0
+  let first = Number.POSITIVE_INFINITY
   for await (const { versions, markers } of histories) {
     const original = versions.at(-1)
     if (!original || versions.some(({ isCurrent, etag }) => isCurrent && etag === original.etag)) continue

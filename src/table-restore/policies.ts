@@ -36,7 +36,8 @@ export async function hasSameAccess({ restored, live }: TableRestoreSessions, ta
   const hasMaintain = Number(await queryValue(restored, 'show server_version_num')) >= 170_000
   const privileges = (await queryColumn(live, PRIVILEGES_SQL, name)).filter((line) => hasMaintain || !line.startsWith('MAINTAIN '))
   if (!isSameSet(await queryColumn(restored, PRIVILEGES_SQL, name), privileges)) return false
-  const [before, now] = [await queryColumn(restored, ROW_SECURITY_SQL, name, name), await queryColumn(live, ROW_SECURITY_SQL, name, name)]
+  const before = await queryColumn(restored, ROW_SECURITY_SQL, name, name)
+  const now = await queryColumn(live, ROW_SECURITY_SQL, name, name)
   if (isSameSet(before, now)) return true
   try {
     return isSameSet(await reprintRowSecurity(restored, table, before), await reprintRowSecurity(restored, table, now))

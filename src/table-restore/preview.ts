@@ -112,7 +112,8 @@ async function describePlan(sessions: TableRestoreSessions, plan: TableRestorePl
     )
   const rows = await compareRows(sessions, plan)
   await requireNoReusedKeys(sessions, plan, rows.changed)
-  const [missing, changed] = [await countRows(sessions.restored, rows.missing), await countRows(sessions.restored, rows.changed)]
+  const missing = await countRows(sessions.restored, rows.missing)
+  const changed = await countRows(sessions.restored, rows.changed)
   const { triggers } = plan.existing
   const partitions = await findPartitionChanges(sessions, plan, rows.missing)
   return [

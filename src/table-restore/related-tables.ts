@@ -149,7 +149,8 @@ async function countLostRows(
   findMissing: MissingRowFinder,
   { key, parent, child, missing }: { key: IncomingKey; parent: TableInfo; child: TableInfo; missing: MissingRows },
 ) {
-  const [childKey, parentKey] = [buildRowTextSql(key.columns), buildRowTextSql(key.referencedColumns)]
+  const childKey = buildRowTextSql(key.columns)
+  const parentKey = buildRowTextSql(key.referencedColumns)
   const refersToMissing = `${childKey} in (select ${parentKey} from ${missing.from})`
   // Equal keys can differ as text, like 'A' and 'a' in citext. A missing row with such a key may have referred to a missing row.
   const isUnmatched = `row(${key.columns.map((name) => `t.${name}`).join(', ')}) is not null

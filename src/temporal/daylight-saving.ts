@@ -41,7 +41,8 @@ function toCalendarSpecs(locals: readonly number[]): CalendarSpec[] {
     const [first = new Date(0)] = group
     const time = { hour: first.getUTCHours(), minute: first.getUTCMinutes(), month: MONTHS[first.getUTCMonth()] ?? 'JANUARY' }
     const days = group.map((date) => date.getUTCDate())
-    const [start, end] = [Math.min(...days), Math.max(...days)]
+    const start = Math.min(...days)
+    const end = Math.max(...days)
     if (countDays(first, start, end) === group.length)
       return [{ ...time, dayOfWeek: DAYS[first.getUTCDay()] ?? 'SUNDAY', dayOfMonth: { start, end } }]
     return group.map((date) => ({ ...time, year: date.getUTCFullYear(), dayOfMonth: date.getUTCDate() }))

@@ -147,7 +147,8 @@ async function startServer(options: EmbeddedServerOptions) {
   const program = await ensureTemporal({ signal })
   // The server gets a folder of its own, because the state directory may also have the configuration and the keys.
   const dir = join(stateDir, 'temporal')
-  const [stateFile, logFile] = [join(dir, 'temporal.db'), getLogFile(options)]
+  const stateFile = join(dir, 'temporal.db')
+  const logFile = getLogFile(options)
   // The server of a killed `holdfast up` may still be shutting down.
   await stopMarked(stateFile)
   await requireFreePort(

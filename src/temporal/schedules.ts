@@ -180,7 +180,8 @@ export async function reconcileSchedules(
   config: Config,
   { dryRun, takeOver = false }: { dryRun: boolean; takeOver?: boolean },
 ): Promise<ScheduleChanges> {
-  const [desired, owner] = [new Map(planSchedules(config).map((schedule) => [schedule.id, schedule])), identifyInstallation(config)]
+  const desired = new Map(planSchedules(config).map((schedule) => [schedule.id, schedule]))
+  const owner = identifyInstallation(config)
   const listed = new Map((await Array.fromAsync(client.schedule.list())).map((summary) => [summary.scheduleId, summary]))
   const replaced = [...desired.values()].flatMap((schedule) => (isFarBehind(schedule, listed.get(schedule.id)) ? schedule.id : []))
   const existing = new Map<string, ScheduleDescription>()
@@ -207,7 +208,8 @@ export async function reconcileSchedules(
 }
 
 function refuseForeignSchedule(schedule: ScheduleDescription, config: Config): void {
-  const [owner, own] = [getOwner(schedule), identifyInstallation(config)]
+  const owner = getOwner(schedule)
+  const own = identifyInstallation(config)
   if (owner.length === 0 || owner.some((value) => own.includes(value))) return
   throw errors.configInvalid(
     `The schedule ${schedule.scheduleId} belongs to another installation. Their workers would take each other's tasks`,
@@ -255,7 +257,8 @@ function buildDefinition(schedule: DesiredSchedule, owner: string[]): { definiti
   const { workflowType, workflowId, input, summary, calendar, timezone, jitter, catchupWindow } = schedule
   const starts = shiftCalendar(calendar, schedule.leadSeconds ?? 0)
   const changes = starts.map((start) => clockChangeSpec({ calendar: start, timezone }))
-  const [replacements, skip] = [changes.flatMap((change) => change.replacements), changes.flatMap((change) => change.skip)]
+  const replacements = changes.flatMap((change) => change.replacements)
+  const skip = changes.flatMap((change) => change.skip)
   const options: ScheduleDefinition = {
     spec: { calendars: [...starts, ...replacements], ...(skip.length > 0 && { skip }), timezone, jitter },
     action: { type: 'startWorkflow', workflowType, workflowId, taskQueue: CONTROL_QUEUE, args: [input], staticSummary: summary },

@@ -49,7 +49,8 @@ export function listRequiredQueues({ sources, failoverGroups }: Config): Require
 
 /** Returns the required task queues and the queue of `pruneHost`, which `holdfast up` does not serve and no recovery needs. */
 function listWorkerQueues(config: Config): RequiredQueue[] {
-  const [required, host] = [listRequiredQueues(config), config.pruneHost]
+  const required = listRequiredQueues(config)
+  const host = config.pruneHost
   return !host || required.some(({ queue }) => queue === hostQueue(host))
     ? required
     : [...required, { queue: hostQueue(host), roles: `host:${host}` }]

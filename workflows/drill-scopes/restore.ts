@@ -199,7 +199,8 @@ async function checkInstance({ run, checks, skipped, hosts }: RestoreDrill, choi
   const id = 'base' in restored ? restored.base : restored.id
   if (isReplayed) skipped.push(`${source}: the contents were not compared with ${id}, because the replayed WAL has changed them`)
   if ('base' in restored && restored.target.time && restored.stoppedAt.time) {
-    const [time, last] = [restored.target.time, restored.stoppedAt.time]
+    const time = restored.target.time
+    const last = restored.stoppedAt.time
     const ok = Date.parse(last) <= Date.parse(time)
     checks.push({ name: `${source}: last restored write`, ok, expected: `at or before ${time}`, found: last })
   }

@@ -139,7 +139,8 @@ async function finishFence(job: SwitchJob, problem: string): Promise<FenceSummar
  * function then also marks `fence` as unverified and unclean. It probes nothing in a switch that has not been delayed.
  */
 export function watchFence({ run, steps, plan: { group, from, to, toHost } }: SwitchJob, fence: FenceSummary): () => Promise<void> {
-  const [fencedAt, waitedSeconds] = [Date.now(), run.waitingSeconds]
+  const fencedAt = Date.now()
+  const waitedSeconds = run.waitingSeconds
   return async () => {
     if (run.waitingSeconds === waitedSeconds && Date.now() - fencedAt < MAX_FENCE_AGE_MS) return
     const { signs } = await siteWorker(toHost).signsOfLife({ group, site: from, standby: to, brief: true }, from)

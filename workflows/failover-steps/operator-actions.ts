@@ -90,7 +90,8 @@ export function createOperatorControl(run: Run) {
      */
     async awaitApproval({ hash, text, approvals }: FailoverPlan, request: ApprovalRequest): Promise<void> {
       const drill = getDrillRules()
-      const [count, withinMs] = [Math.max(approvals.count, drill?.minApprovals ?? 0), approvals.withinMs]
+      const count = Math.max(approvals.count, drill?.minApprovals ?? 0)
+      const withinMs = approvals.withinMs
       const { requestedBy, reason, preview, refresh } = request
       const approvers: string[] = []
       view.plan = { hash, text, approvals: approvers, requiredApprovals: count }

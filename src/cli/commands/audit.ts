@@ -63,7 +63,8 @@ function acceptLoss(context: CommandContext, { repository, confirm, reason }: Lo
         object: repository,
         next: 'holdfast audit verify',
       })
-    const [runId, report] = [randomUUID(), { repository, keys, reason, requestedBy: context.actor }]
+    const runId = randomUUID()
+    const report = { repository, keys, reason, requestedBy: context.actor }
     const record = {
       at: new Date().toISOString(),
       workflow: 'acceptLoss',

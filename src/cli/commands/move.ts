@@ -44,7 +44,8 @@ export async function runMove(context: CommandContext, request: MoveRequest): Pr
   const location = parseNewLocation(url, set)
   // The endpoint is meant for the new store, but the AWS SDK would also apply it to an old bucket at AWS.
   for (const variable of ['AWS_ENDPOINT_URL', 'AWS_ENDPOINT_URL_S3']) delete process.env[variable]
-  const [from, to] = [formatRepositoryLocation(old), formatRepositoryLocation(location.config)]
+  const from = formatRepositoryLocation(old)
+  const to = formatRepositoryLocation(location.config)
   if (from === to) {
     context.output.result({ repository: name, from, to, warnings: [] }, [`The repository ${name} is already in ${to}`])
     return EXIT.ok

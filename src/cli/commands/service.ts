@@ -40,7 +40,8 @@ export function addServiceCommands(program: CliCommand): void {
     .description('stop and remove a service; keeps the configuration, the state and all backups')
     .addArgument(new Argument('[command]', 'command that the service runs').choices(COMMANDS).default('up'))
     .handle<{ command: ServiceCommand }>(async ({ output }, { command }) => {
-      const [unit, removed] = [UNIT_NAMES[command], await uninstallService(command)]
+      const unit = UNIT_NAMES[command]
+      const removed = await uninstallService(command)
       const consequence = command === 'up' ? ', so scheduled backups no longer run' : ''
       output.result({ unit, removed }, [
         removed ? `Removed the service ${unit}${consequence}.` : `The service ${unit} is not installed.`,

@@ -89,7 +89,8 @@ async function pruneArchive({ wal, config, output, signal }: OpenedArchive, { ar
   const locked = dryRun ? undefined : await deleteWalFiles(wal, files, () => signal.throwIfAborted())
   const removed = files.slice(0, locked === undefined ? undefined : files.findIndex(({ name }) => name === locked))
   const storedBytes = removed.reduce((sum, file) => sum + file.storedBytes, 0)
-  const [first, last] = [removed[0]?.name, removed.at(-1)?.name]
+  const first = removed[0]?.name
+  const last = removed.at(-1)?.name
   const summary = `${removed.length} files, ${formatBytes(storedBytes)}, ${dryRun ? 'would be deleted' : 'removed'}: ${first} to ${last}`
   output.result({ archive, oldest, dryRun, files: removed.length, storedBytes, first, last, locked }, [
     first === undefined ? 'nothing is older' : summary,

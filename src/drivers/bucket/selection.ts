@@ -24,12 +24,14 @@ type SelectionJob = Pick<BucketJob, 'config' | 'ownStorage'>
 
 /** Returns a filter for the keys that belong to a source. The keys of a repository never do. */
 export function createKeyFilter(job: SelectionJob): KeyFilter {
-  const [isSelected, isOwn] = [compileSettings(job.config), createOwnKeyTest(job.ownStorage ?? NO_OWN_STORAGE, job.config.bucket)]
+  const isSelected = compileSettings(job.config)
+  const isOwn = createOwnKeyTest(job.ownStorage ?? NO_OWN_STORAGE, job.config.bucket)
   return (key) => isSelected(key) && !isOwn(key)
 }
 
 function compileSettings({ include, exclude }: SelectionSettings): KeyFilter {
-  const [included, excluded] = [include.map(compilePattern), exclude.map(compilePattern)]
+  const included = include.map(compilePattern)
+  const excluded = exclude.map(compilePattern)
   return (key) => (included.length === 0 || included.some((matches) => matches(key))) && !excluded.some((matches) => matches(key))
 }
 
@@ -50,7 +52,8 @@ export function recordedSelection({ consistency }: Manifest): KeyFilter {
 export function recordingSelection(job: SelectionJob, omissions: OmissionCollector): KeyFilter {
   const { config } = job
   if (config.prefix !== '') omissions.add(excludedBy('prefix'), [`all keys outside ${config.prefix}`])
-  const [isSelected, matchesSettings] = [createKeyFilter(job), compileSettings(config)]
+  const isSelected = createKeyFilter(job)
+  const matchesSettings = compileSettings(config)
   let lastOwnFolder: string | undefined
   return (key) => {
     if (isSelected(key)) return true

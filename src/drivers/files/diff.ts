@@ -52,7 +52,8 @@ export async function createComparison(
   const requested = await resolveRequestedPaths(job, readIndex)
   const owners = await resolveOwners(job)
   const isBelowRoot = (mount: BytePath) => mount !== '.'
-  const [mounts, recordedMounts] = [(await listMounts(root)).filter(isBelowRoot), getRecordedMounts(job.manifest).filter(isBelowRoot)]
+  const mounts = (await listMounts(root)).filter(isBelowRoot)
+  const recordedMounts = getRecordedMounts(job.manifest).filter(isBelowRoot)
   return {
     root,
     selection,
@@ -130,7 +131,8 @@ async function compareContents(root: string, expected: TreeEntry): Promise<strin
 }
 
 async function isLinkedToTarget(root: string, { path, target = path }: TreeEntry): Promise<boolean> {
-  const [link, original] = [await statIfExists(root, path), await statIfExists(root, target)]
+  const link = await statIfExists(root, path)
+  const original = await statIfExists(root, target)
   return link !== undefined && link.ino === original?.ino && link.dev === original.dev
 }
 

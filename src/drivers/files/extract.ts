@@ -117,7 +117,9 @@ async function* readCheckedArchive(job: TreeReadJob, dir: string, requested: Req
   const index = filterItems(readIndexFile(dir), ({ path }) => requested.isExtracted(path))
   const hasher = new Blake3Hasher()
   const output: Buffer[] = []
-  let [bytes, yieldedBytes, reportedBytes] = [0, 0, 0]
+  let bytes = 0
+  let yieldedBytes = 0
+  let reportedBytes = 0
   let isExtracted = false
   let expected: TreeEntry | undefined
   job.onProgress({ phase: 'tree', bytes })
@@ -169,7 +171,8 @@ async function* readArchive(job: TreeReadJob, dir: string, requested: RequestedP
   const ranges: ByteRange[] = []
   let offset = 0
   for await (const entry of readIndexFile(dir)) {
-    const [start, last] = [offset, ranges.at(-1)]
+    const start = offset
+    const last = ranges.at(-1)
     offset += entry.tarBytes ?? 0
     if (!requested.isExtracted(entry.path) || isPlainParent(entry, requested)) continue
     if (last?.end === start) last.end = offset

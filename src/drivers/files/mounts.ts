@@ -24,7 +24,8 @@ export async function listMounts(root: string): Promise<BytePath[]> {
  * @see https://www.kernel.org/doc/Documentation/ABI/stable/sysfs-block
  */
 export async function identifyFileSystems(root: string): Promise<string> {
-  const [table, resolved] = [await readMountTable(), await realpath(root).catch(() => root)]
+  const table = await readMountTable()
+  const resolved = await realpath(root).catch(() => root)
   const own = findMount(table, resolved)
   const read = (file: string) => readFile(file, 'utf8').catch(() => '')
   const facts = [await read('/proc/sys/kernel/random/boot_id')]
@@ -58,7 +59,8 @@ export async function compareMounts(root: string, selection: FileSelection, prev
   const mounts = (await listMounts(root)).filter(isSelected)
   const missing: BytePath[] = []
   if (previous?.consistency['root'] === root) {
-    const [read, stillExpected] = [getRecordedMounts(previous), getRecordedMounts(previous, 'missingMounts')]
+    const read = getRecordedMounts(previous)
+    const stillExpected = getRecordedMounts(previous, 'missingMounts')
     for (const mount of [...read, ...stillExpected].filter((path) => isSelected(path) && !mounts.includes(path))) {
       const names = await readdir(toFsPath(root, mount)).catch(() => undefined)
       if (read.includes(mount) || names?.length === 0) missing.push(mount)

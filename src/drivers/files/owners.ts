@@ -52,7 +52,8 @@ export async function resolveOwners({ manifest, signal }: { manifest: Manifest; 
   const resolve = (kind: AccountKind) => mapAccounts(kind, process.getuid?.() === 0 ? listRecordedOwners(manifest, kind) : [], signal)
   const [users, groups] = await Promise.all([resolve('user'), resolve('group')])
   const mapEntry = (entry: TreeEntry) => {
-    const [uid, gid] = [users.ids.get(entry.uid) ?? entry.uid, groups.ids.get(entry.gid) ?? entry.gid]
+    const uid = users.ids.get(entry.uid) ?? entry.uid
+    const gid = groups.ids.get(entry.gid) ?? entry.gid
     return uid === entry.uid && gid === entry.gid ? entry : { ...entry, uid, gid }
   }
   return {

@@ -93,7 +93,8 @@ function hasAsciiRun(bytes: Buffer): boolean {
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.length)
   for (let at = 0, last = bytes.length - 8; at <= last; at += 12) {
     if (((view.getInt32(at, true) | view.getInt32(at + 4, true)) & 0x80808080) !== 0) continue
-    let [start, end] = [at, at + 8]
+    let start = at
+    let end = at + 8
     while (start > 0 && view.getInt8(start - 1) >= 0) start -= 1
     while (end < bytes.length && end - start < MIN_SECRET_BYTES && view.getInt8(end) >= 0) end += 1
     if (end - start >= MIN_SECRET_BYTES) return true

@@ -252,7 +252,8 @@ async function applyChanges(job: SwapJob, paths: SwapPaths, comparison: TreeComp
 }
 
 async function moveIntoPlace(paths: SwapPaths, staged: TreeEntry, existing: TreeEntry | undefined): Promise<void> {
-  const [from, to] = [toFsPath(paths.tree, staged.path), toFsPath(paths.root, staged.path)]
+  const from = toFsPath(paths.tree, staged.path)
+  const to = toFsPath(paths.root, staged.path)
   // A missing entry was already moved, with its parent directory or by an earlier attempt.
   const isStaged = await pathExists(from)
   if (staged.type === 'folder' && existing?.type === 'folder') return applyModeAndOwner(to, staged)

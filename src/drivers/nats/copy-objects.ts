@@ -104,7 +104,8 @@ async function openSpool() {
     /** The offset of the next message. Lower it to discard the last messages. */
     end: 0,
     async append(message: StoredMessage): Promise<SpoolPosition> {
-      const [bytes, offset] = [Buffer.from(JSON.stringify(message)), this.end]
+      const bytes = Buffer.from(JSON.stringify(message))
+      const offset = this.end
       for (let at = 0; at < bytes.length; ) at += (await file.write(bytes, at, bytes.length - at, offset + at)).bytesWritten
       this.end += bytes.length
       return { seq: message.seq, offset, length: bytes.length }

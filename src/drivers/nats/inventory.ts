@@ -99,7 +99,8 @@ export function buildStreamFacts({ config, before, after, isExact, extension, co
  */
 export function buildConsumerFacts(before: ConsumerInfo, after: ConsumerInfo, snapshot: StreamState, isClustered: boolean): Facts {
   const clamp = ({ stream_seq }: ConsumerInfo['delivered']) => Math.min(stream_seq, snapshot.last_seq)
-  const [ackFloor, ackFloorUpTo] = [clamp(before.ack_floor), clamp(after.ack_floor)]
+  const ackFloor = clamp(before.ack_floor)
+  const ackFloorUpTo = clamp(after.ack_floor)
   // In a cluster, a snapshot does not record which delivered messages are unacknowledged, so all above the ack floor are redelivered.
   const delivered = isClustered && before.num_ack_pending > 0 ? ackFloor : clamp(before.delivered)
   const deliveredUpTo = clamp(after.delivered)

@@ -113,7 +113,8 @@ export async function checkObjects(
 
 async function isReadable(job: DriverContext, js: JetStream, stream: string, object: ObjectMetadata): Promise<boolean> {
   const hash = createHash('sha256')
-  let [chunks, bytes] = [0, 0]
+  let chunks = 0
+  let bytes = 0
   for await (const chunk of readChunks(js, stream, object)) {
     job.signal.throwIfAborted()
     const data = Buffer.from(chunk.data ?? '', 'base64')

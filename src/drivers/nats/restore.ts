@@ -46,7 +46,8 @@ export async function restore(job: NatsRestoreJob, maxPayload?: number): Promise
   await withScratch(job, async (js) => {
     for (const stream of streams) {
       const { name, snapshot, config, state, record } = await readStoredStream(job, stream)
-      const [phase, file] = [`stream ${name}`, join(dir, 'snapshot')]
+      const phase = `stream ${name}`
+      const file = join(dir, 'snapshot')
       onProgress({ phase, totalBytes: snapshot.plainBytes ?? 0 })
       await job.artifacts.toFile(snapshot, file)
       const isolated = toScratchStreamConfig(config)

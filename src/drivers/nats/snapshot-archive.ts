@@ -10,7 +10,9 @@ import { errors } from '../../core/errors.ts'
 import type { StoredMessage } from './client.ts'
 
 const END_MARKER = Buffer.alloc(5)
-const [COMPRESSED, UNCOMPRESSED, IDENTIFIER] = [0, 1, 0xff]
+const COMPRESSED = 0
+const UNCOMPRESSED = 1
+const IDENTIFIER = 0xff
 const FRAME_BYTES = 64 * 1024
 
 /**
@@ -76,7 +78,8 @@ function decodeBlock(block: Buffer): Buffer {
   const output = Buffer.alloc(size)
   for (let end = 0, offset = 0; at < block.length; ) {
     const tag = read(1)
-    const [type, value] = [tag & 3, tag >> 2]
+    const type = tag & 3
+    const value = tag >> 2
     let length = value + 1
     if (type === 0) {
       if (value >= 60) length = read(value - 59) + 1
@@ -85,7 +88,8 @@ function decodeBlock(block: Buffer): Buffer {
       continue
     }
     if (type === 1) {
-      const [given, code] = [((tag & 0xe0) << 3) | read(1), value & 7]
+      const given = ((tag & 0xe0) << 3) | read(1)
+      const code = value & 7
       // An offset of 0 repeats the previous offset, and allows longer lengths.
       length = 4 + (given === 0 && code > 4 ? read(code - 4) + (code === 5 ? 4 : 256 ** (code - 5)) : code)
       offset = given || offset
@@ -97,7 +101,8 @@ function decodeBlock(block: Buffer): Buffer {
 
 function* encodeFrames(data: Buffer): Generator<Buffer> {
   for (let at = 0; at < data.length; at += FRAME_BYTES) {
-    const [header, part] = [Buffer.alloc(8, UNCOMPRESSED), data.subarray(at, at + FRAME_BYTES)]
+    const header = Buffer.alloc(8, UNCOMPRESSED)
+    const part = data.subarray(at, at + FRAME_BYTES)
     header.writeUIntLE(part.length + 4, 1, 3)
     header.writeUInt32LE(computeChecksum(part), 4)
     yield Buffer.concat([header, part])
@@ -116,7 +121,9 @@ function computeChecksum(data: Buffer): number {
 }
 
 function encodeEntry({ subject, seq, time, hdrs = '', data = '' }: StoredMessage): Buffer {
-  const [name, headers, payload] = [Buffer.from(subject), Buffer.from(hdrs, 'base64'), Buffer.from(data, 'base64')]
+  const name = Buffer.from(subject)
+  const headers = Buffer.from(hdrs, 'base64')
+  const payload = Buffer.from(data, 'base64')
   const fraction = /\.(\d+)/.exec(time)?.[1] ?? ''
   const nanoseconds = BigInt(`${Math.floor(Date.parse(time) / 1000)}${fraction.padEnd(9, '0')}`)
   // The time is a signed varint, which doubles positive values.

@@ -49,9 +49,11 @@ export function describeStreamKind(name: string): string {
 
 /** Returns true if one subject can match both patterns. NATS forbids this for two streams of the same account. */
 export function doSubjectsOverlap(a: string, b: string): boolean {
-  const [left, right] = [a.split('.'), b.split('.')]
+  const left = a.split('.')
+  const right = b.split('.')
   for (let index = 0; ; index += 1) {
-    const [token, other] = [left[index], right[index]]
+    const token = left[index]
+    const other = right[index]
     if (token === undefined || other === undefined) return token === other
     if (token === '>' || other === '>') return true
     if (token !== other && token !== '*' && other !== '*') return false

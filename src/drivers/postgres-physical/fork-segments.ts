@@ -20,7 +20,8 @@ export async function provideForkSegments({ listing, timeline, base, fetch, binD
   for (const fork of forks) {
     const number = segmentNumberAt(parseLsn(fork.lsn), listing.segmentBytes)
     const name = segmentName({ timeline: fork.timeline, number }, listing.segmentBytes)
-    const [file, marker] = [join(dataDir, 'pg_wal', name), join(dataDir, 'pg_wal', 'archive_status', `${name}.done`)]
+    const file = join(dataDir, 'pg_wal', name)
+    const marker = join(dataDir, 'pg_wal', 'archive_status', `${name}.done`)
     if (!(await fetch(segmentNameInHistory(number, timeline, listing), file))) continue
     // The copy differs from the parent's real segment after the fork, so it must never be archived.
     await writeFile(marker, '')

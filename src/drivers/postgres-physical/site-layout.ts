@@ -148,7 +148,8 @@ export async function stageLinks(dataDir: string, staged: string, signal: AbortS
       const place = (await createSibling(target, attempt)) ? 0 : 1
       // Staging never writes into the directory of a live tablespace. The commit warns of a tablespace inside the data directory.
       if (place === 1 && isTablespace(name)) continue
-      const [holding, kept] = [listHoldingDirs(target, attempt)[place], listHoldingDirs(target, `before-${attempt}`)[place]]
+      const holding = listHoldingDirs(target, attempt)[place]
+      const kept = listHoldingDirs(target, `before-${attempt}`)[place]
       await moveToHoldingDir(path, holding, signal)
       await copyLink(text, path, await lstat(join(dataDir, name)))
       links.push({ name, text, target, dataPattern: await getDataPattern(name, staged), staged: holding, kept })

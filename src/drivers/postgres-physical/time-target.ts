@@ -59,7 +59,9 @@ export async function findStopLsn(search: ArchivedWal, target: string): Promise<
 
   const first = segmentNumberAt(parseLsn(backupEnd), listing.segmentBytes)
   const archivedAt = new Map(listing.segments.map(({ wal, storedAt }) => [wal, Date.parse(storedAt)]))
-  let [low, probe, high] = [first, first + 1, first + 1]
+  let low = first
+  let probe = first + 1
+  let high = first + 1
   // An archiving time is only a first guess, because it comes from another clock and changes if the repository is copied.
   for (; archivedAt.has(nameOf(high)); high++) if (Number(archivedAt.get(nameOf(high))) + 1000 < Date.parse(target)) probe = high
   // `low` becomes the last segment whose transaction records all precede the target.
@@ -130,7 +132,8 @@ async function openSegmentReader(search: ArchivedWal) {
   async function scan(number: number): Promise<TransactionRecord[]> {
     const continued = await readContinuationBytes(pathOf(number))
     if (continued >= segmentBytes) return []
-    const [start, next] = [segmentEnd(number - 1, segmentBytes), segmentEnd(number, segmentBytes)]
+    const start = segmentEnd(number - 1, segmentBytes)
+    const next = segmentEnd(number, segmentBytes)
     // The last record may continue in later segments. The margin covers their page headers.
     const rest = (await download(number + 1)) ? await readContinuationBytes(pathOf(number + 1)) : 0
     let end = rest === 0 ? next : next + BigInt(Math.ceil(rest * 1.03) + 64)

@@ -134,7 +134,8 @@ export function createSnapshot(server: QdrantServer, { collection: collection_na
 
 /** Deletes a snapshot. Succeeds if it does not exist. */
 export async function deleteSnapshot(server: QdrantServer, { collection, shard }: SnapshotOwner, snapshot_name: string): Promise<void> {
-  const [action, snapshot] = [`the removal of the snapshot ${snapshot_name}`, { collection_name: collection, snapshot_name }]
+  const action = `the removal of the snapshot ${snapshot_name}`
+  const snapshot = { collection_name: collection, snapshot_name }
   await ignoreNotFound(
     shard === undefined
       ? server.request(action, 'deleteSnapshot', snapshot, SLOW)

@@ -105,7 +105,8 @@ export async function comparePoints(job: CompareJob, copy: CollectionCopy, { isE
   const points = sample.split('\n').flatMap((line) => (line ? (parseJson(line) as QdrantPoint) : []))
   const compareSample = async (): Promise<Outcome> => {
     const mismatches = listMismatches(points, await reader.get(points))
-    const [equal, minimum] = [points.length - mismatches.length, isBusy ? Math.floor(points.length / 2) : points.length]
+    const equal = points.length - mismatches.length
+    const minimum = isBusy ? Math.floor(points.length / 2) : points.length
     const actual = [`${equal} points equal`, ...mismatches.slice(0, MAX_MISMATCHES)].join('; ')
     return { ok: equal >= minimum, expected: `${isBusy ? `at least ${minimum} of ` : ''}${points.length} points equal`, actual }
   }

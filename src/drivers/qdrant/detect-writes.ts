@@ -42,7 +42,8 @@ export async function readWriteCounters(nodes: QdrantNodes): Promise<WriteCounte
  * server does not report its counters.
  */
 export function hasWrites(collection: string, before: WriteCounters, after: WriteCounters): boolean | undefined {
-  const [first, last] = [before.get(collection), after.get(collection)]
+  const first = before.get(collection)
+  const last = after.get(collection)
   const queues = [first, last].flatMap((replicas) => Object.values(replicas ?? {}))
   if (queues.some((queue) => queue?.length || queue?.deferred_points)) return true
   if (!first || !last || queues.some((queue) => typeof queue?.op_num !== 'number')) return undefined

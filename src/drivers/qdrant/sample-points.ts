@@ -160,7 +160,8 @@ export function listMismatches(
     const found = byReference.get(reference)
     if (!found) return `${reference} is missing`
     if (!isSamePayload(point.payload, found.payload)) return `the payload of ${reference} differs`
-    const [left, right] = [toNamed(point.vector), toNamed(found.vector)]
+    const left = toNamed(point.vector)
+    const right = toNamed(found.vector)
     const isEqual = Object.keys({ ...left, ...right }).every((name) => isNear(left[name], right[name], tolerances[name]))
     return isEqual ? [] : `the vector of ${reference} differs`
   })
@@ -190,6 +191,7 @@ function isDeepEqual(a: unknown, b: unknown, isSameNumber: (a: unknown, b: unkno
   if (Array.isArray(a) !== Array.isArray(b)) return false
   if (Array.isArray(a) && Array.isArray(b))
     return a.length === b.length && a.every((item, index) => isDeepEqual(item, b[index], isSameNumber))
-  const [left, right] = [Object.entries(a), new Map(Object.entries(b))]
+  const left = Object.entries(a)
+  const right = new Map(Object.entries(b))
   return left.length === right.size && left.every(([key, value]) => right.has(key) && isDeepEqual(value, right.get(key), isSameNumber))
 }

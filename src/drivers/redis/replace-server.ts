@@ -76,7 +76,8 @@ export async function checkServer(job: CheckJob): Promise<void> {
     await requireNoFailover(job, client)
     await requireSettings(job, client)
     await requireVersions(job, client, info)
-    const [needed, limit] = [Number(manifest.consistency['usedMemory'] ?? 0), Number(info['maxmemory'])]
+    const needed = Number(manifest.consistency['usedMemory'] ?? 0)
+    const limit = Number(info['maxmemory'])
     if (limit > 0 && needed > limit)
       throw errors.spaceShort(`Cannot restore in place: the data needs ${needed} bytes of memory, and the server's maxmemory is ${limit}`, {
         object: 'maxmemory',
@@ -99,7 +100,8 @@ async function requireSettings({ manifest }: CheckJob, client: RedisClient): Pro
     refuse('the live server would accept writes during the restore, and lose them', 'CONFIG SET replica-read-only yes')
   if ((await readSetting(client, 'tls-replication')) === 'yes')
     refuse('the live server replicates only with TLS, which the temporary server lacks', 'for the restore: CONFIG SET tls-replication no')
-  const [databases, needed] = [Number(await readSetting(client, 'databases')), getDatabaseCount(manifest)]
+  const databases = Number(await readSetting(client, 'databases'))
+  const needed = getDatabaseCount(manifest)
   if (databases < needed)
     refuse(`the live server has ${databases} databases; the source had ${needed}`, 'raise "databases" in its configuration')
 }
@@ -113,7 +115,8 @@ const getSeries = (version: string): string => version.split('.').slice(0, 2).jo
  */
 async function requireVersions({ config, manifest }: CheckJob, client: RedisClient, info: RedisInfo): Promise<void> {
   const program = config.programs.server
-  const [live, scratch] = [parseEngine(info), await programEngine(program)]
+  const live = parseEngine(info)
+  const scratch = await programEngine(program)
   // If the backup is from another engine, an incompatibility shows when the scratch server loads it, before any data is replaced.
   const recorded = manifest.versions[live.name] ?? live.version
   const series = getSeries(live.version)

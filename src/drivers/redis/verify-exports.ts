@@ -25,7 +25,8 @@ export async function verifyGraphExports(job: Omit<VerifyJob<RedisSourceConfig>,
     return withScratch(dir, (client) =>
       Array.fromAsync(selectGraphs(manifest, { parts }), async ({ graph, artifact }) => {
         const entry = graphInventoryKey(graph)
-        const [name, expected] = [`export of ${entry}`, manifest.inventory?.[entry]]
+        const name = `export of ${entry}`
+        const expected = manifest.inventory?.[entry]
         job.onProgress({ phase: name })
         try {
           await importGraph(client, graph, await artifacts.read(artifact), signal)

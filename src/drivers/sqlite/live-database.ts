@@ -133,7 +133,9 @@ async function findUserOfOtherWal(path: string, file: Stats): Promise<number | u
       const [wal = '', database] = [descriptors[index], descriptors[targets.indexOf(target.slice(0, -4))]]
       if (!database || (await identify(database)) !== `${file.dev} ${file.ino} ${file.birthtimeMs}`) continue
       // The application may close the database and create a new WAL at any time, so its descriptor is checked before and after.
-      const [before, own, after] = [await identify(wal), await identify(`${path}-wal`), await identify(wal)]
+      const before = await identify(wal)
+      const own = await identify(`${path}-wal`)
+      const after = await identify(wal)
       if (before !== undefined && before === after && before !== own && (await readProc(readlink(wal))) === target) return pid
     }
   }

@@ -95,7 +95,8 @@ async function commit(job: CommitJob, session: NamespaceSession): Promise<InPlac
 async function rejectOwnNamespace({ orchestrator, signal }: TemporalJob, session: NamespaceSession): Promise<void> {
   if (!orchestrator) return
   const endpoint = { ...orchestrator, options: async () => connectionSettings(orchestrator.address) }
-  const [own, live] = [await withNamespaceSession(endpoint, signal, findNamespace), await findNamespace(session)]
+  const own = await withNamespaceSession(endpoint, signal, findNamespace)
+  const live = await findNamespace(session)
   if (!live || own?.namespaceInfo.id !== live.namespaceInfo.id) return
   throw errors.sourceUnfit(`Cannot restore ${session.namespace} at ${session.address} in place: Holdfast itself runs in it`, {
     object: session.namespace,

@@ -35,7 +35,9 @@ export function createNamespaceEndpoint(
     address,
     namespace,
     async options() {
-      const [ca, crt, key] = [await bytes(tls?.ca), await bytes(tls?.certificate), await bytes(tls?.key)]
+      const ca = await bytes(tls?.ca)
+      const crt = await bytes(tls?.certificate)
+      const key = await bytes(tls?.key)
       const tlsOptions = {
         ...(tls?.serverName !== undefined && { serverNameOverride: tls.serverName }),
         ...(ca && { serverRootCACertificate: ca }),

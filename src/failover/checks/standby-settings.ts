@@ -48,7 +48,8 @@ export async function readSiteSettings(site: Site, isRunning: boolean): Promise<
  * too low on `from` is advice, because Holdfast raises it when that site becomes the standby. Empty if the standby's settings are unknown.
  */
 export function checkStandbySettings(group: string, from: string, to: string, facts: Record<string, SiteFacts>): ReadinessCheck[] {
-  const [primary, standby] = [facts[from]?.settings, facts[to]?.settings]
+  const primary = facts[from]?.settings
+  const standby = facts[to]?.settings
   if (!standby?.actual) return []
   const name = 'standby settings'
   const primaryValues = primary?.actual ?? primary?.recorded

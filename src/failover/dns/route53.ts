@@ -71,7 +71,8 @@ export function createRoute53(config: Route53Config): DnsProvider {
     if (changes.length > 0) await withRoute53Client(config, (client) => submitAndAwaitInsync(client, config, changes, options))
     const confirmation = await confirm(target, options)
     if (changes.length > 0) confirmation.confirmedBy.unshift('route53 INSYNC')
-    const [previous, now] = [toRecordState(record, expected), toRecordState(record, target)]
+    const previous = toRecordState(record, expected)
+    const now = toRecordState(record, target)
     const cachedUntil = dnsCacheExpiresAt(previous, isMove)
     return { changed, previous, now, ...confirmation, seconds: secondsSince(startedAt), dnsCacheExpiresAt: cachedUntil }
   }

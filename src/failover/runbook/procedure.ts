@@ -34,7 +34,8 @@ export interface Procedure {
 /** Builds the procedure for one direction and mode. It has the order of the workflow, but keeps to steps that a person can do by hand. */
 export function buildProcedure(context: SwitchContext): Procedure {
   const { from, to, mode } = context
-  const [before, after] = [listOwnSteps(context, 'before'), listOwnSteps(context, 'after')]
+  const before = listOwnSteps(context, 'before')
+  const after = listOwnSteps(context, 'after')
   const isPlanned = mode === 'planned'
   const checkStandby = requireTrue(context, to, 'pg_is_in_recovery()')
   const checkStreaming = requireTrue(context, to, "exists (select from pg_stat_wal_receiver where status = 'streaming')")

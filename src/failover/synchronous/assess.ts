@@ -20,7 +20,8 @@ const quoteSetting = (names: string) => `synchronous_standby_names = '${names}'`
 
 /** Returns the synchronous part of a plan, or undefined if neither site has or recently had `synchronous_standby_names`. */
 export function planSynchronous({ mode, from, to, facts }: SynchronousInput): FailoverPlan['synchronous'] {
-  const [primary, standby] = [facts[from]?.synchronous, facts[to]?.synchronous]
+  const primary = facts[from]?.synchronous
+  const standby = facts[to]?.synchronous
   if (!primary?.names && !standby?.names && !facts[to]?.evidence?.primary.names) return undefined
   const state = mode === 'planned' || mode === 'unplanned' ? standby : primary
   return { names: state?.names ?? '', isLifted: state?.isLifted ?? false }
@@ -41,7 +42,8 @@ export function describeSynchronousPlan(input: SynchronousInput): string[] {
 /** Checks that synchronous replication works now and after a switch. Returns no check for an asynchronous group. */
 export function checkSynchronous(input: SynchronousInput): FailoverPlan['checks'] {
   const { mode, from, to, facts } = input
-  const [primary, standby] = [facts[from]?.synchronous, facts[to]?.synchronous]
+  const primary = facts[from]?.synchronous
+  const standby = facts[to]?.synchronous
   if (!primary?.names && !standby?.names) return []
   const check = (name: string, problem: string | undefined, fine: string, blocking = false) => [
     { name, ok: problem === undefined, blocking, detail: problem ?? fine },

@@ -207,7 +207,8 @@ export class ChunkIndex {
   }
 
   #locateChunk(entry: number): BaseRange {
-    let [low, high] = [0, this.#objects.length - 1]
+    let low = 0
+    let high = this.#objects.length - 1
     while (low < high) {
       const middle = (low + high + 1) >>> 1
       if ((this.#objects[middle]?.firstEntry ?? 0) <= entry) low = middle

@@ -57,7 +57,8 @@ function requireDamage(error: unknown): true {
 
 /** `ranges` must be in ascending order. */
 function overlaps(ranges: readonly ByteRange[], start: number, end: number): boolean {
-  let [low, high] = [0, ranges.length]
+  let low = 0
+  let high = ranges.length
   while (low < high) {
     const middle = (low + high) >>> 1
     if ((ranges[middle]?.end ?? 0) <= start) low = middle + 1

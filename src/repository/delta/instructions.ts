@@ -73,11 +73,13 @@ function createRangeReader(readObject: ObjectReader) {
  * @throws INTEGRITY if an object is damaged, or the result does not have the recorded digest.
  */
 export async function* readContent(artifact: Artifact, readObject: ObjectReader, ranges?: readonly ByteRange[]): AsyncGenerator<Buffer> {
-  const [own, bases] = [createRangeReader(readObject), createRangeReader(readObject)]
+  const own = createRangeReader(readObject)
+  const bases = createRangeReader(readObject)
   const { key, plainBytes = 0, contentBlake3 } = artifact
   const wanted = ranges ?? [{ start: 0, end: plainBytes }]
   const hasher = ranges || contentBlake3 === undefined ? undefined : new Blake3Hasher()
-  let [position, next] = [0, 0]
+  let position = 0
+  let next = 0
 
   /** Yields the wanted parts of the next `length` bytes of the content, which are at `offset` in `object`. */
   async function* emit(reader: typeof own, object: StoredObject | undefined, offset: number, length: number): AsyncGenerator<Buffer> {

@@ -21,7 +21,8 @@ export async function* readRanges(
   segments: readonly Artifact[],
   ranges: readonly ByteRange[],
 ): AsyncGenerator<Buffer> {
-  let [start, next] = [0, 0]
+  let start = 0
+  let next = 0
   for (const segment of segments) {
     const end = start + (segment.plainBytes ?? 0)
     const inside: ByteRange[] = []

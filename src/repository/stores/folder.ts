@@ -179,7 +179,8 @@ async function findFiles(root: string, below: string): Promise<ObjectInfo[] | un
 }
 
 function parseFindLine(line: string): ObjectInfo {
-  const [afterSize, afterTime] = [line.indexOf(' '), line.indexOf(' ', line.indexOf(' ') + 1)]
+  const afterSize = line.indexOf(' ')
+  const afterTime = line.indexOf(' ', line.indexOf(' ') + 1)
   const [seconds = '', fraction = ''] = line.slice(afterSize + 1, afterTime).split('.')
   // Round as Node does, so that both listing methods give the same modification time.
   const modified = new Date(Math.round(Number(seconds) * 1000 + Number(fraction.slice(0, 9)) / 1e6))

@@ -160,10 +160,12 @@ function buildSshArgs({ port, user, identityFile, knownHostsFile }: SshRepositor
  */
 async function openMaster(config: SshRepositoryConfig, name: string, onLost: () => void, closed: AbortSignal): Promise<ControlMaster> {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-ssh-'))
-  const [socket, logFile] = [join(dir, 's'), join(dir, 'log')]
+  const socket = join(dir, 's')
+  const logFile = join(dir, 'log')
   const removeSocketDir = () => rm(dir, { recursive: true, force: true })
   let daemon: Daemon | undefined
-  let [ready, ended] = [false, false]
+  let ready = false
+  let ended = false
   try {
     const args = [...buildSshArgs(config), '-N', '-M', '-S', socket, '--', config.host]
     daemon = await startDaemon({ program: 'ssh', args }, { logFile })

@@ -30,7 +30,8 @@ export function findWalGaps(archive: WalArchiveListing): WalGap[] {
     for (const [index, { first }] of ranges.entries()) {
       const before = ranges[index - 1]
       if (!before) continue
-      const [from, to] = [before.last.number + 1, first.number - 1]
+      const from = before.last.number + 1
+      const to = first.number - 1
       gaps.set(`${nameAt(from)} ${nameAt(to)}`, { from: nameAt(from), to: nameAt(to), segments: to - from + 1 })
     }
   }

@@ -43,7 +43,8 @@ export function toLocalDay(time: string | number | Date): string {
  */
 export function dayCalendar(days: readonly DayState[], now: number, getLink: (day: string, state: DayState) => string | undefined): string {
   const today = new Date(now)
-  const [year, thisMonth] = [today.getFullYear(), today.getMonth()]
+  const year = today.getFullYear()
+  const thisMonth = today.getMonth()
   const states = new Map(days.map((state, at) => [toLocalDay(new Date(year, thisMonth, today.getDate() + at + 1 - days.length)), state]))
 
   const renderDay = (date: Date) => {

@@ -46,7 +46,8 @@ export function pager(summary: string, { newer, older }: { newer?: string | fals
  */
 export function paginate<T>(all: readonly T[], page: number, pageSize: number, getUrl: (page: number) => string) {
   const current = Math.max(1, Math.min(page, Math.ceil(all.length / pageSize)))
-  const [start, end] = [(current - 1) * pageSize, Math.min(current * pageSize, all.length)]
+  const start = (current - 1) * pageSize
+  const end = Math.min(current * pageSize, all.length)
   const links = { newer: current > 1 && getUrl(current - 1), older: end < all.length && getUrl(current + 1) }
   return { items: all.slice(start, end), pager: pager(`${start + 1} to ${end} of ${all.length}`, links) }
 }

@@ -75,7 +75,8 @@ function renderNextRun(found: ScheduleDescription | 'missing' | undefined): stri
 }
 
 function renderPauseForm(source: string, schedule: DesiredSchedule, isPaused: boolean): string {
-  const [path, input] = [sourcePagePath(source), { schedule: schedule.id }]
+  const path = sourcePagePath(source)
+  const input = { schedule: schedule.id }
   if (isPaused) return postForm(`${path}/resume`, 'Resume', input)
   const form = postForm(`${path}/pause`, 'Pause the schedule', input, inputField('reason', 'Reason', { required: true }), 'primary')
   const effect = 'The schedule starts no runs until you resume it, and the status reports the pause. A run in progress continues.'

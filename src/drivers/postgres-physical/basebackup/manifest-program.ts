@@ -26,7 +26,8 @@ interface PgBackupManifest {
 
 function summarize({ Files: files, 'WAL-Ranges': ranges }: PgBackupManifest): BackupManifestSummary {
   // A backup of a standby has several ranges if the standby switched timelines during the backup. The newest range comes first.
-  const [last, first] = [ranges[0], ranges.at(-1)]
+  const last = ranges[0]
+  const first = ranges.at(-1)
   if (!last || !first) throw errors.integrity('the backup manifest names no WAL', { object: 'WAL-Ranges' })
   const bytes = files.reduce((sum, { Size: size }) => sum + size, 0)
   return { files: files.length, bytes, timeline: last.Timeline, lsnStart: first['Start-LSN'], lsnStop: last['End-LSN'] }

@@ -70,7 +70,8 @@ export async function serveWal<T>(
   const folder = walRequestDir(workDir)
   // The directory is missing if an earlier attempt already finished the restore in place. No WAL is needed then.
   if (!(await pathExists(folder))) return use(signal)
-  const [failed, ended] = [new AbortController(), new AbortController()]
+  const failed = new AbortController()
+  const ended = new AbortController()
   await writeFile(join(folder, SERVING_MARKER), '')
   const answering = answerRequests(folder, archive, AbortSignal.any([signal, ended.signal])).catch((error: unknown) => failed.abort(error))
   try {

@@ -40,7 +40,8 @@ export function createPgbackrestClient({ pgbackrestConfig, stanza, osUser, asOf 
   const baseOptions = [`--config=${pgbackrestConfig}`, `--stanza=${stanza}`, ...LOG_OPTIONS]
   if (asOf) baseOptions.push('--repo=1', `--repo-target-time=${new Date(asOf).toISOString().slice(0, 19).replace('T', ' ')}+00`)
   const command = (name: string, args: string[], { cwd = '/', sessionOptions }: CommandOptions = {}): Command => {
-    const [options, operands] = [args.filter((arg) => arg.startsWith('--')), args.filter((arg) => !arg.startsWith('--'))]
+    const options = args.filter((arg) => arg.startsWith('--'))
+    const operands = args.filter((arg) => !arg.startsWith('--'))
     const env = { ...UNSET_LIBPQ_VARIABLES, PGOPTIONS: sessionOptions, LC_ALL: 'C' }
     return { program: 'pgbackrest', args: [...baseOptions, ...options, name, ...operands], cwd, user, env }
   }
