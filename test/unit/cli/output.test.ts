@@ -85,7 +85,9 @@ describe('the progress of a run', () => {
   })
 
   it('shows steps with duration and detail, and bytes with an estimated total', () => {
-    expect(formatStep({ id: 'snapshot', name: 'snapshot', status: 'done', seconds: 1.26, detail: '3 objects' })).toBe('  done     Take a snapshot 1.3 s: 3 objects')
+    expect(formatStep({ id: 'snapshot', name: 'snapshot', status: 'done', seconds: 1.26, detail: '3 objects' })).toBe(
+      '  done     Take a snapshot 1.3 s: 3 objects',
+    )
     expect(formatProgress({ phase: 'dump', bytes: 1_500_000, totalBytes: 30_000_000 })).toBe('dump 1.5 MB of about 30.0 MB')
   })
 })
