@@ -17,7 +17,7 @@ test('a retried release is recorded once, and its stale attempt does not release
   const store = createMemoryStore()
   const catalog = catalogOn(store)
   await addPoint(store, POINT)
-  const config = { sources: { orders: { repository: 'hot' } } }
+  const config = { sources: { orders: { driver: 'postgres-logical', repository: 'hot' } } }
   const services = { config, catalog: async () => catalog } as unknown as Services
   const { holdPoint } = createRetentionActivities(services)
   const run = (held: boolean) =>
