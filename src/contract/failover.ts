@@ -3,6 +3,7 @@
  * JSON-serializable.
  */
 import type { RecoveryMeasurement } from '../core/measurement.ts'
+import type { Warning } from '../core/warnings.ts'
 
 /** The operation on a failover group. `rebuild` leaves the current primary running and makes the other site its standby. */
 export type FailoverMode = 'planned' | 'unplanned' | 'failback' | 'rebuild'
@@ -204,7 +205,7 @@ export interface LostWrites {
   exported: string[]
   bytes: number
   /** Describes the writes that could not be exported. Absent if the export is complete. */
-  warnings?: string[]
+  warnings?: Warning[]
 }
 
 /** The report of a completed failback, which first rebuilds the original primary as a standby. */

@@ -11,6 +11,7 @@ import type { PitrTarget, WorkflowType } from './inputs.ts'
 import type { RunCompletion } from './updates-and-signals.ts'
 import type { NotifyState } from './notify.ts'
 import type { WalPruneReport } from '../core/wal-retention.ts'
+import type { Warning } from '../core/warnings.ts'
 
 /** The result of one backup. */
 export interface BackupResult {
@@ -24,7 +25,7 @@ export interface BackupResult {
   /** The recovery points that a restore also reads, oldest first. A delta has one: its full backup. */
   parents?: string[]
   seconds: number
-  warnings: string[]
+  warnings: Warning[]
   /** Data of the source that the backup does not contain. */
   omissions?: Omission[]
   /** Advice from the checks before the backup, and the notes of its verification. Unlike warnings, notes do not degrade the run. */
@@ -55,7 +56,7 @@ export interface BackupSetResult {
   set: string
   id: string
   members: Pick<SetMember, 'source' | 'barrier' | 'id' | 'problem'>[]
-  warnings: string[]
+  warnings: Warning[]
 }
 
 /** The result of verifying one recovery point. */
@@ -84,7 +85,7 @@ export interface VerificationResult {
    */
   notRecorded?: { code: ErrorCode; message: string }
   /** Warnings about the verification, such as a fallback to a replica or a result that could not be stored. */
-  warnings?: string[]
+  warnings?: Warning[]
 }
 
 /** The views, foreign keys and other objects that were dropped with restored tables, and that the live database lacks. */
@@ -115,7 +116,7 @@ interface InstanceReport extends LostDependents {
   /** Information and follow-up actions for the operator. */
   notes?: string[]
   /** Warnings about data that was not restored exactly. A restore also warns if this recovery point or a newer one failed verification. */
-  warnings?: string[]
+  warnings?: Warning[]
 }
 
 /** The result of a restore to a new instance (`new-instance`), in place (`in-place`) or to a named server (`server`). */
@@ -174,7 +175,7 @@ export interface CopyBackResult extends LostDependents {
   /** The names of the dependent objects that were recreated. */
   createdDependents?: string[]
   /** Warnings about data that was not copied back. */
-  warnings: string[]
+  warnings: Warning[]
 }
 
 /** The result of a point-in-time recovery. */
@@ -200,7 +201,7 @@ export interface RecoveredMember {
   recoveryPoint?: string
   seconds: number
   measurement?: RecoveryMeasurement
-  warnings: string[]
+  warnings: Warning[]
   problem?: string
 }
 
@@ -210,7 +211,7 @@ export interface SiteRecoveryResult {
   recoverySet: string
   members: RecoveredMember[]
   seconds: number
-  warnings: string[]
+  warnings: Warning[]
 }
 
 /** The result of a schema migration. */
@@ -224,14 +225,14 @@ export interface MigrationResult {
   /** The end of the migration command's output. */
   output: string
   seconds: number
-  warnings: string[]
+  warnings: Warning[]
 }
 
 export interface ProjectionResult {
   projection: string
   response: Record<string, unknown>
   /** Set if Holdfast did not observe the rebuild. */
-  warnings?: string[]
+  warnings?: Warning[]
 }
 
 /** The result of removing a restored instance. */
@@ -264,7 +265,7 @@ export interface ReplicationReport {
   source: string
   replicas: ReplicationSummary[]
   /** Warnings about data that was not replicated. The next run retries the replication. */
-  warnings: string[]
+  warnings: Warning[]
 }
 
 /** The result of moving objects to another storage class. */
@@ -353,7 +354,7 @@ export interface ImportedBackup {
   kind: PointKind
   createdAt: string
   sizeBytes: number
-  warnings: string[]
+  warnings: Warning[]
 }
 
 /** The result of importing existing backups. */
@@ -435,7 +436,7 @@ export interface WorkflowResults {
   rebuildStandby: StandbyReport & RunCompletion
   evaluateReadiness: FailoverPlan & { ready: boolean }
   /** `runId` is Temporal's run ID, which identifies the report. */
-  drill: DrillReport & { runId: string; warnings?: string[] } & RunCompletion
+  drill: DrillReport & { runId: string; warnings?: Warning[] } & RunCompletion
   replicate: ReplicationReport & RunCompletion
   /** The result of the retention workflow: one report per source. */
   retention: RetentionReport[]
@@ -445,7 +446,7 @@ export interface WorkflowResults {
   rotateKeys: { sources: RotationReport[] } & RunCompletion
   checkKeys: { sources: KeyCheck[] } & RunCompletion
   notify: NotifyState & Pick<RunCompletion, 'outcome'>
-  walSwitch: { segment: string; repositories?: WalCatchUp[]; warnings?: string[] }
+  walSwitch: { segment: string; repositories?: WalCatchUp[]; warnings?: Warning[] }
 }
 
 /** The result of the workflow type `T`. */

@@ -1,5 +1,6 @@
 /** The results of drivers that the repository also uses. */
 import type { Artifact, DatabaseContent, EngineBackupReference, Inventory, Manifest, Omission } from './records.ts'
+import type { Warning } from './warnings.ts'
 
 /** The result of a backup, from which the manifest is built. */
 export interface BackupOutput {
@@ -21,7 +22,7 @@ export interface BackupOutput {
    */
   storedBytes?: number
   fileCount: number
-  warnings: string[]
+  warnings: Warning[]
   /** The source data that the backup left out. Collect the omissions with `createOmissions`, and do not repeat them in `warnings`. */
   omissions?: Omission[]
   /** Information about how the backup was taken, which does not affect the outcome of the run. */

@@ -7,6 +7,7 @@ import { z } from 'zod'
 import { type PageReport, pageReportSchema } from './page-report.ts'
 import { POINT_KINDS } from './ids.ts'
 import { VERIFICATION_DEPTHS, type VerificationDepth } from './verification-depths.ts'
+import type { WarningId } from './warnings.ts'
 
 const bytes = z.number().int().nonnegative()
 /** A time in ISO 8601 with `Z` or a UTC offset. */
@@ -243,7 +244,8 @@ export const manifestSchema = defineRecord('manifest', {
   versions: z.record(z.string(), z.string()),
   encryption: z.object({ recipients: z.array(z.string()) }),
   parents: z.array(z.string()),
-  warnings: z.array(z.string()),
+  // Any ID is accepted, because a later version may add IDs.
+  warnings: z.array(z.object({ id: z.string() as z.ZodType<WarningId>, message: z.string(), object: z.string().optional() })),
   /** The data of the source that the backup left out. Absent for an imported backup, whose omissions are unknown. */
   omissions: z.array(omissionSchema).optional(),
   /** The provenance of an imported backup: `from` is the location where the backup was found, and `origin` identifies it uniquely. */

@@ -9,6 +9,7 @@ import type { ArchivedWalFile } from '../repository/wal/list.ts'
 import type { BackupRequest, Job, ReplayStopTarget, SnapshotHandle, SourceContext } from './job.ts'
 import type { BackupOutput } from '../core/driver-results.ts'
 import type { WalPrunePlan } from '../core/wal-retention.ts'
+import type { Warning } from '../core/warnings.ts'
 
 /**
  * The capability of engines that first write a backup to a local file or snapshot. The driver's `backup` method uploads the snapshot in a
@@ -154,7 +155,7 @@ export interface ImportableBackup {
   schemaVersion?: string | number
   sizeBytes: number
   /** Warnings about unknown or uncertain properties of the backup. */
-  warnings: string[]
+  warnings: Warning[]
 }
 
 /** The result of scanning for backups to import. */

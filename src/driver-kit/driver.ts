@@ -9,6 +9,7 @@ import type { ExternalRepository, Importer, PointInTime, Snapshots } from './cap
 import type { BackupJob, DriverRestoreOptions, Job, PreflightResult, RestoreJob, RestoreOutput, ScratchJob, VerifyJob } from './job.ts'
 import type { BackupOutput } from '../core/driver-results.ts'
 import type { Increments } from '../core/delta-policy.ts'
+import type { Warning } from '../core/warnings.ts'
 
 /** Backs up, restores and verifies the sources of one engine. `C` is the configuration of a source. */
 export interface Driver<C> {
@@ -186,7 +187,7 @@ export interface StageResult<Staged> {
   /** A driver-specific value that identifies the staged data. Holdfast passes this value to `commit`. */
   staged: Staged
   notes?: string[]
-  warnings?: string[]
+  warnings?: Warning[]
 }
 
 /** The result of committing a restore in place. */
@@ -201,7 +202,7 @@ export interface InPlaceCommitResult {
   /** Information and follow-up actions for the operator. */
   notes?: string[]
   /** Warnings about data that the restore could not bring back, even though it completed. */
-  warnings?: string[]
+  warnings?: Warning[]
   /** True if the commit left a journal for its retries. The workflow then calls `rollback`, which only removes that journal. */
   needsCleanup?: boolean
 }

@@ -8,6 +8,7 @@ import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { FetchableWalArchive } from '../repository/wal/layout.ts'
 import type { OwnStorage } from './own-storage.ts'
+import type { Warning } from '../core/warnings.ts'
 
 /** The configuration of one source, and the services that its driver may use. */
 export interface SourceContext<C> {
@@ -218,7 +219,7 @@ export interface RestoreOutput {
   /** Information for the operator. */
   notes?: string[]
   /** Warnings about requested data that may be missing from the restored instance. */
-  warnings?: string[]
+  warnings?: Warning[]
 }
 
 /** A user-defined check of restored data (`verify.checks`). All fields except `name` are driver-specific. */
