@@ -3,6 +3,7 @@ import { workflowInfo } from '@temporalio/workflow'
 import type { PlannedSetMember, SetMemberBackup } from '../activities/backup/sets.ts'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import { omissionWarnings } from '../src/core/omissions.ts'
+import { attributeWarnings } from '../src/core/warnings.ts'
 import { control, dataWorker } from './lib/activity-options.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { tolerate, workflowFailure } from './lib/failure.ts'
@@ -41,8 +42,8 @@ export const backupSet = defineWorkflow('backupSet', {
         object: id,
         details: { members },
       })
-    run.warn(...problems)
-    for (const { ok, name, expected, actual } of checks) if (!ok) run.warn(`${name}: expected ${expected}, found ${actual}`)
+    run.warn('left-out', ...problems)
+    for (const { ok, name, expected, actual } of checks) if (!ok) run.warn('check-failed', `${name}: expected ${expected}, found ${actual}`)
     return { set, id, members, warnings: run.warnings }
   },
 })
@@ -60,7 +61,7 @@ function backUpMember(run: Run, member: SetMemberBackup, kind: ParsedInput<'back
   const { source } = member
   const backUp = async () => {
     const { id, storedIn, warnings, omissions } = await runChild('backup', source, { source, kind })
-    run.warn(...[...warnings, ...omissionWarnings(omissions)].map((warning) => `${source}: ${warning}`))
+    run.addWarnings(attributeWarnings(source, [...warnings, ...omissionWarnings(omissions)]))
     return { ...member, id, storedIn }
   }
   return run

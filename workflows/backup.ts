@@ -10,6 +10,7 @@ import { FALLBACK_TAG, type PointKind } from '../src/core/ids.ts'
 import { isDegrading } from '../src/core/omissions.ts'
 import type { VerificationDepth } from '../src/core/records.ts'
 import { shrinkWarning } from '../src/core/shrink.ts'
+import { formatWarning } from '../src/core/warnings.ts'
 import { backupWorkers, lookup } from './lib/activity-options.ts'
 import { describeMissingRecord } from './lib/audit.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
@@ -112,7 +113,8 @@ async function backUpToRepositories(run: Run, input: ParsedInput<'backup'>) {
   }
   const [first, ...others] = points
   if (!first) throw combineFailures(failures)
-  for (const { name, error } of failures) run.warn(`The repository ${name} did not receive this backup: ${rootFailure(error).message}`)
+  for (const { name, error } of failures)
+    run.warn('not-replicated', `The repository ${name} did not receive this backup: ${rootFailure(error).message}`)
   return { first, others, resolved }
 }
 
@@ -193,8 +195,11 @@ async function createRecoveryPoint(
   } = await step('publish', () => control.publish(manifest, id))
 
   run.notes.push(...(preflight.notes ?? []), ...(stored.note ? [stored.note] : []))
-  run.warn(preflight.quotaWarning, ...preflight.warnings, ...stored.warnings, lockWarning, forkWarning)
-  if (shrink && kind !== 'pre_restore') run.warn(shrinkWarning(source, shrink))
+  run.warn('quota', preflight.quotaWarning)
+  run.addWarnings([...preflight.warnings, ...stored.warnings])
+  run.warn('object-lock', lockWarning)
+  run.warn('forked-history', forkWarning)
+  if (shrink && kind !== 'pre_restore') run.warn('source-shrank', shrinkWarning(source, shrink))
   if (staged)
     await step('removeSnapshot', () =>
       worker.removeSnapshot({ source, id }, id).catch((error: unknown) => {
@@ -202,7 +207,7 @@ async function createRecoveryPoint(
         if (!isWorkerLost(error)) throw error
         return sourceWorker.removeSnapshot({ source, id }, id)
       }),
-    ).catch(tolerate(({ message }) => run.warn(`Cannot remove the temporary files of ${id}: ${message}`)))
+    ).catch(tolerate(({ message }) => run.warn('leftover', `Cannot remove the temporary files of ${id}: ${message}`)))
   return { ...point, driver, kind, sizeBytes, storedBytes, omissions, parents: unlessEmpty(parents), isRetentionDue, isVerificationDue }
 }
 
@@ -221,14 +226,11 @@ async function verify(run: Run, points: PublishedPoint[], depth: VerificationDep
           const isUnverifiable = code === 'NOT_VERIFIABLE'
           isComplete = false
           ok &&= isUnverifiable
-          run.warn(
-            isUnverifiable
-              ? `${id} is stored, but not verified: ${message}`
-              : `the verification${formatLocation(repository)} failed: ${message}`,
-          )
+          if (isUnverifiable) run.warn('not-checked', `${id} is stored, but not verified: ${message}`)
+          else run.warn('verification-failed', `the verification${formatLocation(repository)} failed: ${message}`)
         }),
       )
-    if (result) run.warn(describeMissingRecord(result))
+    if (result) run.warn('not-recorded', describeMissingRecord(result))
     run.notes.push(...(result?.notes ?? []))
   }
   return ok && !isComplete ? undefined : { ok, depth }
@@ -248,13 +250,13 @@ async function replicate(run: Run, { source, id }: PublishedPoint, repositories:
       .catch(
         tolerate(({ code, message }) => {
           if (code === 'BUSY') run.setStep(step, 'skipped', `another run is already replicating: ${message}`)
-          else run.warn(`replication to ${to}: ${message}`)
+          else run.warn('not-replicated', `replication to ${to}: ${message}`)
         }),
       )
     if (!report) continue
     if (report.replicas.some(({ replicated }) => replicated.includes(id))) replicas.push(to)
     pruned.push(...report.replicas.flatMap((replica) => replica.pruned ?? []))
-    run.warn(...report.warnings.map((warning) => `replication to ${warning}`))
+    for (const warning of report.warnings) run.warn(warning.id, `replication to ${formatWarning(warning)}`)
   }
   return { replicas, pruned }
 }
@@ -271,7 +273,7 @@ async function applyRetention(run: Run, source: string, repository: string | und
   } catch (error) {
     const { code, message } = rootFailure(error)
     if (code === 'BUSY') run.setStep(step, 'skipped', `postponed to the next run: ${message}`)
-    else run.warn(`retention${formatLocation(repository)}: ${message}`)
+    else run.warn('step-failed', `retention${formatLocation(repository)}: ${message}`)
     return []
   }
 }

@@ -22,7 +22,7 @@ export const copyBack = defineWorkflow('copyBack', {
     return withLocks(run, lock, async () => {
       run.phase('copy back')
       const result = await run.step('copyBack', () => worker.copyBack(input, tables.join(', ')))
-      run.warn(...result.warnings)
+      run.addWarnings(result.warnings)
       return result
     })
   },

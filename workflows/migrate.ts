@@ -36,7 +36,7 @@ export const migrate = defineWorkflow('migrate', {
       const message = `Cannot migrate ${source}: the verification of ${recoveryPoint} failed, so a failed migration could not be rolled back`
       throw workflowFailure('VERIFY_FAILED', message, { object: recoveryPoint })
     }
-    run.warn(...backup.warnings, ...omissionWarnings(backup.omissions))
+    run.addWarnings([...backup.warnings, ...omissionWarnings(backup.omissions)])
 
     run.phase('migration')
     // Only the worker that runs the migration can stop its processes. It is chosen now, because the backup may have taken hours.

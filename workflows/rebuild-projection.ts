@@ -15,7 +15,7 @@ export const rebuildProjection = defineWorkflow('rebuildProjection', {
     run.phase('rebuild')
     const { host } = await control.locateProjection({ projection })
     const result = await dataWorker(host, 'restore').rebuildProjection({ projection, parameters }, projection)
-    run.warn(...(result.warnings ?? []))
+    run.addWarnings(result.warnings)
     return result
   },
 })

@@ -6,6 +6,7 @@ import type { RecoveredMember, RestoreReport, WorkflowResult } from '../src/cont
 import { FALLBACK_ERROR_CODES } from '../src/core/errors.ts'
 import { NEW_INSTANCE_FINGERPRINT } from '../src/core/ids.ts'
 import type { SetMember } from '../src/core/sets.ts'
+import { attributeWarnings, formatWarning, toWarnings, type Warning } from '../src/core/warnings.ts'
 import { control, dataWorker } from './lib/activity-options.ts'
 import { awaitConfirmation } from './lib/await-decision.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
@@ -32,7 +33,7 @@ export const recoverSite = defineWorkflow('recoverSite', {
       return {
         action: `Restore the recovery set ${record.id} over these systems`,
         loss: ['All data that these systems have now.', 'NO SAFETY BACKUP of this data is taken.'],
-        notes: record.warnings,
+        notes: record.warnings?.map(formatWarning),
         details: targets.map(({ source, fingerprint }) => `${source}: ${fingerprint}`),
         fingerprint: digest,
       }
@@ -50,7 +51,10 @@ async function restoreSet(run: Run, input: ParsedInput<'recoverSite'>, record: S
   const { targets, digest, findPlanned, objectives } = await identifyTargets(input, record)
   if (confirm !== digest) {
     const list = targets.map(({ source, fingerprint }) => `${source}: ${fingerprint}`).join('; ')
-    const message = [`The confirmation ${confirm} is not valid for restoring ${record.id} over ${list}`, ...warnings].join('; ')
+    const message = [
+      `The confirmation ${confirm} is not valid for restoring ${record.id} over ${list}`,
+      ...warnings.map(formatWarning),
+    ].join('; ')
     const next = `holdfast set restore ${set} ${record.id}${asOf ? ` --as-of ${asOf}` : ''}`
     throw workflowFailure('CONFIRM_MISMATCH', message, { object: digest, next })
   }
@@ -75,13 +79,15 @@ async function restoreSet(run: Run, input: ParsedInput<'recoverSite'>, record: S
   const failed = members.filter(({ problem }) => problem !== undefined)
   const problems = failed.map(({ source, problem }) => `${source} was not restored: ${problem}`)
   if (record.members.some(({ source, required }) => required && failed.some((member) => member.source === source)))
-    throw workflowFailure('SET_INCOMPLETE', [...problems, ...warnings].join('; '), {
+    throw workflowFailure('SET_INCOMPLETE', [...problems, ...warnings.map(formatWarning)].join('; '), {
       object: record.id,
       // A new backup of the set would become the newest set, although the restored systems may be incomplete.
       next: 'fix the reported problem, then restore only the failed source: docs/total-loss.md; do not back up the set before that',
       details: { members },
     })
-  run.warn(...warnings, ...problems, ...members.flatMap((member) => member.warnings.map((warning) => `${member.source}: ${warning}`)))
+  run.addWarnings(warnings)
+  run.warn('not-restored', ...problems)
+  for (const member of members) run.addWarnings(attributeWarnings(member.source, member.warnings))
   const measurement = measureSetRestore(run, objectives, members)
   return { set, recoverySet: record.id, members, measurement, seconds: (Date.now() - started) / 1000, warnings: run.warnings }
 }
@@ -129,7 +135,7 @@ async function restoreMember(
       (error) => {
         const { code, reason } = rootFailure(error)
         if (next === undefined || !FALLBACK_ERROR_CODES.includes(code)) throw error
-        run.warn(`${source}: ${next} is used instead of ${recoveryPoint}: ${reason}`)
+        run.warn('point-choice', `${source}: ${next} is used instead of ${recoveryPoint}: ${reason}`)
         return restoreFrom(next, others)
       },
     )
@@ -145,14 +151,19 @@ async function restoreMember(
 }
 
 /** Stops the new instance of a source from expiring, because it replaces the lost system. Returns the warnings for the operator. */
-async function keepNewInstance(report: RestoreReport): Promise<string[]> {
+async function keepNewInstance(report: RestoreReport): Promise<Warning[]> {
   const { source, instance, host } = report
-  const warnings = [describeNewInstance(report)]
+  const warnings = toWarnings('dependents', describeNewInstance(report))
   if (instance === undefined) return warnings
   await dataWorker(host, 'restore')
     .keepInstance({ source, instance, keptBecause: 'it was restored with a recovery set' }, instance)
     .catch(
-      tolerate(({ message }) => warnings.push(`${instance} may expire: ${message}. Run: holdfast instance keep ${source} ${instance}`)),
+      tolerate(({ message }) =>
+        warnings.push({
+          id: 'step-failed',
+          message: `${instance} may expire: ${message}. Run: holdfast instance keep ${source} ${instance}`,
+        }),
+      ),
     )
   return warnings
 }

@@ -10,6 +10,7 @@ import { withLocks } from './lib/with-locks.ts'
 import { type ArchivedPoint, retrievePoints } from './lib/await-retrieval.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
 import { listPruned } from './retention.ts'
+import { attributeWarnings, toWarnings } from '../src/core/warnings.ts'
 
 type ReplicaTarget = Awaited<ReturnType<ReplicationActivities['listReplicaTargets']>>['targets'][number]
 
@@ -38,7 +39,7 @@ export const replicate = defineWorkflow('replicate', {
       if (isCancellation(error)) throw error
       const { message } = rootFailure(error)
       run.setStep(['named', to], 'failed', message)
-      run.warn(`${to}: ${message}`)
+      warnAboutReplica(run, to, message)
       failures.push(error)
       return []
     }
@@ -71,7 +72,7 @@ export const replicate = defineWorkflow('replicate', {
     for (const target of unfinished) {
       const { length } = await replicateWithLock(target, true)
       const hint = `To retrieve and replicate them: holdfast point replicate ${source} --retrieve`
-      if (length > 0) run.warn(`${target.to}: ${length} recovery points are in an archive storage class. ${hint}`)
+      if (length > 0) warnAboutReplica(run, target.to, `${length} recovery points are in an archive storage class. ${hint}`)
     }
     return report()
   },
@@ -84,7 +85,7 @@ export const replicate = defineWorkflow('replicate', {
  */
 async function replicateTo({ run, worker, source, retrieve, summaries }: ReplicationJob, target: ReplicaTarget): Promise<ArchivedPoint[]> {
   const { to } = target
-  const warn = (...warnings: (string | undefined)[]) => run.warn(...warnings.map((warning) => warning && `${to}: ${warning}`))
+  const warn = (...messages: (string | undefined)[]) => warnAboutReplica(run, to, ...messages)
   const warnOnFailure = (prefix: string) => tolerate(({ message }) => warn(`${prefix}: ${message}`))
   run.phase('replicas')
   run.setStep(['named', to], 'running')
@@ -153,4 +154,8 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
   await worker.removeIncompleteReplicas({ source, to }, to)
   run.setStep(['named', to], 'done', `${summary.replicated.length} replicated, ${summary.verified} verified`)
   return toRetrieve.map((point) => ({ source, ...point }))
+}
+
+function warnAboutReplica(run: Run, to: string, ...messages: (string | undefined)[]): void {
+  run.addWarnings(attributeWarnings(to, toWarnings('not-replicated', ...messages)))
 }

@@ -3,6 +3,7 @@ import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { Preview } from '../src/contract/decisions.ts'
 import { isLiveDestination, toServerDestination } from '../src/contract/restore-sequence.ts'
 import { formatInPlaceCommand } from '../src/core/shell.ts'
+import { formatWarning } from '../src/core/warnings.ts'
 import { control, dataWorker } from './lib/activity-options.ts'
 import { awaitConfirmation } from './lib/await-decision.ts'
 import { withRetrieval } from './lib/await-retrieval.ts'
@@ -77,7 +78,7 @@ async function confirmRestore(run: Run, input: ParsedInput<'restore'>, request: 
     const { result } = await withReplicaFallback(run, selected, (repository) =>
       dataWorker(job.host, 'restore').previewRestore({ ...toActivityInput(request, { id, repository }), safetyBackup, isRefresh }, id),
     )
-    return { ...result, notes: [...run.warnings, ...run.notes, ...(result.notes ?? [])] }
+    return { ...result, notes: [...run.warnings.map(formatWarning), ...run.notes, ...(result.notes ?? [])] }
   }
   const { fingerprint, atRisk } = await awaitConfirmation(run, input, () => withRetrieval(run, preview))
   return { ...request, recoveryPoint: selected?.id ?? request.recoveryPoint, confirm: fingerprint, confirmedPreview: { atRisk } }

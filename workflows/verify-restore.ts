@@ -42,7 +42,7 @@ async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promi
   const query = { source, recoveryPoint, repository: input.repository, readable: readsData && !retrieve }
   const selected = await resolvePoint(resolved, query)
   if (readsData) await requireReadable({ source, ...selected }, retrieve)
-  run.warn(selected.fallbackWarning)
+  run.warn('replica-used', selected.fallbackWarning)
   const { id } = selected
 
   const owner = keep ? getStartedBy() : undefined
@@ -62,7 +62,7 @@ async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promi
     detail: id,
   })
   run.setStep('verifyPoint', result.ok ? 'done' : 'failed', `${result.passed} of ${result.checks} checks`)
-  run.warn(describeMissingRecord(result))
+  run.warn('not-recorded', describeMissingRecord(result))
   return { ...result, repository, warnings: unlessEmpty(run.warnings) }
 }
 

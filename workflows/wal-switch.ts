@@ -12,7 +12,8 @@ export const walSwitch = defineWorkflow('walSwitch', {
   async execute({ source }, run) {
     const { host } = await control.resolveSource({ source })
     const result = await dataWorker(host, 'backup').switchWal({ source })
-    for (const { repository, problem } of result.repositories ?? []) run.warn(problem && `${repository} may lack WAL: ${problem}`)
+    for (const { repository, problem } of result.repositories ?? [])
+      run.warn('wal-missing', problem && `${repository} may lack WAL: ${problem}`)
     return run.warnings.length > 0 ? { ...result, warnings: run.warnings } : result
   },
 })

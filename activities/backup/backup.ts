@@ -38,6 +38,7 @@ import { resolveObjectives } from '../../src/config/objectives.ts'
 import type { RecoveryObjectives } from '../../src/core/measurement.ts'
 import type { BackupFormat } from '../../src/core/driver-results.ts'
 import { isAbandonedPoint } from '../../src/core/forked-history.ts'
+import { toWarnings } from '../../src/core/warnings.ts'
 
 /** Where and how the activities of a source run. Without `host`, any data worker runs them. */
 export interface ResolvedSource {
@@ -219,7 +220,7 @@ async function runPreflight(services: Services, context: AttemptContext, { sourc
   const describe = (report?: 'note') =>
     failed.filter((check) => check.report === report).map(({ name, detail, next }) => `${name}: ${detail}${next ? `. Next: ${next}` : ''}`)
   const quotaWarning = await checkQuota(services, { source, kind, estimateBytes }, driver, repository)
-  return { estimateBytes, versions, warnings: describe(), notes: describe('note'), quotaWarning }
+  return { estimateBytes, versions, warnings: toWarnings('check-failed', ...describe()), notes: describe('note'), quotaWarning }
 }
 
 /**
@@ -307,7 +308,7 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
     return {
       ...output,
       chunkIndex,
-      warnings: warning ? [warning, ...output.warnings] : output.warnings,
+      warnings: [...toWarnings('base-unusable', warning), ...output.warnings],
       note: note ?? output.note,
       versions,
       startedAt,

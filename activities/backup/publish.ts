@@ -15,6 +15,7 @@ import { openSourceRepository, type RecoveryPointRef, type Services, getSourceCo
 import { isActivityAbandoned, requireCurrentAttempt } from '../runtime/stale-attempt.ts'
 import { recordPageViolation } from '../verify/record-result.ts'
 import { describeFork } from '../../src/core/forked-history.ts'
+import { toWarnings, type Warning } from '../../src/core/warnings.ts'
 
 /**
  * Identifies a staging record, which describes an uploaded but unpublished backup. `digest` is the record's hash, and reveals if another
@@ -30,7 +31,7 @@ interface PublishInput extends StagingRecordRef {
   tags: string[]
   description?: string
   schemaVersion?: string | number
-  preflightWarnings?: string[]
+  preflightWarnings?: Warning[]
   workflowId: string
   runId: string
 }
@@ -120,7 +121,7 @@ export function createPublishActivities(services: Services) {
         versions: staged.versions,
         encryption: { recipients: listRecipients(config.encryption) },
         parents,
-        warnings: [...(input.preflightWarnings ?? []), ...staged.warnings, ...(lockWarning ? [lockWarning] : [])],
+        warnings: [...(input.preflightWarnings ?? []), ...staged.warnings, ...toWarnings('object-lock', lockWarning)],
         omissions: staged.imported ? undefined : (staged.omissions ?? []),
         imported: staged.imported,
         workflowId: input.workflowId,

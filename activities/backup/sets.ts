@@ -15,6 +15,7 @@ import { withRepositoryTimeout } from '../../src/storage/select-readable-replica
 import { resolveObjectives } from '../../src/config/objectives.ts'
 import type { RecoveryObjectives } from '../../src/core/measurement.ts'
 import { describeFork, isAbandonedPoint, markForks } from '../../src/core/forked-history.ts'
+import type { Warning } from '../../src/core/warnings.ts'
 import { createPointLister } from '../restore/rank-repositories.ts'
 
 /** A source in a recovery set. `after` names the members that must be restored before it. */
@@ -57,7 +58,7 @@ interface SetBackupResults {
  * The result of looking up a recovery set (a group of sources backed up together). `warnings` lists unreadable repositories and records,
  * which may hold a newer recovery set.
  */
-export type SetLookupResult = SetRecord & { warnings?: string[] }
+export type SetLookupResult = SetRecord & { warnings?: Warning[] }
 
 /** Creates the activities that back up and recover sets. */
 export function createSetActivities(services: Services) {
@@ -153,17 +154,23 @@ export function createSetActivities(services: Services) {
       // The sources' own repositories come first, so their records take precedence over replicas.
       const repositories = [...new Set([...bySource.flatMap(([own]) => own ?? []), ...bySource.flat()])]
       const failures: unknown[] = []
-      const warnings: string[] = []
+      const warnings: Warning[] = []
       const list = async (repository: string) =>
         (await services.catalog(repository)).listSets(set, (error) => {
           failures.push(error)
-          warnings.push(`Skipped an invalid record in ${repository}, which may be a newer recovery set: ${error.message}`)
+          warnings.push({
+            id: 'repository-unreadable',
+            message: `Skipped an invalid record in ${repository}, which may be a newer recovery set: ${error.message}`,
+          })
         })
       const answers = await Promise.allSettled(repositories.map((repository) => withRepositoryTimeout(list(repository), repository)))
       const records = answers.flatMap((answer, index) => {
         if (answer.status === 'fulfilled') return answer.value
         failures.push(answer.reason)
-        warnings.push(`Cannot read the repository ${repositories[index]}, which may have a newer recovery set: ${messageOf(answer.reason)}`)
+        warnings.push({
+          id: 'repository-unreadable',
+          message: `Cannot read the repository ${repositories[index]}, which may have a newer recovery set: ${messageOf(answer.reason)}`,
+        })
         return []
       })
       const named = records.find(({ id }) => id === recoverySet)
@@ -188,7 +195,7 @@ export type SetActivities = ReturnType<typeof createSetActivities>
  *
  * @throws NOT_FOUND if every record has such a recovery point.
  */
-async function findCurrentSet(services: Services, records: SetRecord[], repositories: string[], warnings: string[]) {
+async function findCurrentSet(services: Services, records: SetRecord[], repositories: string[], warnings: Warning[]) {
   const [newest] = records
   if (!newest) return undefined
   const postgresSources = new Map(listPostgresSources(services.config))
@@ -212,7 +219,7 @@ async function findCurrentSet(services: Services, records: SetRecord[], reposito
       object: newest.set,
       next: `holdfast set backup ${newest.set}. To use the abandoned data, name its recovery set: ${newest.id}`,
     })
-  warnings.push(`The recovery set ${newest.id} is newer, but was not used: ${reason}`)
+  warnings.push({ id: 'point-choice', message: `The recovery set ${newest.id} is newer, but was not used: ${reason}` })
   return current
 }
 

@@ -15,6 +15,7 @@ import { createSetActivities, listSetMembers, resolveSetObjectives } from '../ba
 import { createPointSelectionActivities } from '../restore/resolve-point.ts'
 import type { Services } from '../runtime/services.ts'
 import { isAbandonedPoint } from '../../src/core/forked-history.ts'
+import type { Warning } from '../../src/core/warnings.ts'
 
 export type RestoreDrillConfig = Extract<DrillConfig, { scope: 'restore' }>
 
@@ -33,7 +34,7 @@ export interface DrillChoice {
 export interface RestoreDrillPlan {
   description: string
   choices: DrillChoice[]
-  warnings?: string[]
+  warnings?: Warning[]
 }
 
 /** The continuous ranges of archived WAL, by source. A source is absent if it has none, or if the drill replays no WAL. */
@@ -95,12 +96,12 @@ async function chooseSet(services: Services, set: string, from: 'newest' | 'rand
 const findMemberPoint = ({ members }: SetRecord, name: string): string | undefined => members.find(({ source }) => source === name)?.id
 
 /** Chooses among the recovery sets that have all sources which are required now, and whose recovery points are readable. */
-async function chooseRandomSet(services: Services, set: string, sources: string[]): Promise<SetRecord & { warnings?: string[] }> {
+async function chooseRandomSet(services: Services, set: string, sources: string[]): Promise<SetRecord & { warnings?: Warning[] }> {
   const points = (await Promise.all(sources.map((source) => listReadablePoints(services, source)))).flat()
   const catalog = await services.catalog(getSourceConfig(services.config, sources[0] ?? '').repository)
-  const warnings: string[] = []
+  const warnings: Warning[] = []
   const members = listSetMembers(services.config, set)
-  const records = (await catalog.listSets(set, ({ message }) => warnings.push(message))).filter((record) =>
+  const records = (await catalog.listSets(set, ({ message }) => warnings.push({ id: 'repository-unreadable', message }))).filter((record) =>
     members.every(({ name, required }) => {
       const id = findMemberPoint(record, name)
       return id === undefined ? !required : points.some((point) => point.source === name && point.id === id)

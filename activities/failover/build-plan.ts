@@ -86,13 +86,19 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
   // Skipped in an unplanned failover, where these checks would prolong the outage without changing the decision.
   if (mode === 'planned') checks.push(...(await checkRunningServers(config, group, [primary, standby], facts)))
   if ((mode === 'planned' || mode === 'rebuild') && !measured.streaming)
-    checks.push({ name: 'standby streams', ok: false, blocking: true, detail: `${to} does not stream from ${from}` })
+    checks.push({ id: 'standby-streams', name: 'standby streams', ok: false, blocking: true, detail: `${to} does not stream from ${from}` })
   const settings = mode === 'failback' ? [] : checkStandbySettings(name, from, to, facts)
   checks.push(...settings)
   const replayProblem = explainHeldReplay(measured, settings)
   // Blocks a planned switchover: clients would have no service while the standby fails to catch up with the fenced primary.
   if (isSwitch && replayProblem)
-    checks.push({ name: 'standby replays', ok: false, blocking: mode === 'planned', detail: `${to}: ${replayProblem}` })
+    checks.push({
+      id: 'standby-replays',
+      name: 'standby replays',
+      ok: false,
+      blocking: mode === 'planned',
+      detail: `${to}: ${replayProblem}`,
+    })
   const records = await inspectingRecords
   checks.push(...records.flatMap((record) => record.checks))
   if (mode === 'planned' && group.clientConnection) checks.push(await checkClientConnection(group.clientConnection, signal))
@@ -150,7 +156,14 @@ async function checkUnloggedTables(site: Site, to: string): Promise<ReadinessChe
     (error: unknown) => [`cannot list them: ${messageOf(error)}`],
   )
   const describe = (tables: string) => `their rows are not replicated, so they are empty on ${to} after the switch: ${tables}`
-  return names.map((tables) => ({ name: 'unlogged tables', ok: true, blocking: false, isAdvice: true, detail: describe(tables) }))
+  return names.map((tables) => ({
+    id: 'unlogged-tables',
+    name: 'unlogged tables',
+    ok: true,
+    blocking: false,
+    isAdvice: true,
+    detail: describe(tables),
+  }))
 }
 
 async function checkRunningServers(
@@ -161,7 +174,13 @@ async function checkRunningServers(
 ): Promise<FailoverPlan['checks']> {
   const running = sites.filter(({ name }) => ['primary', 'standby'].includes(facts[name]?.role ?? 'down'))
   const results = (await Promise.all(running.map((site) => checkServerHealth(site, findSiteArchive(config, group, site))))).flat()
-  return results.map(({ name, ok, detail, next }) => ({ name, ok, blocking: false, detail: next ? `${detail}; ${next}` : detail }))
+  return results.map(({ name, ok, detail, next }) => ({
+    id: 'server-health',
+    name,
+    ok,
+    blocking: false,
+    detail: next ? `${detail}; ${next}` : detail,
+  }))
 }
 
 /**
@@ -216,7 +235,7 @@ async function estimateDnsExpiry({ traffic }: FailoverGroupConfig, primary: Site
  * because an unreachable name server must not delay the shutdown of the old primary.
  */
 async function inspectTraffic(config: TrafficConfig, signal: AbortSignal) {
-  const check = (name: string, detail: string) => ({ name: `traffic: ${name}`, ok: false, blocking: false, detail })
+  const check = (name: string, detail: string) => ({ id: 'traffic', name: `traffic: ${name}`, ok: false, blocking: false, detail })
   try {
     const traffic = await createDnsProvider(config)
     const failed = (await traffic.precheck({ signal })).filter(({ ok }) => !ok)

@@ -41,7 +41,7 @@ export function createPlanStepActivities({ config }: Pick<Services, 'config'>) {
   const precheck = define((type, step, job) => type.precheck(step, job), PRECHECK_TIMEOUT_MS)
   return {
     /** Runs the precheck of a step. A failure blocks a planned switch. Only a missing program blocks an unplanned failover. */
-    async checkPlanStep(input: PlanStepRef): Promise<Omit<FailoverPlan['checks'][number], 'name'>> {
+    async checkPlanStep(input: PlanStepRef): Promise<Omit<FailoverPlan['checks'][number], 'id' | 'name'>> {
       try {
         return { ok: true, blocking: false, detail: await precheck(input) }
       } catch (error) {

@@ -4,6 +4,7 @@ import { listRecipients } from '../../src/repository/key-files.ts'
 import type { LostWrites, RebuildMethod } from '../../src/contract/failover.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
 import { formatKeyTimestamp } from '../../src/core/ids.ts'
+import { toWarnings } from '../../src/core/warnings.ts'
 import { listUnarchivedWal, readArchiveCommand } from '../../src/failover/archive-status.ts'
 import { raiseStandbySettings } from '../../src/failover/checks/standby-settings.ts'
 import { archiveReadyFiles } from '../../src/failover/promote/drain.ts'
@@ -87,7 +88,7 @@ const REBUILD_STEPS = {
     const warning = await archivePendingWal(site, archive)
     const sink = await createLostWritesSink(job, fork.lsn)
     const lost = toLostWrites(await exportLostWrites({ old: site, fork, sink, archiveGet: archive?.get, onProgress }))
-    return warning === undefined ? lost : { ...lost, warnings: [...(lost.warnings ?? []), warning] }
+    return warning === undefined ? lost : { ...lost, warnings: [...(lost.warnings ?? []), ...toWarnings('wal-missing', warning)] }
   },
 
   async rewindOldPrimary(job: SiteJob, input: RebuildInput): Promise<RebuildResult> {

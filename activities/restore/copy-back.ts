@@ -13,6 +13,7 @@ import { listReferencingTables } from '../../src/table-restore/related-tables.ts
 import { hasRestoredRows, normalizeQuoting, withLiveSession } from '../../src/postgres/restore-sessions.ts'
 import { formatCopyBackCommand } from '../../src/core/shell.ts'
 import { errors } from '../../src/core/errors.ts'
+import { toWarnings, type Warning } from '../../src/core/warnings.ts'
 import { withContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { describeCopyBackPreview } from './describe-preview.ts'
 import { instanceDir } from './instance-dirs.ts'
@@ -126,7 +127,7 @@ export async function listRelatedTables(services: Services, { source, content }:
 export async function prepareCopyBack(
   services: Services,
   restored: RestoredInstance,
-): Promise<LostDependents & { tables: RestoredTable[]; warnings: string[] }> {
+): Promise<LostDependents & { tables: RestoredTable[]; warnings: Warning[] }> {
   const { source, instance, connection, signal } = restored
   const config = getSourceConfig(services.config, source)
   if (!isPostgres(config)) return { tables: [], warnings: [] }
@@ -143,7 +144,7 @@ export async function prepareCopyBack(
   return {
     ...dependents,
     tables: tables.map((table) => ({ ...table, copyBack: formatCopyBackCommand(source, instance, [table.name]) })),
-    warnings: unknown.map(describeUnknownTable),
+    warnings: toWarnings('not-restored', ...unknown.map(describeUnknownTable)),
   }
 }
 

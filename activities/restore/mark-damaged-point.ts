@@ -63,7 +63,7 @@ async function recordFailure(
 ): Promise<PointSummary[]> {
   const { catalog } = await openSourceRepository(services, source, repository)
   const { digest: manifestDigest } = await catalog.readManifest(source, id)
-  const checks = [{ name: 'restore', ok: false, expected: 'an intact recovery point', actual: error.message }]
+  const checks = [{ id: 'restore', name: 'restore', ok: false, expected: 'an intact recovery point', actual: error.message }]
   const finding = { source, depth, workflowId, runId }
   const writeError =
     (await recordVerification(catalog, { ...finding, id, manifestDigest, checks, seconds: 0 })) ??

@@ -7,6 +7,7 @@ import type { PitrTarget } from '../../src/contract/inputs.ts'
 import { errors, FALLBACK_ERROR_CODES, HoldfastError } from '../../src/core/errors.ts'
 import { newestFirst, listPointWarnings } from '../../src/core/select-point.ts'
 import type { Manifest } from '../../src/core/records.ts'
+import { toWarnings, type Warning } from '../../src/core/warnings.ts'
 import { listDataWorkers } from '../../src/temporal/task-queues.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { type PointOrigin, type RepositoryListing, searchRepositories } from '../../src/storage/select-readable-replica.ts'
@@ -76,7 +77,7 @@ export interface SelectedBaseBackup {
   timeline: number
   /** False if the live server could not switch its WAL segment. Only WAL that was archived earlier is then available. */
   walSwitched: boolean
-  warnings: string[]
+  warnings: Warning[]
 }
 
 export interface BaseBackupQuery {
@@ -220,10 +221,10 @@ function toWalUnavailableError(error: HoldfastError, { source, target }: BaseBac
 }
 
 /** Returns a warning if untrusted manifests were ignored, because one of them may have been a better base backup. */
-function warnIfUntrusted(problems: readonly CatalogProblem[], repository: string): string[] {
+function warnIfUntrusted(problems: readonly CatalogProblem[], repository: string): Warning[] {
   const manifests = problems.filter(({ key }) => parsePointKey(key)?.kind === 'manifest')
   const [first] = manifests
-  return first
-    ? [`${manifests.length} recovery points in ${repository} were ignored, because they cannot be trusted: ${first.message}`]
-    : []
+  const message =
+    first && `${manifests.length} recovery points in ${repository} were ignored, because they cannot be trusted: ${first.message}`
+  return toWarnings('repository-unreadable', message)
 }

@@ -6,6 +6,7 @@ import { isLiveDestination, type RestoreDestination } from '../../src/contract/r
 import type { RestoreReport } from '../../src/contract/results.ts'
 import { errors } from '../../src/core/errors.ts'
 import { toWalTarget } from '../../src/core/pitr-plan.ts'
+import { toWarnings } from '../../src/core/warnings.ts'
 import type { InPlaceCommitResult } from '../../src/driver-kit/driver.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import { loadDriver, getTraits } from '../../src/drivers/registry.ts'
@@ -98,7 +99,7 @@ export function createRestoreActivities(services: Services) {
         const { inPlace, request } = await openInPlace(context, step)
         const result = await inPlace.commit(request, step.confirm, step.staged)
         if (!isCluster(getSourceConfig(services.config, step.source))) return result
-        const warnings = await recordTimeline(services, step.source, context.signal)
+        const warnings = toWarnings('not-recorded', ...(await recordTimeline(services, step.source, context.signal)))
         return warnings.length > 0 ? { ...result, warnings: [...(result.warnings ?? []), ...warnings] } : result
       },
     ),

@@ -60,7 +60,7 @@ export async function recordDamage(
     const { manifest, digest: manifestDigest } = await catalog.readManifest(finding.source, id)
     const checks = listStoredObjects(manifest).flatMap(({ key }) => {
       const actual = damage.get(key)
-      return actual === undefined ? [] : [{ name: key, ok: false, expected: 'an intact object', actual }]
+      return actual === undefined ? [] : [{ id: 'stored-object', object: key, name: key, ok: false, expected: 'an intact object', actual }]
     })
     return checks.length > 0 ? recordVerification(catalog, { ...finding, id, manifestDigest, checks, seconds: 0 }) : undefined
   }

@@ -5,6 +5,7 @@ import { basename, join } from 'node:path'
 import type { VerificationResult } from '../../src/contract/results.ts'
 import { ERRORS, hasErrorCode, HoldfastError } from '../../src/core/errors.ts'
 import { type Artifact, listStoredObjects, type VerificationCheck, type VerificationDepth } from '../../src/core/records.ts'
+import { formatWarning } from '../../src/core/warnings.ts'
 import { mapConcurrently } from '../../src/concurrency/parallel.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { DOWNLOAD_CONCURRENCY, readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
@@ -94,11 +95,19 @@ export function createVerifyActivities(services: Services) {
   }
 }
 
-const failedCheck = (name: string, expected: string, actual: string): VerificationCheck => ({ name, ok: false, expected, actual })
+const failedCheck = (id: string, name: string, expected: string, actual: string): VerificationCheck => ({
+  id,
+  name,
+  ok: false,
+  expected,
+  actual,
+})
 
 /** Replaces an empty list with a failed check, because a verification without checks must not pass. */
 const requireAnyCheck = (checks: VerificationCheck[]): VerificationCheck[] =>
-  checks.length > 0 ? checks : [failedCheck('verifiable content', 'at least one check', 'none: it has neither artifacts nor a reference')]
+  checks.length > 0
+    ? checks
+    : [failedCheck('content', 'verifiable content', 'at least one check', 'none: it has neither artifacts nor a reference')]
 
 /**
  * Runs the checks of a full verification on an instance that a restore has created. The result is small enough for an audit record: it
@@ -150,7 +159,7 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
       .verify(context, manifest, target, { depth, artifacts, checks: source.verify.checks.map(withDefaultName) })
       .catch(toFailedCheck(context, 'comparison'))
     const unchecked = checks.filter(({ isSkipped }) => isSkipped).map(({ name, actual }) => `${name}: ${actual}`)
-    const notes = warnings.length + unchecked.length > 0 ? [...warnings, ...unchecked] : undefined
+    const notes = warnings.length + unchecked.length > 0 ? [...warnings.map(formatWarning), ...unchecked] : undefined
     if (job.keep)
       await recordInstance(services, target, { source: job.source, host: context.host, recoveryPoint: job.id, owner: job.owner })
     isKept = job.keep
@@ -177,7 +186,7 @@ const toFailedCheck =
     if (!(error instanceof HoldfastError) || (error.retryable && !isLastAttempt)) throw error
     if (!(error.details['isDataAtFault'] ?? (error.code === 'PROCESS_FAILED' && !WORKER_EXHAUSTED.test(error.message)))) throw error
     const advice = error.next === ERRORS[error.code].next ? '' : ` (${error.next})`
-    return [failedCheck(step, `a complete ${step}`, `${error.message}${advice}`)]
+    return [failedCheck(step, step, `a complete ${step}`, `${error.message}${advice}`)]
   }
 
 /** Returns a verification check with a name. If the configuration has no name, builds a name from the check's values. */
@@ -205,6 +214,8 @@ async function checkObjectMetadata({ store, manifest, damage }: VerificationJob)
     const object = await store.head(key)
     const hasSameChecksum = !object?.crc32 || !storeChecksum || object.crc32 === storeChecksum.value
     const check = {
+      id: 'stored-object',
+      object: key,
       name: owner === manifest.id ? `object ${part}` : `object ${part} of ${owner}`,
       ok: object?.size === storedBytes && hasSameChecksum,
       expected: `${storedBytes} bytes, crc32 ${storeChecksum?.value ?? 'not recorded'}`,
@@ -220,11 +231,11 @@ async function checkObjectContents({ store, manifest, readOptions, damage }: Ver
   const check = async (artifact: Artifact): Promise<VerificationCheck> => {
     try {
       await readAndDiscardArtifact(store, artifact, readOptions)
-      return { name: `read ${artifact.part}`, ok: true, expected: artifact.blake3, actual: artifact.blake3 }
+      return { id: 'artifact', name: `read ${artifact.part}`, ok: true, expected: artifact.blake3, actual: artifact.blake3 }
     } catch (error) {
       if (!hasErrorCode(error, 'INTEGRITY', 'NOT_FOUND')) throw error
       for (const [key, cause] of getObjectDamage(error)) damage.set(key, cause)
-      return failedCheck(`read ${artifact.part}`, artifact.blake3, error.message)
+      return failedCheck('artifact', `read ${artifact.part}`, artifact.blake3, error.message)
     }
   }
   return mapConcurrently(manifest.artifacts, check, DOWNLOAD_CONCURRENCY)
@@ -239,12 +250,13 @@ async function checkEngineRepository({
   depth,
 }: VerificationJob): Promise<VerificationCheck[]> {
   const { kind, externalRepository } = await services.repositoryDriver(source, context.host, repository)
-  if (!externalRepository) return [failedCheck('engine', 'the state of the referenced backup', `the driver ${kind} cannot check it`)]
+  if (!externalRepository)
+    return [failedCheck('engine-repository', 'engine', 'the state of the referenced backup', `the driver ${kind} cannot check it`)]
   const listed = await externalRepository.check(context, manifest)
   // Skips the expensive read if the listing has already failed.
   if (depth === 'list' || listed.some(({ ok }) => !ok)) return listed
   context.onProgress({ phase: 'read the repository' })
   const { ok, problems } = await externalRepository.verify(context, manifest)
   const actual = ok ? 'no problems' : problems.slice(0, MAX_PROBLEMS_LISTED).join('; ') || 'not reported as ok'
-  return [...listed, { name: 'engine repository', ok, expected: 'no problems', actual }]
+  return [...listed, { id: 'engine-repository', name: 'engine repository', ok, expected: 'no problems', actual }]
 }

@@ -6,6 +6,7 @@ import { until } from '../../src/concurrency/wait.ts'
 import type { PendingDecision } from '../../src/contract/decisions.ts'
 import type { BackupResult } from '../../src/contract/results.ts'
 import { EXIT } from '../../src/core/errors.ts'
+import { formatWarning } from '../../src/core/warnings.ts'
 import type { Command } from '../../src/process/command.ts'
 import { run, type RunResult, startDaemon } from '../../src/process/run.ts'
 import { createKeys } from '../bench/installation.ts'
@@ -76,7 +77,7 @@ export async function startHoldfast(options: HoldfastOptions): Promise<HoldfastC
   return {
     async backUp(...args) {
       const backup = parseResult<BackupResult>(await runHoldfast('backup', SOURCE, '--verify', 'full', ...args))
-      if (!backup.verification?.ok) throw new Error(`${backup.id} is not verified: ${backup.warnings.join('; ')}`)
+      if (!backup.verification?.ok) throw new Error(`${backup.id} is not verified: ${backup.warnings.map(formatWarning).join('; ')}`)
       return backup
     },
     async restore(...args) {

@@ -102,6 +102,6 @@ function buildVerification({ source, id, completedAt }: Manifest, manifestDigest
       seconds: 30,
     },
     ...{ location: 'bench', manifestDigest, workflowId: `verify/${source}`, runId: id },
-    checks: [{ name: 'rows', ok: true, expected: '20000', actual: '20000' }],
+    checks: [{ id: 'table', name: 'rows', ok: true, expected: '20000', actual: '20000' }],
   }
 }

@@ -1,5 +1,6 @@
 /** Quickstart steps 2 to 6: load data, apply schedules, take and verify two backups, and recover from an operator mistake. */
 import { formatCopyBackCommand } from '../../src/core/shell.ts'
+import { formatWarning } from '../../src/core/warnings.ts'
 import { run } from '../../src/process/run.ts'
 import { reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
@@ -47,7 +48,7 @@ export async function backupSources(session: QuickstartSession): Promise<string>
     session.say(`backing up ${source}`)
     const result = await runWorkflow(session, 'backup', { source, description: 'quickstart' })
     session.report.backups.push({ source, id: result.id, driver: result.driver, storedBytes: result.storedBytes, seconds: result.seconds })
-    if (result.warnings.length > 0) session.say(`warnings: ${result.warnings.join('; ')}`)
+    if (result.warnings.length > 0) session.say(`warnings: ${result.warnings.map(formatWarning).join('; ')}`)
     summaryLines.push(`${result.driver} ${(result.storedBytes / 1e6).toFixed(0)} MB in ${result.seconds.toFixed(1)} s`)
   }
   return summaryLines.join(', ')

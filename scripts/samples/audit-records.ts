@@ -7,7 +7,7 @@ const at = (seconds: number) => new Date(SAMPLE_NOW - 86_400_000 + seconds * 100
 const trace: RunTrace = {
   ...{ startedAt: at(0), subject: 'shop', kind: 'unplanned', irreversibleAt: at(135), children: [], rollbacks: [] },
   plan: { hash: '5d1c09ab', text: ['Fence east', 'Promote west', 'Point db.example.com to west'], approvals: ['bo'], requiredApprovals: 1 },
-  readiness: [{ name: 'standby is healthy', ok: true, blocking: true, detail: 'west is a standby on timeline 1' }],
+  readiness: [{ id: 'standby-healthy', name: 'standby is healthy', ok: true, blocking: true, detail: 'west is a standby on timeline 1' }],
   steps: [
     { id: 'fenceOldPrimary', name: 'fenceOldPrimary', status: 'done', startedAt: at(131), seconds: 4, detail: 'verified' },
     { id: 'promoteReplica', name: 'promoteReplica', status: 'done', startedAt: at(135), seconds: 1, detail: 'timeline 2' },

@@ -87,8 +87,9 @@ function createClient({ runs }: SampleInstallation): Client {
 function createCatalog(installation: SampleInstallation, config: Config, repository: string): Catalog {
   const points = listPointsIn(installation, config, repository)
   const audited = repository === 'main' ? installation.runs.filter(({ endedAt }) => endedAt).reverse() : []
-  const failedCheck = { name: 'rows of public.invoices', ok: false, expected: '18204', actual: '18190' }
+  const failedCheck = { id: 'table', name: 'rows of public.invoices', ok: false, expected: '18204', actual: '18190' }
   const omission = {
+    id: 'excluded',
     cause: 'configured',
     reason: 'excluded by the setting excludeTableData',
     count: 2,

@@ -8,6 +8,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import type { ProjectionConfig } from '../schema/applications.ts'
 import { errors } from '../core/errors.ts'
 import { parseDurationSeconds } from '../core/format.ts'
+import { toWarnings, type Warning } from '../core/warnings.ts'
 import { ANSWER_EXIT_CODES } from './application.ts'
 import { requestText } from '../network/http.ts'
 import { run } from '../process/run.ts'
@@ -48,7 +49,7 @@ export interface ProjectionRebuild {
 /** The last response body of the API, and a warning if nothing confirms the rebuild. */
 export interface RebuildOutcome {
   response: Record<string, unknown>
-  warnings?: string[]
+  warnings?: Warning[]
 }
 
 interface RebuildRequest {
@@ -92,12 +93,13 @@ export async function rebuildProjection(rebuild: ProjectionRebuild): Promise<Reb
   const { name, config } = rebuild
   const deadline = Date.now() + parseDurationSeconds(config.timeout) * 1000
   const requests = listRequests(rebuild)
-  if (requests.length === 0) return { response: {}, warnings: [`no rebuild of ${name} was requested, because the event log is empty`] }
+  if (requests.length === 0)
+    return { response: {}, warnings: toWarnings('dependents', `no rebuild of ${name} was requested, because the event log is empty`) }
   let response = {}
   for (const request of requests) response = await runRequest(rebuild, request, { deadline, isOnly: requests.length === 1 })
   if (!config.watermark && !config.status) {
     const warning = `the rebuild of ${name} was accepted, but may not have finished: set watermark, status or check in projections.${name}`
-    return { response, warnings: config.check ? undefined : [warning] }
+    return { response, warnings: config.check ? undefined : toWarnings('not-checked', warning) }
   }
   const [check] = await readCheck(rebuild)
   if (check && !hasEnded(check)) throw rebuildError(rebuild, `has ended, but ${check.description}`)

@@ -1,5 +1,6 @@
 /** The state of the `expectedRecords` workflow, which remembers outside a repository which records that repository must have. */
 import { formatShortList } from '../core/format.ts'
+import type { Warning } from '../core/warnings.ts'
 
 /** The workflow type. Its workflow IDs are `expectedRecords/<repository ID>/<scope>`, where the scope is a source or one of the two below. */
 export const EXPECTED_RECORDS = 'expectedRecords'
@@ -42,5 +43,7 @@ export const listMissingKeys = (missing: readonly MissingRecords[]): string[] =>
 export const formatUndeleteCommand = (repository: string): string => `holdfast repository undelete ${repository}`
 
 /** Returns the warning for a restore of `latest` that chose `id`, although records of the same or a later recovery point are missing. */
-export const describeMissingRecords = (repository: string, id: string, keys: string[], canUndelete: boolean): string =>
-  `${id} may not be the right recovery point, because later records are invalid or missing from ${repository}: ${formatShortList(keys)}${canUndelete ? `. To recover them: ${formatUndeleteCommand(repository)}` : ''}`
+export const describeMissingRecords = (repository: string, id: string, keys: string[], canUndelete: boolean): Warning => ({
+  id: 'repository-unreadable',
+  message: `${id} may not be the right recovery point, because later records are invalid or missing from ${repository}: ${formatShortList(keys)}${canUndelete ? `. To recover them: ${formatUndeleteCommand(repository)}` : ''}`,
+})

@@ -3,6 +3,7 @@ import type { PointSummary } from './records.ts'
 import { describeVerificationFailure } from './verification-failures.ts'
 import { errors } from './errors.ts'
 import { describeFork, isAbandonedPoint } from './forked-history.ts'
+import { toWarnings, type Warning } from './warnings.ts'
 
 /** Comparator that sorts recovery points from newest to oldest. For equal times, the greater ID comes first. */
 export function newestFirst(a: Pick<PointSummary, 'createdAt' | 'id'>, b: Pick<PointSummary, 'createdAt' | 'id'>): number {
@@ -36,7 +37,7 @@ export const findNewestVerified = (points: readonly PointSummary[]): PointSummar
 export interface PointSelection {
   id: string
   /** Warnings for the operator who restores this recovery point. */
-  warnings: string[]
+  warnings: Warning[]
 }
 
 /**
@@ -64,7 +65,7 @@ export function selectDefaultPoint(points: readonly PointSummary[], now = Number
   const wrongClock = future ? [`${future.id} is dated in the future. Check this machine's clock, and specify a recovery point`] : []
   const [forked] = abandoned.filter((point) => newestFirst(point, chosen) < 0).sort(newestFirst)
   if (forked) skipped.push(`${forked.id} is newer, but was not used: it is on the abandoned timeline ${forked.position?.timeline}`)
-  return { id: chosen.id, warnings: [...wrongClock, ...skipped, ...listPointWarnings(chosen, points)] }
+  return { id: chosen.id, warnings: [...toWarnings('point-choice', ...wrongClock, ...skipped), ...listPointWarnings(chosen, points)] }
 }
 
 /** Returns the newest verified recovery point, if the selected recovery point `id` is newer and not verified. */
@@ -106,12 +107,13 @@ export function requireDefaultPoint(points: readonly PointSummary[]): void {
 }
 
 /** Returns warnings about restoring a recovery point that failed verification, is outside the current history, or is a safety backup. */
-export function listPointWarnings(point: PointSummary, points: readonly PointSummary[]): string[] {
+export function listPointWarnings(point: PointSummary, points: readonly PointSummary[]): Warning[] {
   const failure = describeVerificationFailure(point, points)
-  const fork = describeFork(point)
   return [
-    ...(failure === undefined ? [] : [`${point.id}: ${failure}`]),
-    ...(point.kind === 'pre_restore' ? [`${point.id} is the safety backup of a restore`] : fork ? [fork] : []),
+    ...toWarnings('verification-failed', failure && `${point.id}: ${failure}`),
+    ...(point.kind === 'pre_restore'
+      ? toWarnings('point-choice', `${point.id} is the safety backup of a restore`)
+      : toWarnings('forked-history', describeFork(point))),
   ]
 }
 

@@ -92,7 +92,13 @@ export function evaluateSetCheck({ name, left, operator, right }: SetCheck, poin
   const ok = a !== undefined && b !== undefined && compare(a, b, operator)
   const describe = (operand: SetCheckOperand, value: string | number | undefined) =>
     `${operand.source} ${operand.item} ${operand.metric} ${value ?? 'not known'}`
-  return { name, ok, expected: `${left.source} ${left.item} ${left.metric} ${operator} ${describe(right, b)}`, actual: describe(left, a) }
+  return {
+    id: 'set-comparison',
+    name,
+    ok,
+    expected: `${left.source} ${left.item} ${left.metric} ${operator} ${describe(right, b)}`,
+    actual: describe(left, a),
+  }
 }
 
 function compare(a: string | number, b: string | number, operator: SetCheck['operator']): boolean {

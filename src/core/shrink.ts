@@ -137,8 +137,8 @@ export function chooseForRestore(points: readonly PointSummary[], now: number): 
   const chosen = points.find(({ id }) => id === choice?.id)
   if (!choice || !shrink || !chosen || Date.parse(chosen.createdAt) < Date.parse(shrink.at)) return choice
   const { id: heldId = shrink.heldId } = findShrinkHold(points) ?? {}
-  const warning = `${choice.id} was taken after the source shrank. If that loss was an accident: holdfast restore ${chosen.source} ${heldId}`
-  return { ...choice, warnings: [...choice.warnings, warning] }
+  const message = `${choice.id} was taken after the source shrank. If that loss was an accident: holdfast restore ${chosen.source} ${heldId}`
+  return { ...choice, warnings: [...choice.warnings, { id: 'source-shrank', message }] }
 }
 
 function detectShrink(point: MeasuredPoint, points: readonly PointSummary[], threshold: number): Shrink | undefined {

@@ -4,6 +4,7 @@ import { userInfo } from 'node:os'
 import { mergePostgresLogin } from '../config/restore-credentials.ts'
 import { errors, type HoldfastError, hasErrorCode } from '../core/errors.ts'
 import { quoteShellArg } from '../core/shell.ts'
+import { toWarnings, type Warning } from '../core/warnings.ts'
 import {
   type Client,
   type ConnectionParams,
@@ -135,7 +136,7 @@ export interface DiscoveredServer {
   /** True if the connected role is a superuser. Only a superuser can back up role passwords. */
   superuser: boolean
   /** Warnings about data that backups will not contain, with the remedy if one exists. */
-  warnings: string[]
+  warnings: Warning[]
   /** The connection parameters, including the password and excluding the database name. */
   params: ConnectionParams
   /** The parameters of the login for restores that differ from `params`, and always its user and password. */
@@ -159,7 +160,7 @@ export async function addRestoreLogin(server: DiscoveredServer, connection: stri
   const own = Object.entries(params).filter(([key, value]) => key === 'user' || key === 'password' || server.params[key] !== value)
   const warnings = canCreateDatabases
     ? []
-    : [`${role} lacks CREATEDB: it can copy back its own tables, but cannot restore a database in place`]
+    : toWarnings('privileges', `${role} lacks CREATEDB: it can copy back its own tables, but cannot restore a database in place`)
   return { ...server, restoreLogin: Object.fromEntries(own), warnings: [...server.warnings, ...warnings] }
 }
 
@@ -269,11 +270,11 @@ function reasonToLeaveOut(database: DatabaseRow, { role, readsAll, provider }: S
 const grantReadStatement = ({ role, provider }: ServerFacts) =>
   `${provider ? 'the administrator' : 'a superuser'}: grant pg_read_all_data to ${quoteIdentifier(role)}`
 
-function listServerWarnings(facts: ServerFacts, unreadable: string[]): string[] {
+function listServerWarnings(facts: ServerFacts, unreadable: string[]): Warning[] {
   const { standby, role } = facts
-  const warnings = standby ? ['The server is a standby. Its backups have no rows of unlogged tables'] : []
+  const warnings = standby ? toWarnings('left-out', 'The server is a standby. Its backups have no rows of unlogged tables') : []
   const tables = `${unreadable.slice(0, 5).join(', ')}${unreadable.length > 5 ? ', …' : ''}`
-  if (unreadable.length > 0) warnings.push(`${role} may not read ${tables}. As ${grantReadStatement(facts)}`)
+  if (unreadable.length > 0) warnings.push({ id: 'privileges', message: `${role} may not read ${tables}. As ${grantReadStatement(facts)}` })
   return warnings
 }
 

@@ -7,6 +7,7 @@ import { addAbortSignal, type PassThrough, Readable } from 'node:stream'
 import { ZipFile } from 'yazl'
 import { omissionLines } from '../core/omissions.ts'
 import type { Manifest } from '../core/records.ts'
+import { formatWarning } from '../core/warnings.ts'
 import { findSplitArchive, streamArchive } from '../drivers/postgres-logical/dump/split-archive.ts'
 import { readSegments } from '../repository/delta/segments.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
@@ -52,7 +53,7 @@ export function streamPointAsZip(manifest: Manifest, source: ArtifactSource, fol
 
 function describeRestore(manifest: Manifest, script?: SqlScript): string {
   const { source, id, createdAt, warnings, omissions } = manifest
-  const notes = [...warnings.map((warning) => `warning: ${warning}`), ...omissionLines(omissions)]
+  const notes = [...warnings.map((warning) => `warning: ${formatWarning(warning)}`), ...omissionLines(omissions)]
   return [
     `# Recovery point ${id} of ${source}, taken at ${createdAt}. These files are not encrypted.`,
     ...notes.map((note) => `# ${note.replace(/\s+/g, ' ')}`),

@@ -5,6 +5,7 @@ import type { RunTrace } from '../contract/run-trace.ts'
 import type { RunView } from '../contract/updates-and-signals.ts'
 import { errors } from '../core/errors.ts'
 import type { AuditRecord } from '../core/records.ts'
+import type { Warning } from '../core/warnings.ts'
 import type { IndexedAuditKey, Located } from '../repository/catalog/audit-log.ts'
 import type { CatalogProvider } from '../status/list-points.ts'
 import { listRecoveryRecords, readAuditRecords, readChainedRecord } from '../status/audit-records.ts'
@@ -16,7 +17,7 @@ interface RecordedDetails {
   actions?: RunView['log']
   /** The error code, if the run failed. */
   code?: string
-  warnings?: string[]
+  warnings?: Warning[]
   trace?: RunTrace
 }
 

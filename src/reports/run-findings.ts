@@ -3,6 +3,7 @@ import type { CheckOutcome, DrillFindings, DrillReport, MeasuredRecovery, Recove
 import type { FailbackReport, FailoverReport, SwitchReport } from '../contract/failover.ts'
 import type { RecoveryReport, RestoreReport, SiteRecoveryResult } from '../contract/results.ts'
 import { formatBytes, formatStopPosition, plural } from '../core/format.ts'
+import { formatWarning } from '../core/warnings.ts'
 import { describeDestination } from '../temporal/runs/format.ts'
 import type { RecordedRun } from './find-run.ts'
 
@@ -92,7 +93,8 @@ function listTracedChecks(run: RecordedRun): ReportedCheck[] {
 /** The check before a restore compares only sizes and the store's checksums, so the restore itself can still find damage. */
 function checkStoredObjects({ trace: { storedObjects, failure }, report }: RecordedRun): ReportedCheck[] {
   if (!storedObjects) return []
-  const damage = report.code === 'INTEGRITY' ? failure?.reason : storedObjects.damage
+  const skipped = report.warnings?.find(({ id }) => id === 'damaged-skipped')?.message
+  const damage = report.code === 'INTEGRITY' ? failure?.reason : (storedObjects.damage ?? skipped)
   const expected = 'the sizes and checksums of the manifest'
   return [{ name: 'the stored objects are intact', ok: damage === undefined, expected, found: damage ?? 'all match' }]
 }
@@ -170,7 +172,7 @@ function describeFailback(report: FailbackReport): Partial<RunFindings> {
     ],
     followUps: [
       ...(transactions > 0 ? [lost] : []),
-      ...warnings.map((warning) => ({ problem: `Not exported: ${warning}` })),
+      ...warnings.map((warning) => ({ problem: `Not exported: ${formatWarning(warning)}` })),
       ...(keptDataDir ? [kept] : []),
       ...listLostGuarantees(guaranteesLost),
     ],

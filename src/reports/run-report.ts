@@ -3,6 +3,7 @@ import type { DrillIdentity, DrillVerdict } from '../contract/drills.ts'
 import type { RunTrace } from '../contract/run-trace.ts'
 import { capitalize, plural } from '../core/format.ts'
 import { formatSeconds } from '../core/measurement.ts'
+import { formatWarning } from '../core/warnings.ts'
 import { runName } from '../temporal/runs/format.ts'
 import type { RecordedRun } from './find-run.ts'
 import { collectFindings, type Fix, type RunFindings } from './run-findings.ts'
@@ -66,7 +67,7 @@ export function buildRunReport(run: RecordedRun, gaps: string[] = []): RunReport
     timeline,
     evidence: { repository, writer, number, gaps },
   }
-  return { ...report, fixes: listFixes(report, [...warnings.map((problem) => ({ problem })), ...followUps]) }
+  return { ...report, fixes: listFixes(report, [...warnings.map((warning) => ({ problem: formatWarning(warning) })), ...followUps]) }
 }
 
 const DRILL_TITLES = {

@@ -14,6 +14,7 @@ import { readWithReplicaFallback } from '../storage/select-readable-replica.ts'
 import { tryRepositories } from '../repository/try-repositories.ts'
 import { type ReplicaStatus, computeReplicaStatus } from './replica-health.ts'
 import { markForks } from '../core/forked-history.ts'
+import { dedupeWarnings, type Warning } from '../core/warnings.ts'
 
 /** Opens the catalog of a repository by name. */
 export interface CatalogProvider {
@@ -173,10 +174,10 @@ export async function diffRecoveryPoints(
   config: Config,
   location: { source: string; repository?: string },
   [first, second]: readonly [string, string],
-): Promise<PointDifference & { warnings: string[] }> {
+): Promise<PointDifference & { warnings: Warning[] }> {
   const read = (id: string) =>
     readWithReplicaFallback(services, config, location, ({ catalog }) => catalog.readManifest(location.source, id))
   const from = await read(first)
   const to = await read(second)
-  return { ...diffManifests(from.found.manifest, to.found.manifest), warnings: [...new Set([...from.warnings, ...to.warnings])] }
+  return { ...diffManifests(from.found.manifest, to.found.manifest), warnings: dedupeWarnings([...from.warnings, ...to.warnings]) }
 }

@@ -94,6 +94,7 @@ export const formatSiteLoss = ({ state, detail }: SiteLoss): string =>
 /** Converts the outcomes of a source to readiness checks, which never block a failover. */
 const toChecks = (source: string, outcomes: readonly SiteLoss[] = []): ReadinessCheck[] =>
   outcomes.map((outcome) => ({
+    id: 'site-loss',
     name: `${source} without ${outcome.site}`,
     ok: outcome.state === 'restorable' || outcome.state === 'backupsLost',
     blocking: false,

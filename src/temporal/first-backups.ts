@@ -7,6 +7,7 @@ import type { BackupResult } from '../contract/results.ts'
 import { formatBytes } from '../core/format.ts'
 import { omissionWarnings } from '../core/omissions.ts'
 import { getWindowState, parseWindows } from '../core/time-windows.ts'
+import { formatWarning } from '../core/warnings.ts'
 import { createSemaphore } from '../concurrency/semaphore.ts'
 import { isRunOpen } from './runs/control.ts'
 import { toFailure } from './runs/convert-failure.ts'
@@ -67,5 +68,9 @@ async function backUpIfNew(source: string, { client, getConfig, hasRecoveryPoint
   const isComplete = missing.length === 0
   const verified = isComplete ? 'verified' : 'verified, but INCOMPLETE'
   const outcome = verification?.ok ? verified : `stored, but NOT verified${isComplete ? '' : ' and INCOMPLETE'}`
-  report([`${source}: the first backup is ${outcome} (${formatBytes(sizeBytes)})`, ...warnings, ...missing].join('\n  warning: '))
+  report(
+    [`${source}: the first backup is ${outcome} (${formatBytes(sizeBytes)})`, ...[...warnings, ...missing].map(formatWarning)].join(
+      '\n  warning: ',
+    ),
+  )
 }

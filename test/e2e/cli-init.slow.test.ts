@@ -10,6 +10,8 @@ import type { DoctorCheck } from '../../src/doctor/report.ts'
 import { pgEnvironment } from '../../src/postgres/conninfo.ts'
 import { run } from '../../src/process/run.ts'
 import { answer, holdfast, refusal } from '../support/cli.ts'
+import type { Warning } from '../../src/core/warnings.ts'
+import { warningsOf } from '../support/warnings.ts'
 
 const PASSWORD = `it's a \\secret`
 const HBA = [
@@ -91,7 +93,7 @@ describe('holdfast init', () => {
     expect(await refusal(init('user=app host=elsewhere'))).toMatchObject({ message: expect.stringContaining('its host differs') })
     expect(await isWritten()).toBe(false)
     const done = await answer<{ server: object; restorePasswordFile: string }>(init(url('app', 'secret', 'postgres')))
-    expect(done.server).toMatchObject({ warnings: [expect.stringContaining('app lacks CREATEDB')] })
+    expect(done.server).toMatchObject({ warnings: [{ message: expect.stringContaining('app lacks CREATEDB') }] })
     await writeFile(done.restorePasswordFile, 'wrong')
     const { checks } = await answer<{ checks: DoctorCheck[] }>(['doctor', '--only', 'servers', '--config', config], 3)
     expect(checks.filter(({ ok }) => !ok).map(({ name }) => name)).toEqual(['restore login', 'restore login'])
@@ -131,7 +133,7 @@ describe('holdfast init', () => {
     const refused = await refusal(['init', '--connection', url('app', 'secret'), '--config', config])
     expect(refused).toMatchObject({ code: 'NOT_FOUND', next: expect.stringContaining('grant pg_read_all_data to "app"') })
     expect(await isWritten()).toBe(false)
-    const done = await answer<Done & { server: { warnings: string[] } }>([
+    const done = await answer<Done & { server: { warnings: Warning[] } }>([
       'init',
       '--connection',
       url('app', 'secret', 'orders'),
@@ -139,7 +141,7 @@ describe('holdfast init', () => {
       config,
     ])
     expect(done.sources).toEqual([{ source: 'orders', database: 'orders' }])
-    expect(done.server.warnings).toEqual([expect.stringContaining('app may not read public.orders')])
+    expect(warningsOf(done.server)).toEqual([expect.stringContaining('app may not read public.orders')])
   })
 
   it('writes nothing and prints no password if the login fails or the server is unreachable', async () => {

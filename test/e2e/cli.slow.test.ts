@@ -12,6 +12,8 @@ import { until } from '../../src/concurrency/wait.ts'
 import { answer, holdfast, inTerminal, interrupt, refusal } from '../support/cli.ts'
 import { postponeSchedules } from '../support/postpone-schedules.ts'
 import { waitForWorkers } from '../support/workers-ready.ts'
+import type { Warning } from '../../src/core/warnings.ts'
+import { warningsOf } from '../support/warnings.ts'
 
 const LOGICAL = 'shop-logical'
 const PHYSICAL = 'shop'
@@ -257,8 +259,8 @@ describe('recovery point commands', { timeout: 300_000 }, () => {
   })
 
   it('restore names a rejected constraint and exits with 3; the instance runs until it is discarded', async () => {
-    const restored = await ask<{ instance: string; connection: string; warnings: string[] }>(3, 'restore', LOGICAL, second())
-    expect(restored.warnings.join()).toContain('orphans_id_fkey')
+    const restored = await ask<{ instance: string; connection: string; warnings: Warning[] }>(3, 'restore', LOGICAL, second())
+    expect(warningsOf(restored).join()).toContain('orphans_id_fkey')
     const { rows } = await withClient(restored.connection, {}, (client) =>
       client.query('select id::int, (select count(*)::int from writes) as writes from orphans'),
     )

@@ -98,7 +98,7 @@ it('the last backup before a folder was emptied is held and reported until accep
 
   expect(await cli('point', 'accept-shrink', 'folder', full, '--reason', 'moved')).toMatchObject({ code: 0 })
   const { pruned, warnings } = await stack.run('backup', { source: 'folder', verify: 'full' })
-  expect(warnings.join()).not.toContain('shrank')
+  expect(warnings.map(({ id }) => id)).not.toContain('source-shrank')
   expect(pruned?.[0]?.recoveryPoints.map(({ id }) => id)).toContain(full)
 })
 

@@ -7,6 +7,8 @@ import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createCluster, formatPostgresSettings } from '../../scripts/toolbox/postgres.ts'
 import { until } from '../../src/concurrency/wait.ts'
 import type { PointSummary } from '../../src/core/records.ts'
+import { formatWarning } from '../../src/core/warnings.ts'
+import { warningsOf } from '../support/warnings.ts'
 import { queryColumn } from '../../src/postgres/client.ts'
 import { holdfast } from '../support/cli.ts'
 import { copyCluster } from '../support/copy-cluster.ts'
@@ -43,7 +45,7 @@ async function restoreDefault(source: string) {
   const restored = await stack.run('restore', { source, recoveryPoint: 'latest', requestedBy: 'ana' })
   const notes = await queryColumn(restored.connection ?? '', 'select note from public.orders order by 1')
   await stack.run('discardInstance', { source, instance: restored.instance ?? '' })
-  return { notes, warnings: restored.warnings }
+  return { notes, warnings: restored.warnings?.map(formatWarning) }
 }
 
 beforeAll(async () => {
@@ -101,7 +103,7 @@ describe('dumps after a promotion', { timeout: 300_000 }, () => {
     abandoned = id
 
     expect(await restoreDefault('shop')).toMatchObject({ notes: ['shared', 'west'] })
-    expect(warnings).toContainEqual(expect.stringContaining('abandoned timeline 1'))
+    expect(warnings).toContainEqual({ id: 'forked-history', message: expect.stringContaining('abandoned timeline 1') })
     // Only the ancestry, which this role reads through a WAL sender, shows that the older dump is after the fork.
     expect(await listMarks('ledger')).toEqual({ [before.id]: 'current', [lost.id]: 'abandoned', [promoted.id]: 'current' })
   })
@@ -122,7 +124,7 @@ describe('dumps after a promotion', { timeout: 300_000 }, () => {
     await east.stop()
     await appendFile(join(east.dataDir, 'standby.signal'), '')
     await promote(east)
-    expect((await backUp('ledger')).warnings).toContainEqual(expect.stringContaining('may be outside the current history'))
+    expect(warningsOf(await backUp('ledger'))).toContainEqual(expect.stringContaining('may be outside the current history'))
   })
 })
 
@@ -155,7 +157,7 @@ describe('a physical source', { timeout: 300_000 }, () => {
     expect(await listMarks('cluster')).toEqual({ [target.id]: 'current', [later.id]: 'abandoned' })
     expect(await listMarks('dump')).toEqual({ [dump.id]: 'abandoned' })
     expect(await listMarks('staging')).toEqual({ [staging.id]: 'current' })
-    expect((await backUp('cluster', { kind: 'incremental' })).warnings).toContainEqual(expect.stringContaining('a backup on an abandoned'))
+    expect(warningsOf(await backUp('cluster', { kind: 'incremental' }))).toContainEqual(expect.stringContaining('a backup on an abandoned'))
   })
 
   it('marks a backup of the old primary while the new primary has only archived WAL', async () => {

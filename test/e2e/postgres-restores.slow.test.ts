@@ -11,6 +11,7 @@ import { withClient } from '../../src/postgres/client.ts'
 import { holdfast } from '../support/cli.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 import { askSql } from '../support/events.ts'
+import { warningsOf } from '../support/warnings.ts'
 
 let stack: SourceStack
 let sample: SampleSource
@@ -84,7 +85,7 @@ describe('an event store', { timeout: 300_000 }, () => {
     expect(restored.notes).toEqual(['lens_sem now matches the backup; sem continues from 400'])
     expect([await count('lens_sem.embedding'), await count('event_core.event_log')]).toEqual([400, 420])
     // The event log has grown, so the baseline check fails. That causes a warning, but no rollback of the lens.
-    expect(restored.warnings).toEqual([expect.stringContaining('baseline failed')])
+    expect(warningsOf(restored)).toEqual([expect.stringContaining('baseline failed')])
   })
 
   it('is restored in place to a sequence number after a safety backup, and passes the baseline check', async () => {

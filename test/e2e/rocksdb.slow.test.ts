@@ -8,6 +8,7 @@ import type { OpenSample } from '../../scripts/sources/sample.ts'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import type { ImportResult, BackupResult } from '../../src/contract/results.ts'
 import type { Manifest } from '../../src/core/records.ts'
+import { warningsOf } from '../support/warnings.ts'
 import { run } from '../../src/process/run.ts'
 import { answer, holdfast, refusal } from '../support/cli.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
@@ -74,7 +75,7 @@ describe('holdfast point import', { timeout: 300_000 }, () => {
       schemaVersion: 2,
       imported: { from: join(backups(), '20251018_020000_nightly') },
     })
-    expect(manifest.warnings.join()).toMatch(/no checksum/)
+    expect(warningsOf(manifest).join()).toMatch(/no checksum/)
   })
 
   it('imports nothing when it is repeated', async () => {

@@ -10,6 +10,7 @@ import { openShop, type Shop } from '../support/bucket.ts'
 import { answer, refusal } from '../support/cli.ts'
 import { setAttribute, waitUntilSettled } from '../support/files/tree.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
+import { formatWarning } from '../../src/core/warnings.ts'
 
 const MB = 1024 * 1024
 let shop: Shop
@@ -24,7 +25,7 @@ const findObjects = async (source: string, id: string, pattern: string) =>
 /** Restores with --skip-damaged, and returns the folder with the restored data and the names in the list of damaged items. */
 async function restoreIntactPart(...args: string[]) {
   const { connection = '', warnings = [] } = await answer<RestoreReport>(on('restore', ...args, '--skip-damaged'), 3)
-  const [, list = ''] = /The complete list is in (\S+)/.exec(warnings.join('\n')) ?? []
+  const [, list = ''] = /The complete list is in (\S+)/.exec(warnings.map(formatWarning).join('\n')) ?? []
   return { folder: connection, lost: (await readFile(list, 'utf8')).trim().split('\n') }
 }
 

@@ -39,7 +39,7 @@ it('raises a P1, marks the deltas for good and stops skipping if a page that loo
 
   const found = await backUp({ kind: 'full' })
   const text = `${found.id} found changes to public.t in pages that looked unchanged, so the deltas of ${full.id} may lack them`
-  expect(found).toMatchObject({ outcome: 'degraded', warnings: [expect.stringContaining(text)] })
+  expect(found).toMatchObject({ outcome: 'degraded', warnings: [{ message: expect.stringContaining(text) }] })
   const later = await backUp({ verify: 'full' })
   expect(later.parents).toEqual([found.id])
   expect(await cli('point', 'show', 'shop', later.id)).toContain(`skipping pages is turned off: ${text}`)
@@ -61,7 +61,7 @@ it('has the same consequences if the sample of a delta finds the page', async ()
   const wrong = await backUp()
   const found = await backUp({ verify: 'full' })
   const text = `${found.id} found changes to public.t in pages that looked unchanged, so the deltas of ${full.id} may lack them`
-  expect(found).toMatchObject({ outcome: 'degraded', parents: [full.id], warnings: [text], verification: { ok: true } })
+  expect(found).toMatchObject({ outcome: 'degraded', parents: [full.id], warnings: [{ message: text }], verification: { ok: true } })
 
   const next = await backUp()
   const later = await backUp()

@@ -20,6 +20,7 @@ import { callService, pgService } from '../support/pg-service.ts'
 import { dropTemplates } from '../support/physical.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 import { startAsChild } from '../support/workflows/child-run.ts'
+import { warningsOf } from '../support/warnings.ts'
 
 let stack: SourceStack
 let cluster: Cluster
@@ -107,7 +108,7 @@ it('takes and verifies a backup in each repository, and shows both as healthy', 
   const { storedIn, verification, warnings } = await backUp({ kind: 'incremental', verify: 'restore' })
   expect(storedIn.map(({ repository }) => repository)).toEqual(['hot', 'dr'])
   expect(verification?.ok).toBe(true)
-  expect(warnings).toEqual([expect.stringContaining('a full backup was taken instead of incremental')])
+  expect(warnings).toMatchObject([{ message: expect.stringContaining('a full backup was taken instead of incremental') }])
   expect((await listBackups('east')).at(-1)).toMatchObject({ pointId: storedIn[0]?.id, type: 'incremental' })
   expect(await listBackups('west')).toMatchObject([{ pointId: storedIn[1]?.id, type: 'full' }])
   const { points } = await answer<{ points: object[] }>(cli('point', 'list', 'shop'))
@@ -125,7 +126,7 @@ it('backs up to west and restores from it while east is lost, and deletes that b
     const run = await startAsChild(stack.client, 'backup', 'after-failover', { source: 'shop', kind: 'post_failover' })
     const result: BackupResult = await run.result()
     expect(result).toMatchObject({ outcome: 'degraded', repository: 'dr', storedIn: [{ repository: 'dr', id: result.id }] })
-    expect(result.warnings).toEqual([expect.stringMatching(/^The repository hot did not receive this backup: /)])
+    expect(warningsOf(result)).toEqual([expect.stringMatching(/^The repository hot did not receive this backup: /)])
     const restored = await stack.run('restore', { source: 'shop', recoveryPoint: 'latest', requestedBy: 'ana' })
     expect(restored).toMatchObject({ id: result.id, repository: 'dr' })
     expect(await readAndDiscard(restored)).toBe('a')
@@ -250,5 +251,5 @@ it('does not restore the old primary by default if it was cut off from a new pri
   const restored = await stack.run('restore', { source: 'shop', recoveryPoint: 'latest', requestedBy: 'ana' })
   expect(await readAndDiscard(restored)).not.toContain('discarded')
   expect(restored.id).not.toBe(abandoned.id)
-  expect(restored.warnings).toContainEqual(expect.stringContaining(`${abandoned.id} is newer, but was not used`))
+  expect(warningsOf(restored)).toContainEqual(expect.stringContaining(`${abandoned.id} is newer, but was not used`))
 })

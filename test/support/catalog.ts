@@ -101,7 +101,7 @@ export function buildTestVerificationRecord(
     seconds: 1.5,
     location: 'here',
     manifestDigest: digest,
-    checks: [{ name: 'rows', ok: true, expected: '1', actual: '1' }],
+    checks: [{ id: 'table', name: 'rows', ok: true, expected: '1', actual: '1' }],
     workflowId: 'verify',
     runId: 'run',
     ...more,

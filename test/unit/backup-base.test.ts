@@ -4,6 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, vi } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
+import { warningsOf } from '../support/warnings.ts'
 import { manifestKey } from '../../src/repository/catalog/layout.ts'
 import { readObject, type Store } from '../../src/repository/stores/store.ts'
 import { inActivity } from '../support/activity.ts'
@@ -127,7 +128,7 @@ describe('a delta', () => {
       points.push(await backUp())
     }
     expect(points.map(({ parents }) => parents)).toEqual([[], [], [points[0]?.id], [points[1]?.id]])
-    expect(points.map(({ warnings }) => warnings)).toEqual([[], [expect.stringContaining('another signing key')], [], []])
+    expect(points.map(warningsOf)).toEqual([[], [expect.stringContaining('another signing key')], [], []])
   })
 
   it('is taken by a worker whose signing key differs from that of the worker that publishes', async () => {
@@ -183,7 +184,7 @@ it.each<[string, (orders: Orders, full: Point, delta: Point) => Promise<unknown>
   const [full, delta] = [await orders.backUp(), await orders.backUp()]
   await damage(orders, full, delta)
   const next = await orders.backUp()
-  expect(next).toMatchObject({ parents: [], warnings: [expect.stringContaining(full.id)] })
+  expect(next).toMatchObject({ parents: [], warnings: [{ message: expect.stringContaining(full.id) }] })
   expect(await orders.backUp()).toMatchObject({ parents: [next.id], warnings: [] })
 })
 
@@ -195,7 +196,7 @@ describe("an engine's own incremental backup stores everything again", () => {
     const { key } = await backUp('incremental')
     await hot.delete(key)
     const next = await backUp('incremental')
-    expect(next).toMatchObject({ parents: [], warnings: [expect.stringContaining(key)] })
+    expect(next).toMatchObject({ parents: [], warnings: [{ message: expect.stringContaining(key) }] })
     expect(await backUp('incremental')).toMatchObject({ parents: [next.id], warnings: [] })
   })
 

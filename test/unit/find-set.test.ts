@@ -33,7 +33,12 @@ it('finds a recovery set in a replica repository if the primary hangs, and repor
   await vi.advanceTimersByTimeAsync(60_000)
   await expect(found).resolves.toEqual({
     ...older,
-    warnings: ['Cannot read the repository hot, which may have a newer recovery set: the repository hot did not answer within 45 s'],
+    warnings: [
+      {
+        id: 'repository-unreadable',
+        message: 'Cannot read the repository hot, which may have a newer recovery set: the repository hot did not answer within 45 s',
+      },
+    ],
   })
 })
 
@@ -56,7 +61,7 @@ it('skips an invalid set record with a warning, and fails only if no valid recor
   await catalogOn(store).publishSet({ ...fields, ...older, members: [], checks: [] })
   await catalogOn(store, stranger).publishSet({ ...fields, ...newer, members: [], checks: [] })
   const repositories = { hot: catalogOn(store).listSets, dr: async () => [] }
-  await expect(findSet(repositories)).resolves.toMatchObject({ id: older.id, warnings: [expect.stringContaining(newer.id)] })
+  await expect(findSet(repositories)).resolves.toMatchObject({ id: older.id, warnings: [{ message: expect.stringContaining(newer.id) }] })
   await expect(findSet(repositories, older.id)).resolves.toMatchObject({ id: older.id })
   await expect(findSet(repositories, newer.id)).rejects.toMatchObject({ code: 'SIGNATURE_INVALID' })
 })

@@ -6,6 +6,7 @@ import type { PointSummary, TimelinePosition } from '../../src/core/records.ts'
 import { findReplicaLagStart } from '../../src/core/replication-policy.ts'
 import { planRetention, type RetentionRules } from '../../src/core/retention-policy.ts'
 import { choosePoint, requireDefaultPoint, selectDefaultPoint } from '../../src/core/select-point.ts'
+import { warningsOf } from '../support/warnings.ts'
 import { selectIncrementalBase } from '../../src/repository/catalog/select-backup-base.ts'
 import { computeSourceStatus } from '../../src/status/recovery-objectives.ts'
 import { NONE, NOW, point, verified } from '../support/retention.ts'
@@ -91,11 +92,11 @@ describe('a recovery point on an abandoned timeline', () => {
   it('is not the default, and is restored by its ID with a warning', () => {
     expect(selectDefaultPoint(points)).toEqual({
       id: west.id,
-      warnings: [expect.stringContaining(`${east.id} is newer, but was not used`)],
+      warnings: [{ id: 'point-choice', message: expect.stringContaining(`${east.id} is newer, but was not used`) }],
     })
     expect(choosePoint(points, 'orders', 'latest').id).toBe(west.id)
     expect(choosePoint([west, east], 'orders', 'random').id).toBe(west.id)
-    expect(choosePoint(points, 'orders', east.id).warnings).toEqual([expect.stringContaining('abandoned timeline 1')])
+    expect(warningsOf(choosePoint(points, 'orders', east.id))).toEqual([expect.stringContaining('abandoned timeline 1')])
   })
 
   it('is not the default even if no other exists', () => {

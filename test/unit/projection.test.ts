@@ -92,7 +92,7 @@ it('a failed rebuild throws a non-retryable error with the API response', async 
 it('warns that the rebuild is not confirmed if nothing is configured to observe it', async () => {
   expect(await rebuild({ status: null }).done).toEqual({
     response: { accepted: true },
-    warnings: [expect.stringContaining('may not have finished')],
+    warnings: [{ id: 'not-checked', message: expect.stringContaining('may not have finished') }],
   })
   expect(asked).toHaveLength(1)
 })

@@ -118,7 +118,7 @@ test.each([
   await stage.play(sourceFakes({ verifyPoint }), async () => {
     expect(await (await start(workflow, input)).result()).toMatchObject({
       outcome: 'degraded',
-      warnings: [`no record of the verification of ${POINT} was written: the disk is full`],
+      warnings: [{ id: 'not-recorded', message: `no record of the verification of ${POINT} was written: the disk is full` }],
     })
   })
 })

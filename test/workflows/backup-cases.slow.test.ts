@@ -37,7 +37,7 @@ test('a nearly full repository degrades the backup, and a full repository fails 
   }
   await stage.play(sourceFakes({ preflight: crowded }), async () => {
     const run = await start({ kind: 'full' })
-    expect(await run.result()).toMatchObject({ outcome: 'degraded', warnings: ['the repository hot holds 85GB'] })
+    expect(await run.result()).toMatchObject({ outcome: 'degraded', warnings: [{ id: 'quota', message: 'the repository hot holds 85GB' }] })
     expect(asked).toEqual([{ source: 'orders', kind: 'full' }])
   })
   const full = async () => {
@@ -134,7 +134,11 @@ test('keeps the recovery point and ends as degraded if the snapshot cannot be re
   }
   await stage.play(staged({ removeSnapshot: fail }), async () => {
     const left = expect.stringMatching(/Cannot remove the temporary files of .*: it is away/)
-    expect(await (await start({})).result()).toMatchObject({ outcome: 'degraded', id: POINT, warnings: [left] })
+    expect(await (await start({})).result()).toMatchObject({
+      outcome: 'degraded',
+      id: POINT,
+      warnings: [{ id: 'leftover', message: left }],
+    })
     expect(steps()).not.toContain('discard')
   })
 })
@@ -189,10 +193,13 @@ test('ends as degraded if the dump returns warnings', async () => {
     sizeBytes: 1,
     storedBytes: 1,
     fileCount: 1,
-    warnings: ['globals: permission denied'],
+    warnings: [{ id: 'engine-output', message: 'globals: permission denied' }],
   })
   await stage.play(sourceFakes({ dump }), async () => {
-    expect(await (await start({})).result()).toMatchObject({ outcome: 'degraded', warnings: ['globals: permission denied'] })
+    expect(await (await start({})).result()).toMatchObject({
+      outcome: 'degraded',
+      warnings: [{ id: 'engine-output', message: 'globals: permission denied' }],
+    })
   })
 })
 
@@ -218,7 +225,10 @@ test('keeps the recovery point and ends as degraded if retention fails', async (
     throw nonRetryableFailure('STORE_DENIED', 'no right to list')
   }
   await stage.play(sourceFakes({ planRetention }), async () => {
-    expect(await (await start({})).result()).toMatchObject({ outcome: 'degraded', warnings: [expect.stringContaining('no right to list')] })
+    expect(await (await start({})).result()).toMatchObject({
+      outcome: 'degraded',
+      warnings: [{ message: expect.stringContaining('no right to list') }],
+    })
     expect(stage.ran).not.toContain('discard')
   })
 })

@@ -72,7 +72,10 @@ test('respects the concurrency limit of the set', async () => {
 test('ends as degraded if an optional member fails', async () => {
   const { fakes, recorded } = setFakes([member('orders'), member('graph', { required: false })], failFor('graph'))
   await stage.play(fakes, async () => {
-    expect(await (await start()).result()).toMatchObject({ outcome: 'degraded', warnings: ['graph: graph is away'] })
+    expect(await (await start()).result()).toMatchObject({
+      outcome: 'degraded',
+      warnings: [{ id: 'left-out', message: 'graph: graph is away' }],
+    })
     expect(recorded[0]?.taken.find(({ source }) => source === 'graph')).toMatchObject({ problem: 'graph is away' })
   })
 })
@@ -94,7 +97,10 @@ test('does not back up a member whose barrier cannot be marked', async () => {
   }
   const { fakes } = setFakes([member('orders'), member('graph', { required: false })], { markBarrier })
   await stage.play(fakes, async () => {
-    expect(await (await start()).result()).toMatchObject({ outcome: 'degraded', warnings: ['graph: no answer'] })
+    expect(await (await start()).result()).toMatchObject({
+      outcome: 'degraded',
+      warnings: [{ id: 'left-out', message: 'graph: no answer' }],
+    })
     expect(stage.ran.filter((name) => name === 'dump')).toHaveLength(1)
   })
 })
@@ -104,7 +110,7 @@ test('ends as degraded if a consistency check between members fails', async () =
   const { fakes } = setFakes([member('orders')], { recordSet: async () => ({ id: '20260115_120000_everything', complete: true, checks }) })
   await stage.play(fakes, async () => {
     const warning = 'events: expected db events rows <= bus 9, found db events rows 12'
-    expect(await (await start()).result()).toMatchObject({ outcome: 'degraded', warnings: [warning] })
+    expect(await (await start()).result()).toMatchObject({ outcome: 'degraded', warnings: [{ id: 'check-failed', message: warning }] })
   })
 })
 

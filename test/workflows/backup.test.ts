@@ -48,7 +48,11 @@ test('starts no retention run if nothing is due, unless a verification may have 
 })
 
 test('reports the warnings and notes of the preflight, and passes its versions to the dump', async () => {
-  const preflight = async () => ({ versions: { server: '17' }, warnings: ['collations: changed'], notes: ['data_checksums: off'] })
+  const preflight = async () => ({
+    versions: { server: '17' },
+    warnings: [{ id: 'check-failed', message: 'collations: changed' }],
+    notes: ['data_checksums: off'],
+  })
   const inputs: unknown[] = []
   const dump = async (input: unknown) => {
     inputs.push(input)
@@ -56,7 +60,11 @@ test('reports the warnings and notes of the preflight, and passes its versions t
   }
   await stage.play(sourceFakes({ preflight, dump }), async () => {
     const result = await (await start({})).result()
-    expect(result).toMatchObject({ outcome: 'degraded', warnings: ['collations: changed'], notes: ['data_checksums: off'] })
+    expect(result).toMatchObject({
+      outcome: 'degraded',
+      warnings: [{ id: 'check-failed', message: 'collations: changed' }],
+      notes: ['data_checksums: off'],
+    })
     expect(inputs).toMatchObject([{ versions: { server: '17' } }])
   })
 })
@@ -97,7 +105,7 @@ test('keeps the recovery point and ends as degraded if verification fails', asyn
       outcome: 'degraded',
       id: POINT,
       verification: { ok: false, depth: 'full' },
-      warnings: [expect.stringContaining('orders: expected 3 rows, found 2')],
+      warnings: [{ message: expect.stringContaining('orders: expected 3 rows, found 2') }],
     })
     expect(stage.ran).not.toContain('discard')
     expect(await outcomeOf(run)).toBe('degraded')
@@ -110,7 +118,10 @@ test('reports a recovery point that the worker cannot check as not verified, and
   const verifyPoint = () => Promise.reject(nonRetryableFailure('NOT_VERIFIABLE', 'SQLite is too old'))
   await stage.play(sourceFakes({ verifyPoint }), async () => {
     const result = await (await start({ verify: 'full' })).result()
-    expect(result).toMatchObject({ outcome: 'degraded', warnings: [`${POINT} is stored, but not verified: SQLite is too old`] })
+    expect(result).toMatchObject({
+      outcome: 'degraded',
+      warnings: [{ id: 'not-checked', message: `${POINT} is stored, but not verified: SQLite is too old` }],
+    })
     expect(result.verification).toBeUndefined()
   })
 })

@@ -4,6 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { EXIT } from '../../src/core/errors.ts'
+import { toWarnings } from '../../src/core/warnings.ts'
 import { holdfast as program } from '../unit/cli/support.ts'
 import { failoverGroupFakes } from '../support/workflows/pair.ts'
 import { createGate, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
@@ -91,7 +92,10 @@ test('prune and follow exit with 3 if a source has an unresolved failed verifica
 })
 
 test('restore warns about a skipped newer recovery point', async () => {
-  const resolvePoint = async ({ usable }: { usable?: boolean }) => ({ id: POINT, warnings: usable ? ['a newer one was passed over'] : [] })
+  const resolvePoint = async ({ usable }: { usable?: boolean }) => ({
+    id: POINT,
+    warnings: usable ? toWarnings('point-choice', 'a newer one was passed over') : [],
+  })
   await stage.play(sourceFakes({ resolvePoint }), async () => {
     const { code, stdout } = await holdfast('restore', 'orders')
     expect([code, stdout]).toEqual([EXIT.degraded, expect.stringContaining('warning: a newer one was passed over')])

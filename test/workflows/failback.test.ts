@@ -25,7 +25,7 @@ afterAll(async () => stage?.close())
 const KEPT = '/srv/east/data.before-rewind'
 const WHOLE: LostWrites = { known: true, transactions: 3, tables: [], exported: ['lost/t.csv'], bytes: 12, warnings: [] }
 const UNKNOWN: LostWrites = { ...WHOLE, known: false, reason: 'the WAL is damaged', transactions: 0, exported: [] }
-const WARNED: LostWrites = { ...WHOLE, warnings: ['shop: the lost transactions changed the schema'] }
+const WARNED: LostWrites = { ...WHOLE, warnings: [{ id: 'lost-writes', message: 'shop: the lost transactions changed the schema' }] }
 const STEP = 'exportLostWrites'
 const by = { actor: 'bo', reason: 'looked at it' }
 

@@ -65,7 +65,7 @@ test('a machine with an unrelated pgBackRest configuration shows the window of t
 test('a group whose backups are in one site is not ready, and fails a rehearsal without that site', async () => {
   const { ready, checks } = await stack.run<WorkflowResult<'evaluateReadiness'>>('evaluateReadiness', { group: 'shop' })
   expect(ready).toBe(false)
-  expect(checks).toContainEqual({ name: 'shop without east', ok: false, blocking: false, detail: 'LOST: hot is in east' })
+  expect(checks).toContainEqual({ id: 'site-loss', name: 'shop without east', ok: false, blocking: false, detail: 'LOST: hot is in east' })
   const failure = await runDrill('rehearsal', 'region').then(() => undefined, toFailure)
   expect(failure?.message).toContain('Cannot recover without east: the backups of shop are only in hot (east)')
 })

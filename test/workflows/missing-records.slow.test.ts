@@ -13,6 +13,7 @@ import { createRecordWitness } from '../../src/temporal/record-witness.ts'
 import { holdfast } from '../support/cli.ts'
 import { installDocuments } from '../support/workflows/documents.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
+import { warningsOf } from '../support/warnings.ts'
 
 const cleanup = createCleanup()
 let stage: Stage
@@ -56,7 +57,10 @@ test('a hidden recovery point is a P1, fails audit verify and makes a restore wa
     recoveryPoint: 'latest',
     usable: true,
   })
-  expect(chosen).toMatchObject({ id: older.id, warnings: [expect.stringContaining(`missing from hot: ${newest.id}/manifest.json`)] })
+  expect(chosen).toMatchObject({
+    id: older.id,
+    warnings: [{ message: expect.stringContaining(`missing from hot: ${newest.id}/manifest.json`) }],
+  })
 
   await rename(hot, `${hot}-away`)
   const unreachable = await createNotifyActivities(restart()).detectIncidents(state)
@@ -75,7 +79,7 @@ test('retention raises no alarm, and does not delete a recovery point whose hold
   const { id } = await backUp()
   await run('holdRecoveryPoint', { source: 'documents', recoveryPoint: id, held: true, actor: 'ana', reason: 'audit' })
   const reveal = await hide(`${pointPrefix('documents', id)}holds`)
-  expect((await backUp()).warnings).toEqual([expect.stringContaining('while records are missing')])
+  expect(warningsOf(await backUp())).toEqual([expect.stringContaining('while records are missing')])
   expect(await readdir(join(hot, pointPrefix('documents', id)))).toContain('manifest.json')
   expect(await listMissing()).toEqual([expect.stringContaining(`${id}/holds/`)])
 
@@ -122,7 +126,7 @@ test('finds a hidden recovery set, and a restore of the newest set warns, until 
 
   const findSet = () => createSetActivities(services).findSet({ set: 'all' })
   expect(await listMissing()).toEqual([`${newest}.json`])
-  expect(await findSet()).toMatchObject({ id: older, warnings: [expect.stringContaining(`${newest}.json is missing`)] })
+  expect(await findSet()).toMatchObject({ id: older, warnings: [{ message: expect.stringContaining(`${newest}.json is missing`) }] })
   expect(await cli('audit', 'accept-loss', 'hot', '--confirm', '1', '--reason', 'lost')).toMatchObject({ code: 0 })
   expect(await listMissing()).toEqual([])
   expect(await findSet()).not.toHaveProperty('warnings')

@@ -107,7 +107,10 @@ describe('while both sites are down', () => {
     await source.served(ALL_ROLES, async () => {
       const copy = await recover({ endOfLog: true }, ['nope', 'public.kept'])
       expect(copy).toMatchObject({ walSwitched: false, host: 'east', tables: [{ name: 'public.kept', rows: 500 }] })
-      expect(copy).toMatchObject({ outcome: 'degraded', warnings: ['the restored database has no table nope'] })
+      expect(copy).toMatchObject({
+        outcome: 'degraded',
+        warnings: [{ id: 'not-restored', message: 'the restored database has no table nope' }],
+      })
       expect(await notes(copy.connection)).toBe(500)
       expect(copy.tables[0]?.changes).toEqual([expect.stringContaining('Cannot compare it with the live table')])
       expect(await discard(copy.instance)).toMatchObject({ host: 'east' })

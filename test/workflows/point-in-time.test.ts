@@ -3,6 +3,7 @@ import { rename } from 'node:fs/promises'
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, afterEach, beforeAll, describe, expect, test } from 'vitest'
 import { formatPointId } from '../../src/core/ids.ts'
+import { warningsOf } from '../support/warnings.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'
 import { type CopiedSource, copiedSource } from '../support/workflows/replicas.ts'
 import { awaitFailureDetails, nonRetryableFailure } from '../support/workflows/source.ts'
@@ -54,7 +55,7 @@ describe('a point-in-time recovery', () => {
     await stage.play(orders.fakes, async () => {
       const report = await recover(3)
       expect(report).toMatchObject({ outcome: 'degraded', base: old, repository: 'dr' })
-      expect(report.warnings).toEqual([expect.stringMatching(/^Cannot read the recovery point from hot .* the replica in dr is used$/)])
+      expect(warningsOf(report)).toEqual([expect.stringMatching(/^Cannot read the recovery point from hot .* the replica in dr is used$/)])
       expect(orders.restored).toEqual([`files of ${old}`])
     })
   })
@@ -65,7 +66,7 @@ describe('a point-in-time recovery', () => {
     await stage.play(orders.fakes, async () => {
       const report = await recover(3)
       expect(report).toMatchObject({ outcome: 'degraded', base: old, repository: 'dr' })
-      expect(report.warnings).toEqual([expect.stringContaining(`the replica of ${old} in dr is used`)])
+      expect(warningsOf(report)).toEqual([expect.stringContaining(`the replica of ${old} in dr is used`)])
       expect(report.instance).toMatch(/^pitr-.{12}1$/)
       expect(orders.restored).toEqual([`files of ${old}`])
       const found = (await (await orders.catalog('hot')).listPoints('orders')).find(({ id }) => id === old)
@@ -108,7 +109,9 @@ describe('a point-in-time recovery', () => {
     await stage.play(orders.fakes, async () => {
       const report = await recover(0)
       expect(report).toMatchObject({ outcome: 'degraded', base: old })
-      expect(report.warnings).toEqual([expect.stringMatching(/^1 recovery points in hot were ignored, because they cannot be trusted: /)])
+      expect(warningsOf(report)).toEqual([
+        expect.stringMatching(/^1 recovery points in hot were ignored, because they cannot be trusted: /),
+      ])
     })
   })
 

@@ -3,6 +3,8 @@ import { afterAll, beforeAll, expect, test } from 'vitest'
 import { confirmUpdate } from '../../src/contract/decisions.ts'
 import { NEW_INSTANCE_FINGERPRINT } from '../../src/core/ids.ts'
 import type { SetMember } from '../../src/core/sets.ts'
+import { formatWarning, toWarnings } from '../../src/core/warnings.ts'
+import { warningsOf } from '../support/warnings.ts'
 import { awaitDecision, awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
@@ -90,7 +92,9 @@ test('uses a new instance for a member that cannot be restored in place, and war
     expect(restored).toEqual(['graph'])
     expect(result).toMatchObject({
       outcome: 'degraded',
-      warnings: [expect.stringMatching(/^db: restored to the new instance restore-.*Make it the new primary by hand/)],
+      warnings: [
+        { object: 'db', message: expect.stringMatching(/^restored to the new instance restore-.*Make it the new primary by hand/) },
+      ],
     })
     expect(stage.ran.filter((name) => name === 'keepInstance')).toHaveLength(1)
   })
@@ -103,7 +107,7 @@ test('counts a member as restored if its new instance cannot be kept, and warns 
     keepInstance: () => Promise.reject(nonRetryableFailure('SPACE_SHORT', 'the disk is full')),
   }
   await stage.play(siteFakes([member('db')], [], own), async () => {
-    const { warnings } = await (await start()).result()
+    const warnings = warningsOf(await (await start()).result())
     expect(warnings).toContainEqual(expect.stringMatching(/the disk is full.*holdfast instance keep db restore-/))
   })
 })
@@ -155,11 +159,11 @@ test('starts no restore without the confirmation digest until a person confirms 
 })
 
 test('warns about an unreadable repository that may have a newer set, before confirmation and in the result', async () => {
-  const unread = ['Cannot read the repository hot, which may have a newer recovery set: it hangs']
+  const unread = toWarnings('repository-unreadable', 'Cannot read the repository hot, which may have a newer recovery set: it hangs')
   const findSet = async () => ({ id: SET, members: [member('db')], warnings: unread })
   await stage.play(siteFakes([member('db')], [], { findSet }), async () => {
     const request = await start({})
-    expect((await awaitDecision(request)).preview.notes).toEqual(unread)
+    expect((await awaitDecision(request)).preview.notes).toEqual(unread.map(formatWarning))
     await request.terminate()
     expect(await (await start()).result()).toMatchObject({ outcome: 'degraded', warnings: unread })
   })
@@ -183,7 +187,11 @@ test('if an optional member fails, skips its dependents, restores the rest and e
   await stage.play(siteFakes(members, restored, failingFor('graph')), async () => {
     expect(await (await start()).result()).toMatchObject({
       outcome: 'degraded',
-      warnings: ['graph was not restored: no room for graph', 'views was not restored: it needs graph, which was not restored'],
+      warnings: toWarnings(
+        'not-restored',
+        'graph was not restored: no room for graph',
+        'views was not restored: it needs graph, which was not restored',
+      ),
     })
     expect(restored).toEqual(['db'])
   })

@@ -5,6 +5,7 @@ import { afterAll, afterEach, beforeAll, describe, expect, test } from 'vitest'
 import { replicatePoint } from '../../src/repository/catalog/replicate.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { formatPointId } from '../../src/core/ids.ts'
+import { warningsOf } from '../support/warnings.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'
 import { verifier } from '../support/catalog.ts'
 import { type CopiedSource, copiedSource } from '../support/workflows/replicas.ts'
@@ -75,7 +76,7 @@ describe('replication', () => {
       const handle = await start('replicate')
       const report = await handle.result()
       expect(report.replicas).toMatchObject([{ replicated: [good] }])
-      expect(report.warnings).toEqual([expect.stringContaining(`dr: Cannot replicate ${bad}: ${key} has the BLAKE3`)])
+      expect(warningsOf(report)).toEqual([expect.stringContaining(`dr: Cannot replicate ${bad}: ${key} has the BLAKE3`)])
       expect(await outcomeOf(handle)).toBe('degraded')
       expect(await orders.idsIn('dr')).toEqual([good])
       await orders.damage('hot', key)
@@ -153,7 +154,7 @@ describe('replication', () => {
     await stage.play(orders.fakes, async () => {
       const report = await run('replicate')
       expect(report).toMatchObject({ outcome: 'degraded', replicas: [{ to: 'offsite', replicated: [id] }] })
-      expect(report.warnings).toEqual([expect.stringContaining('dr: ')])
+      expect(warningsOf(report)).toEqual([expect.stringContaining('dr: ')])
       expect(await awaitFailureDetails(run('replicate', { to: 'dr' }))).toMatchObject({ code: 'NOT_FOUND' })
       expect(await awaitFailureDetails(run('replicate', { to: 'elsewhere' }))).toMatchObject({
         code: 'INPUT_INVALID',
@@ -197,7 +198,10 @@ describe('a backup', () => {
     }
     await stage.play(copied(['dr'], { replicatePoint }), async () => {
       const result = await run('backup')
-      expect(result).toMatchObject({ outcome: 'degraded', warnings: [`replication to dr: Cannot replicate ${POINT}: the disk is full`] })
+      expect(result).toMatchObject({
+        outcome: 'degraded',
+        warnings: [{ id: 'not-replicated', message: `replication to dr: Cannot replicate ${POINT}: the disk is full` }],
+      })
       expect(result).not.toHaveProperty('replicas')
     })
   })
@@ -239,7 +243,7 @@ describe('a restore', () => {
     await stage.play(orders.fakes, async () => {
       const report = await run('restore', BACK)
       expect(report).toMatchObject({ outcome: 'degraded', id, repository: 'dr' })
-      expect(report.warnings).toEqual([expect.stringMatching(/^Cannot read the recovery point from hot .* the replica in dr is used$/)])
+      expect(warningsOf(report)).toEqual([expect.stringMatching(/^Cannot read the recovery point from hot .* the replica in dr is used$/)])
       expect(orders.restored).toEqual([`files of ${id}`])
     })
   })
@@ -250,7 +254,7 @@ describe('a restore', () => {
     await stage.play(orders.fakes, async () => {
       const report = await run('restore', { ...BACK, recoveryPoint: id })
       expect(report).toMatchObject({ outcome: 'degraded', id, repository: 'dr' })
-      expect(report.warnings).toEqual([expect.stringContaining(`the replica of ${id} in dr is used`)])
+      expect(warningsOf(report)).toEqual([expect.stringContaining(`the replica of ${id} in dr is used`)])
       expect(orders.restored).toEqual([`files of ${id}`])
       expect(await (await orders.catalog('hot')).listPoints('orders')).toMatchObject([{ verification: { depth: 'read', ok: false } }])
     })

@@ -9,6 +9,7 @@ import type { AuditRecordInput } from '../../activities/runtime/audit-log.ts'
 import { createProgram } from '../../src/cli/program.ts'
 import { type RunView, viewQuery } from '../../src/contract/updates-and-signals.ts'
 import { EXIT } from '../../src/core/errors.ts'
+import { toWarnings } from '../../src/core/warnings.ts'
 import type { RunReport } from '../../src/reports/run-report.ts'
 import { catalogOn } from '../support/catalog.ts'
 import { createMemoryStore } from '../support/memory-store.ts'
@@ -62,7 +63,7 @@ const failWith = (message: string) => async () => {
 test('reports the approval of a failover, a retried step, a skipped step and what is left to do', async () => {
   let isRepaired = false
   const fakes = failoverGroupFakes(
-    { checks: [{ name: 'no slots', ok: false, blocking: false, detail: 'the slot cdc is lost' }] },
+    { checks: [{ id: 'slots', name: 'no slots', ok: false, blocking: false, detail: 'the slot cdc is lost' }] },
     {
       writeAuditRecord,
       updateDns: async () => (isRepaired ? { changed: true, confirmedBy: ['ns'] } : failWith('the key has expired')()),
@@ -139,6 +140,10 @@ test('puts a failed rollback before the cause of a failed restore', async () => 
 test.each([
   ['the check before the restore', { verifyPoint: async () => ({ ok: false, failures: ['data/3 is missing'] }) }],
   ['the restore itself', { stageRestore: () => Promise.reject(nonRetryableFailure('INTEGRITY', 'data/3 is altered')) }],
+  [
+    'a restore that skips damaged items',
+    { stageRestore: async () => ({ bytes: 1, warnings: toWarnings('damaged-skipped', 'data/3 is altered') }) },
+  ],
 ])('does not call the stored objects intact if %s found damage', async (_, damaged) => {
   const input = { source: 'orders', recoveryPoint: POINT, requestedBy: 'ana', skipDamaged: true }
   await stage.play(sourceFakes({ writeAuditRecord, ...damaged }), async () => (await start('restore', input)).result().catch(() => {}))

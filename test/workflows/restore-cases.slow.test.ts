@@ -7,6 +7,8 @@ import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
 import { createGate, awaitFailureDetails, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
+import { toWarnings } from '../../src/core/warnings.ts'
+import { warningsOf } from '../support/warnings.ts'
 
 let stage: Stage
 beforeAll(async () => {
@@ -127,11 +129,12 @@ test('keeps the restored data and ends as degraded if an application start or a 
     expect(await (await restore(LIVE)).result()).toMatchObject({
       outcome: 'degraded',
       keptAs: 'shop_pre_restore',
-      warnings: [
+      warnings: toWarnings(
+        'step-failed',
         'start jobs failed: the image is gone',
         'start api failed: the image is gone',
         'rebuild graph failed: event 7 cannot be replayed',
-      ],
+      ),
     })
   })
 })
@@ -169,7 +172,7 @@ test('restores from a replica if the restore finds corrupt data', async () => {
       outcome: 'degraded',
       repository: 'dr',
       keptAs: 'shop_pre_restore',
-      warnings: [expect.stringContaining('part-3 has another digest')],
+      warnings: [{ message: expect.stringContaining('part-3 has another digest') }],
     })
     expect(new Set(names).size).toBe(2)
     expect(removed).toEqual(names.slice(0, 1))
@@ -265,7 +268,7 @@ test('a cancelled restore holds the lock until its cleanup has finished', async 
 })
 
 test('a point-in-time recovery keeps its instance and ends as degraded if a requested table is missing', async () => {
-  const warnings = ['the restored database has no table nope']
+  const warnings = toWarnings('not-restored', 'the restored database has no table nope')
   const stageRestore = async () => ({ stoppedAt: { time: '2026-01-15T12:00:00Z' }, tables: [], warnings })
   await stage.play(sourceFakes({ stageRestore }), async () => {
     const run = await start('pointInTimeRecovery', { target: { endOfLog: true }, tables: ['nope'] })
@@ -349,7 +352,9 @@ describe('a restore in a failover group', () => {
     await stage.play(fakes({ rewindOldPrimary: fail }), async () => {
       const { outcome, warnings, keptAs } = await done()
       expect({ outcome, keptAs }).toEqual({ outcome: 'degraded', keptAs: 'shop_pre_restore' })
-      expect(warnings).toEqual([expect.stringMatching(/shop has no standby.*the disk is full.*holdfast standby rebuild shop/)])
+      expect(warningsOf({ warnings })).toEqual([
+        expect.stringMatching(/shop has no standby.*the disk is full.*holdfast standby rebuild shop/),
+      ])
       expect(stage.ran).not.toContain('rollBackRestore')
     })
   })
@@ -369,7 +374,10 @@ describe('a restore in a failover group', () => {
       const failover = await start('failover', { source: undefined, group: 'shop', mode: 'unplanned', reason: 'test', requestedBy: 'ana' })
       await awaitFailureDetails(failover.result())
       gate.open()
-      const warnings = [expect.stringContaining('began during the commit'), expect.stringContaining('holdfast standby rebuild shop')]
+      const warnings = [
+        { message: expect.stringContaining('began during the commit') },
+        { message: expect.stringContaining('holdfast standby rebuild shop') },
+      ]
       expect(await run.result()).toMatchObject({ outcome: 'degraded', warnings })
       expect(steps()).toEqual(['stageRestore', 'fenceStandby', 'commitRestore'])
     })
@@ -413,7 +421,10 @@ describe('a restore in a failover group', () => {
   test('warns about transactions that existed only on a former primary', async () => {
     const exportLostWrites = async () => ({ known: true, transactions: 3, tables: [], exported: ['lost.csv'], bytes: 1 })
     await stage.play(fakes({ exportLostWrites }, side('down', { isFenced: true })), async () => {
-      expect(await done()).toMatchObject({ outcome: 'degraded', warnings: ['3 transactions existed only on west: lost.csv'] })
+      expect(await done()).toMatchObject({
+        outcome: 'degraded',
+        warnings: [{ id: 'lost-writes', message: '3 transactions existed only on west: lost.csv' }],
+      })
     })
   })
 

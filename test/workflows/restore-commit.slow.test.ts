@@ -30,7 +30,7 @@ test('a failover does not wait for a commit, which is finished and reported', as
     gate.open()
     expect(await run.result()).toMatchObject({
       outcome: 'degraded',
-      warnings: [expect.stringContaining('failover of shop began during the commit')],
+      warnings: [{ message: expect.stringContaining('failover of shop began during the commit') }],
     })
     expect(gate.cancelled).toBe(0)
     expect(stage.ran).not.toContain('rollBackRestore')

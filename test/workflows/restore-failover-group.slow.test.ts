@@ -10,6 +10,7 @@ import { OS_USER } from '../../scripts/toolbox/postgres.ts'
 import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 import type { BackupResult, RestoreReport, RetentionReport } from '../../src/contract/results.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
+import { warningsOf } from '../support/warnings.ts'
 import { openStanza } from '../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { stopProcessesIn } from '../../src/process/find-processes.ts'
 import { until } from '../../src/concurrency/wait.ts'
@@ -64,7 +65,7 @@ describe('abandoned backups', () => {
   it('takes a full backup instead of basing an incremental backup on an uncataloged one', async () => {
     await source.served(ALL_ROLES, async () => {
       const taken = await backup('incremental')
-      expect(taken.warnings.join()).toMatch(/full backup was taken/)
+      expect(warningsOf(taken).join()).toMatch(/full backup was taken/)
       expect((await points()).find(({ id }) => id === taken.id)).toMatchObject({ parents: [] })
       expect((await engine().info()).backups.at(-1)).toMatchObject({ type: 'full', pointId: taken.id })
     })

@@ -315,7 +315,7 @@ test('a WAL switch is degraded if a pgBackRest repository may lack WAL', async (
   ]
   await stage.play(sourceFakes({ switchWal: async () => ({ segment: '000000010000000000000003', repositories }) }), async () => {
     const run = await start('walSwitch', { source: 'orders' })
-    expect(await run.result()).toMatchObject({ warnings: ['hot may lack WAL: it does not answer'] })
+    expect(await run.result()).toMatchObject({ warnings: [{ id: 'wal-missing', message: 'hot may lack WAL: it does not answer' }] })
     expect(await outcomeOf(run)).toBe('degraded')
   })
 })

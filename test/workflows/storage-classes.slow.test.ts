@@ -313,7 +313,7 @@ describe('storage classes', () => {
         expect(report).toMatchObject({
           outcome: 'degraded',
           replicas: [{ replicated: [young] }],
-          warnings: [expect.stringContaining('dr: nobody here may retrieve')],
+          warnings: [{ id: 'not-replicated', object: 'dr', message: expect.stringContaining('nobody here may retrieve') }],
         })
       })
     })

@@ -50,7 +50,7 @@ test('still replicates recovery points if WAL replication fails, and ends as deg
     const run = await start()
     expect(await run.result()).toMatchObject({
       replicas: [{ to: 'dr', replicated: [expect.any(String)], verified: 1 }],
-      warnings: ['dr: Cannot replicate the WAL: no access to the log'],
+      warnings: [{ id: 'not-replicated', object: 'dr', message: 'Cannot replicate the WAL: no access to the log' }],
     })
     expect(await outcomeOf(run)).toBe('degraded')
   })
@@ -63,7 +63,7 @@ test('reports gaps in the replicated WAL, and ends as degraded', async () => {
     const run = await start()
     expect(await run.result()).toMatchObject({
       replicas: [{ to: 'dr', walArchives: [{ archive: 'pages-2', segments: 2, bytes: 64 }] }],
-      warnings: [`dr: ${lacking}`],
+      warnings: [{ id: 'not-replicated', object: 'dr', message: lacking }],
     })
     expect(await outcomeOf(run)).toBe('degraded')
   })

@@ -6,6 +6,7 @@ import type { WorkflowResult } from '../../src/contract/results.ts'
 import { formatList, plural } from '../../src/core/format.ts'
 import { measureRecovery, type RecoveryMeasurement, type RecoveryObjectives } from '../../src/core/measurement.ts'
 import type { RecoveryWindow } from '../../src/core/pitr-plan.ts'
+import { attributeWarnings, formatWarning } from '../../src/core/warnings.ts'
 import { cleanupWorker, control, dataWorker, findRepositoryWorker } from '../lib/activity-options.ts'
 import { runChild } from '../lib/define-workflow.ts'
 import { rootFailure, workflowFailure } from '../lib/failure.ts'
@@ -45,7 +46,7 @@ export async function runRestoreDrill(run: Run, settings: RestoreDrillConfig, re
   const { sources, objectives } = await control.listDrillSources(settings)
   const plan = await run.step('choosePoint', () => planDrill(settings, sources), { describe: (plan) => plan.description })
 
-  const findings = { checks: [], skipped: [...(plan.warnings ?? [])], removed: [], abandoned: [], cleanupProblems: [] }
+  const findings = { checks: [], skipped: (plan.warnings ?? []).map(formatWarning), removed: [], abandoned: [], cleanupProblems: [] }
   const drill: RestoreDrill = { run, settings, request, ...findings, measurements: new Map(), hosts: new Set() }
   for (const choice of plan.choices) {
     if (run.isCancelled || drill.interruptedBy) drill.skipped.push(`${choice.source} was not restored: the drill was stopped`)
@@ -160,7 +161,7 @@ async function testOnServer(drill: RestoreDrill, { source, id = '' }: DrillChoic
     const restore = () => runChild('restore', source, { ...request, source, scenario, recoveryPoint: id, server, into: copy.database })
     const { measurement, warnings = [], notes = [] } = await run.step(['restore', source], restore, { describe: () => name })
     drill.measurements.set(source, measurement)
-    drill.skipped.push(...warnings.map((warning) => `${source}: ${warning}`))
+    drill.skipped.push(...attributeWarnings(source, warnings).map(formatWarning))
     checks.push({ ...restoreCheck, ok: true, found: notes.join('; ') })
     run.phase('verification')
     const results = await run.step(['check', source], () => dataWorker(host, 'restore').checkDrillCopy(copy, name))

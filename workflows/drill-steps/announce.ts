@@ -29,7 +29,7 @@ export function createAnnouncer(run: Run, title: string, drill: Pick<ResolvedDri
       const count = (counts.get(channel) ?? 0) + 1
       counts.set(channel, count)
       const message = { ...thread, ...text, channel, first: count === 1, state: String(count), openedAt: new Date().toISOString() }
-      const warn = (problem: string) => run.warn(`a message to ${channel} was not delivered: ${problem}`)
+      const warn = (problem: string) => run.warn('step-failed', `a message to ${channel} was not delivered: ${problem}`)
       return sendMessage(message, channel).then(
         ({ problem }) => {
           if (problem !== undefined) warn(problem)

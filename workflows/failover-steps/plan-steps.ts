@@ -45,9 +45,9 @@ export async function precheckStep(
   step: PlanStep,
   mode: SwitchMode,
 ): Promise<ReadinessCheck & { isLeftOut?: boolean }> {
-  const name = `step ${step.name}`
+  const check = { id: 'plan-step', name: `step ${step.name}` }
   const leftOut = {
-    name,
+    ...check,
     ok: false,
     blocking: false,
     isLeftOut: true,
@@ -64,7 +64,7 @@ export async function precheckStep(
     })
   if (!result) return leftOut
   const advice = result.ok || mode === 'planned' ? '' : `. To fail over without this step, add --skip-step ${step.name}`
-  return { name, ...result, detail: result.detail + advice }
+  return { ...check, ...result, detail: result.detail + advice }
 }
 
 /**

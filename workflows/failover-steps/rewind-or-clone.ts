@@ -7,6 +7,7 @@ import { siteWorker } from '../lib/activity-options.ts'
 import { rootFailure, workflowFailure } from '../lib/failure.ts'
 import { awaitDnsExpiry, awaitStreaming, recordEvidence } from './rejoin.ts'
 import { EXPENSIVE_STEP, type GroupJob } from './step-runner.ts'
+import { formatWarning } from '../../src/core/warnings.ts'
 
 /**
  * Returns the activities that rebuild a site on `host`. An activity may copy a whole data directory, and a worker can need a minute to
@@ -81,7 +82,7 @@ function requireCompleteExport(site: string, { known, reason, transactions, warn
   if (!known)
     throw workflowFailure('SOURCE_UNFIT', `Holdfast cannot tell which writes exist only on ${site}: ${reason}`, { object: site, next })
   if (warnings.length === 0) return
-  const message = `Cannot export all of the ${transactions} transactions that exist only on ${site}: ${warnings.join('; ')}`
+  const message = `Cannot export all of the ${transactions} transactions that exist only on ${site}: ${warnings.map(formatWarning).join('; ')}`
   throw workflowFailure('SOURCE_UNFIT', message, { object: site, next, details: { warnings } })
 }
 

@@ -63,7 +63,7 @@ export async function prepareStandbyForRestore(run: Run, group: string, host: st
       const report = await runChild('rebuildStandby', 'standby', { group, requestedBy, discardOldData }).catch((error: unknown) => {
         if (isCancellation(error) && run.isCancelled) throw error
         const reason = isCancellation(error) ? 'was preempted or cancelled' : `failed: ${rootFailure(error).message}`
-        run.warn(`${group} has no standby, because rebuilding ${site} ${reason}. ${hint}`)
+        run.warn('failover-group', `${group} has no standby, because rebuilding ${site} ${reason}. ${hint}`)
       })
       if (!report) return
       run.notes.push(`${site} streams from ${primary} again, by ${report.method}`)
@@ -77,9 +77,9 @@ const rebuildStandbyHint = (group: string): string => `holdfast standby rebuild 
 /** Adds warnings about writes that existed only on the rebuilt standby. Such writes can exist if the standby is a former primary. */
 function warnAboutLostWrites(run: Run, { standby, lostWrites, keptDataDir }: StandbyReport): void {
   if (lostWrites.transactions > 0)
-    run.warn(`${lostWrites.transactions} transactions existed only on ${standby}: ${lostWrites.exported.join(', ')}`)
-  if (!lostWrites.known) run.warn(`Holdfast cannot tell which writes existed only on ${standby}: ${lostWrites.reason}`)
-  if (keptDataDir !== undefined) run.warn(`the old data of ${standby} is kept in ${keptDataDir}`)
+    run.warn('lost-writes', `${lostWrites.transactions} transactions existed only on ${standby}: ${lostWrites.exported.join(', ')}`)
+  if (!lostWrites.known) run.warn('lost-writes', `Holdfast cannot tell which writes existed only on ${standby}: ${lostWrites.reason}`)
+  if (keptDataDir !== undefined) run.warn('leftover', `the old data of ${standby} is kept in ${keptDataDir}`)
 }
 
 type GroupSites = Record<'group' | 'primary' | 'site', string>

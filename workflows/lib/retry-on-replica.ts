@@ -48,7 +48,7 @@ export async function withReplicaFallback<T>(
   for (let attempt = firstAttempt; !point.isFixed; attempt = action(repository)) {
     const fault = await findRepositoryFault(attempt, findProblem)
     if (!fault) {
-      run.warn(...warnings)
+      run.warn('replica-used', ...warnings)
       return { result: await attempt, repository }
     }
     faults.push({ ...fault, repository })

@@ -34,7 +34,7 @@ export async function withWorkerFallback<T>(run: Run, host: string | undefined, 
       placement.host = host
       run.view.isIrreversible = false
       run.notes.push(`${rootFailure(error).reason}, so its work was started again. It removes its temporary files when it returns`)
-      for (const { name, message } of await run.rollBack(firstRollback)) run.warn(`${name} failed: ${message}`)
+      for (const { name, message } of await run.rollBack(firstRollback)) run.warn('step-failed', `${name} failed: ${message}`)
     }
   }
 }

@@ -15,6 +15,7 @@ import type { RunTrace } from '../../src/contract/run-trace.ts'
 import { type RunOutcome, type RunPhase, SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { identifyStep, type Step } from '../../src/contract/steps.ts'
 import { asFailure, type ErrorCode } from '../../src/core/errors.ts'
+import { formatWarning, toWarnings, type Warning, type WarningId } from '../../src/core/warnings.ts'
 import { fillAdvice, rootFailure } from './failure.ts'
 import { startTrace, traceProgress, traceStep } from './trace-recorder.ts'
 
@@ -40,7 +41,7 @@ export class Run {
   /** The run's progress, as returned by the progress query. Call `refresh` after changing a field, to update the Temporal UI. */
   readonly view: RunView = { phase: 'starting', steps: [], paused: false, log: [], isIrreversible: false }
   /** Warnings for the operator. A run with any warning ends as degraded. */
-  readonly warnings: string[] = []
+  readonly warnings: Warning[] = []
   /** Information for the operator that does not affect the outcome. */
   readonly notes: string[] = []
   /** The course of the run, for its report. */
@@ -161,9 +162,14 @@ export class Run {
     }
   }
 
-  /** Adds warnings to the run. Ignores undefined values and duplicates. */
-  warn(...warnings: (string | undefined)[]): void {
-    for (const warning of warnings) if (warning !== undefined && !this.warnings.includes(warning)) this.warnings.push(warning)
+  /** Adds a warning to the run for each message that is not undefined. */
+  warn(id: WarningId, ...messages: (string | undefined)[]): void {
+    this.addWarnings(toWarnings(id, ...messages))
+  }
+
+  /** Adds the warnings of an activity or a child workflow to the run. Ignores duplicates. */
+  addWarnings(warnings: readonly Warning[] = []): void {
+    for (const warning of warnings) if (!this.warnings.map(formatWarning).includes(formatWarning(warning))) this.warnings.push(warning)
   }
 
   /**

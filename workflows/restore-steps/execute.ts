@@ -84,7 +84,10 @@ async function runSteps(job: RestoreJob) {
 
       const preemptedBy = allowPreemption?.()
       if (preemptedBy)
-        run.warn(`the ${preemptedBy} began during the commit, which was finished: check that the current primary has the restored data`)
+        run.warn(
+          'failover-group',
+          `the ${preemptedBy} began during the commit, which was finished: check that the current primary has the restored data`,
+        )
       await standby?.rebuild(request.requestedBy ?? '')
     },
 

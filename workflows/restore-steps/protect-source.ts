@@ -2,6 +2,7 @@
 import { identifyStep, type Step } from '../../src/contract/steps.ts'
 import type { SourceDependents } from '../../activities/restore/applications.ts'
 import { formatInPlaceCommand } from '../../src/core/shell.ts'
+import { attributeWarnings } from '../../src/core/warnings.ts'
 import { dataWorker, rollbackWorker } from '../lib/activity-options.ts'
 import { runChild } from '../lib/define-workflow.ts'
 import { toErrorCode, tolerate, workflowFailure } from '../lib/failure.ts'
@@ -33,15 +34,15 @@ export async function stopApplications(run: Run, { applications, projections }: 
     for (const restart of restarts) await restart()
     for (const { name: projection, host } of projections)
       await runStepAfterCommit(run, ['rebuild', projection], async () => {
-        const { warnings = [] } = await dataWorker(host, 'restore').rebuildProjection({ projection }, projection)
-        run.warn(...warnings)
+        const { warnings } = await dataWorker(host, 'restore').rebuildProjection({ projection }, projection)
+        run.addWarnings(warnings)
       })
   }
 }
 
 /** Runs a step that follows the commit of a restore. A failure becomes a warning, because the restore itself has succeeded. */
 export async function runStepAfterCommit(run: Run, step: Step, action: () => Promise<unknown>): Promise<void> {
-  await run.step(step, action).catch(tolerate(({ message }) => run.warn(`${identifyStep(step).name} failed: ${message}`)))
+  await run.step(step, action).catch(tolerate(({ message }) => run.warn('step-failed', `${identifyStep(step).name} failed: ${message}`)))
 }
 
 /** Backs up the live data that is about to be replaced, and returns the id of that recovery point. */
@@ -54,7 +55,7 @@ export async function takeSafetyBackup({ run, request }: RestoreJob, id: string)
       throw safetyBackupError(request, id, failure)
     }),
   )
-  if (backup.repository) run.warn(...backup.warnings.map((warning) => `safety backup: ${warning}`))
+  if (backup.repository) run.addWarnings(attributeWarnings('safety backup', backup.warnings))
   return backup.id
 }
 

@@ -28,10 +28,11 @@ export async function selectPoint(job: RestoreJob): Promise<RestorePoint> {
         JSON.stringify(replay.target),
       )
     : resolvePoint(job, { source, recoveryPoint, usable: true, repository, replaysWal: endOfLog ?? time !== undefined })
-  const { fallbackWarning, warnings = [], note, ...selected } = await selection
+  const { fallbackWarning, warnings, note, ...selected } = await selection
   await requireReadable({ source, ...selected })
 
-  run.warn(fallbackWarning, ...warnings)
+  run.warn('replica-used', fallbackWarning)
+  run.addWarnings(warnings)
   if (note) run.notes.push(note)
   return { ...selected, source, isFixed: repository !== undefined }
 }
@@ -83,7 +84,7 @@ export async function checkStoredObjects(
 
   // Without replicas, the safety backup goes to the repository that has just refused a record. Refusing here keeps the applications running.
   const { notRecorded } = result
-  run.warn(describeMissingRecord(result))
+  run.warn('not-recorded', describeMissingRecord(result))
   if (notRecorded && repositories.length <= 1 && request.safetyBackup)
     throw safetyBackupError(request, id, { code: notRecorded.code, reason: notRecorded.message })
   return { ...point, repository }

@@ -59,9 +59,9 @@ export async function stageData(job: RestoreJob, point: RestorePoint, area: Stag
   })
 
   // The later steps must run on the machine that has the staged data.
-  const { staged: token, warnings = [], notes = [], ...report } = result
+  const { staged: token, warnings, notes = [], ...report } = result
   area.host = report.host ?? host
-  run.warn(...warnings)
+  run.addWarnings(warnings)
   run.notes.push(...notes)
   return { report: { ...report, repository }, token }
 }
@@ -97,8 +97,8 @@ export async function commitData(job: RestoreJob, point: RestorePoint, area: Sta
   const result = await run.step(step, () => commitOnHost(area.host, (worker) => worker.commitRestore(input, confirm), onInterrupted))
 
   // A driver does not know whether a safety backup was taken.
-  const { needsCleanup, overwritten, warnings = [], notes = [], ...committed } = result
-  run.warn(...warnings)
+  const { needsCleanup, overwritten, warnings, notes = [], ...committed } = result
+  run.addWarnings(warnings)
   run.notes.push(...notes)
   if (overwritten)
     run.notes.push(

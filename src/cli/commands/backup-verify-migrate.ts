@@ -198,7 +198,7 @@ export async function verifyUnverifiedPoints(
   context.output.result({ source, depth, points: points.length, verified, failed, archived, problems }, [
     ...verified.flatMap(({ id, passed, checks, warnings = [] }) => [
       `${id}: ${passed} of ${checks} checks passed (${depth})`,
-      ...warnings.map((warning) => `  warning: ${warning}`),
+      ...formatWarnings(warnings).map((line) => `  ${line}`),
     ]),
     ...failed.map(({ id, code, message }) => `FAILED ${id}: ${code}: ${message}`),
     ...archived.map((id) => `Skipped ${id}: it is in an archive storage class. To retrieve it, add --retrieve`),

@@ -10,6 +10,7 @@ import { createSilentContext } from '../../core/progress.ts'
 import { formatBytes } from '../../core/format.ts'
 import type { PointDifference } from '../../core/manifest-diff.ts'
 import { type PointSelection, requireDefaultPoint, selectDefaultPoint } from '../../core/select-point.ts'
+import type { Warning } from '../../core/warnings.ts'
 import type { DriverRestoreOptions } from '../../driver-kit/job.ts'
 import { formatChangeLines } from '../../driver-kit/confirm-in-place.ts'
 import type { Catalog } from '../../repository/catalog/catalog.ts'
@@ -108,7 +109,7 @@ async function comparePoints(context: CommandContext, points: [string, string], 
 const MAX_CHANGES_SHOWN = 100
 
 /** Formats the differences between two recovery points: files, and recorded values such as row counts. */
-export function formatPointDifference(difference: PointDifference & { warnings?: string[] }): string[] {
+export function formatPointDifference(difference: PointDifference & { warnings?: Warning[] }): string[] {
   const { source, from, to, files, unknown, facts, warnings } = difference
   const { added, changed, removed, same } = files
   const counts = `${added.length} files added, ${changed.length} changed, ${removed.length} removed, ${same} the same`

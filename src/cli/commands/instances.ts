@@ -4,6 +4,7 @@ import { getConfigEntry } from '../../config/lookup.ts'
 import type { ListedInstance } from '../../contract/instances.ts'
 import { EXIT } from '../../core/errors.ts'
 import { formatDuration } from '../../core/format.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { formatHostSuffix, formatWarnings } from '../../temporal/runs/format.ts'
 import { byOption, collectRepeated, type CommandContext, REASON_OPTION, withTemporalClient } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
@@ -61,7 +62,7 @@ async function printInstances(context: CommandContext, { source }: OptionValues)
   })
   const { instances, problems } = listing
   const lines = instances.length > 0 ? instances.flatMap(formatInstance) : ['no restored instances were found']
-  context.output.result(listing, [...lines, ...formatWarnings(problems)])
+  context.output.result(listing, [...lines, ...formatWarnings(toWarnings('not-checked', ...problems))])
   return problems.length > 0 ? EXIT.degraded : EXIT.ok
 }
 

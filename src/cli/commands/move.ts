@@ -13,6 +13,7 @@ import type { WorkflowType } from '../../contract/inputs.ts'
 import { errors, EXIT, ignoreErrorCodes, messageOf } from '../../core/errors.ts'
 import { formatBytes, formatList, formatShortList, plural } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { findLockHolder, resolveStateDir } from '../../process/state-lock.ts'
 import { becomesTrue } from '../../concurrency/wait.ts'
 import { moveRepository, type MoveSteps, openDestination } from '../../storage/move.ts'
@@ -69,9 +70,13 @@ export async function runMove(context: CommandContext, request: MoveRequest): Pr
   const isUp = (await findLockHolder(stateDir)) !== undefined
   const isApplied = isUp && (await becomesTrue(() => isLastValid(file, stateDir, text), { timeoutMs: 60_000, label: 'the reload' }))
   const warnings = [
-    ...(isUp && !isApplied ? [`holdfast up has not applied ${file}, and cannot write until it does. Run: holdfast status`] : []),
-    ...(leftovers.length > 0 ? [`Deleted during the move, but not deletable in ${to}: ${formatShortList(leftovers)}`] : []),
-    ...listUnmoved(config, name, old),
+    ...(isUp && !isApplied
+      ? toWarnings('settings', `holdfast up has not applied ${file}, and cannot write until it does. Run: holdfast status`)
+      : []),
+    ...(leftovers.length > 0
+      ? toWarnings('leftover', `Deleted during the move, but not deletable in ${to}: ${formatShortList(leftovers)}`)
+      : []),
+    ...toWarnings('settings', ...listUnmoved(config, name, old)),
   ]
   context.output.result({ repository: name, from, to, objects, bytes, isApplied, removedSettings: removed, warnings }, [
     `Moved the repository ${name} to ${to}${copied ? `: ${plural(copied.objects, 'object')}, ${formatBytes(copied.bytes)}, all checked` : ''}`,

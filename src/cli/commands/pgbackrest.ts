@@ -2,6 +2,7 @@
 import { existsSync } from 'node:fs'
 import { resolve } from 'node:path'
 import { EXIT } from '../../core/errors.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { createPgbackrestClient } from '../../drivers/postgres-physical/pgbackrest/client.ts'
 import { fetchFromAny, pushToAll } from '../../drivers/postgres-physical/pgbackrest/wal-transfer.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
@@ -25,7 +26,7 @@ export function addPgbackrestCommands(program: CliCommand): void {
     .handle<Repositories & { from: string }>(async ({ output }, values) => {
       const warnings = await pushToAll(createClients(values), resolve(values.from), { pgPath: findDataDir() })
       for (const warning of warnings) output.note(`warning: ${warning}`)
-      output.result({ warnings }, [])
+      output.result({ warnings: toWarnings('wal-missing', ...warnings) }, [])
     })
   add('archive-get', 'fetch one file from the first repository that has it; for restore_command')
     .requiredOption('--file <name>', 'the file to fetch: %f')

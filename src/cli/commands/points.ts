@@ -39,6 +39,7 @@ import { formatReplicas, formatSourceStats, formatUntrustedRecords } from '../fo
 import { formatColumns } from '../output.ts'
 import { addDiffCommand } from './diff.ts'
 import { describeFork, FORK_LABELS } from '../../core/forked-history.ts'
+import { formatWarning } from '../../core/warnings.ts'
 
 /** Registers `point` and its subcommands. */
 export function addPointCommands(program: CliCommand): void {
@@ -268,7 +269,7 @@ function formatImportResult({ source, dryRun, imported, alreadyImported, remaini
     `${source}: ${imported.length} ${dryRun ? 'would be imported' : 'imported'}, ${alreadyImported} imported before, ${skippedCount} skipped`,
     ...imported.flatMap(({ id, from, kind, createdAt, sizeBytes, warnings }) => [
       `  ${id ?? `${kind} of ${createdAt}`}  ${formatBytes(sizeBytes)}  ${from}`,
-      ...warnings.map((warning) => `    ${warning}`),
+      ...warnings.map((warning) => `    ${formatWarning(warning)}`),
     ]),
     ...skipped.map(({ from, reason, damaged }) => `  ${damaged ? 'BROKEN ' : 'skipped'} ${from}  ${reason}`),
     ...(skippedCount > skipped.length ? [`  skipped ${skippedCount - skipped.length} more`] : []),

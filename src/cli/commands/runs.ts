@@ -4,6 +4,7 @@ import { listRunCommands } from '../../contract/run-commands.ts'
 import { type RunView, UPDATES, viewQuery } from '../../contract/updates-and-signals.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { printable } from '../../core/format.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { cancelRun, confirmRun, updateRun } from '../../temporal/runs/control.ts'
 import { describeRunNow, formatProgress, type RunOrigin } from '../../temporal/runs/describe.ts'
 import { formatConfirmCommand, formatDecision } from '../../temporal/runs/format-decision.ts'
@@ -72,7 +73,7 @@ function confirmAndFollow(context: CommandContext, { run, preview, requestedBy: 
 }
 
 /** The result fields that several workflow types share. Only the result of a verification has `ok`. */
-type CommonRunResult = Partial<{ id: string; ok: boolean; warnings: string[]; failures: string[]; guaranteesLost: string[] }>
+type CommonRunResult = Partial<{ id: string; ok: boolean; warnings: Warning[]; failures: string[]; guaranteesLost: string[] }>
 
 async function followToEnd(context: CommandContext, { run }: OptionValues): Promise<number> {
   const result = await withTemporalClient(context, async (client) => {

@@ -7,6 +7,7 @@ import type { CliCommand } from '../global-options-and-errors.ts'
 import { AS_OF_OPTION, byOption, type CommandContext, DETACH_OPTION, REASON_OPTION, SCENARIO_OPTION, withServices } from '../context.ts'
 import { formatColumns } from '../output.ts'
 import { EXIT, messageOf } from '../../core/errors.ts'
+import type { Warning } from '../../core/warnings.ts'
 
 /** Registers `set backup`, `set restore` and `set list`. */
 export function addSetCommands(program: CliCommand): void {
@@ -45,13 +46,14 @@ async function listRecoverySets(context: CommandContext, { set }: { set?: string
   return withServices(context, async (services, config) => {
     if (set !== undefined) getConfigEntry('set', config.sets, set)
     const repositories = Object.keys(config.repositories)
-    const warnings: string[] = []
-    const list = async (name: string) => (await services.catalog(name)).listSets(set, ({ message }) => warnings.push(`${name}: ${message}`))
+    const warnings: Warning[] = []
+    const warn = (message: string) => warnings.push({ id: 'repository-unreadable', message })
+    const list = async (name: string) => (await services.catalog(name)).listSets(set, ({ message }) => warn(`${name}: ${message}`))
     const results = await Promise.allSettled(repositories.map(list))
     const found = results.flatMap((result, at) => {
       if (result.status === 'fulfilled') return [result.value]
       if (results.every(({ status }) => status === 'rejected')) throw result.reason
-      warnings.push(`cannot read the repository ${repositories[at]}: ${messageOf(result.reason)}`)
+      warn(`cannot read the repository ${repositories[at]}: ${messageOf(result.reason)}`)
       return []
     })
     // Remove duplicates: a set record is stored in every repository that holds one of its recovery points.

@@ -6,6 +6,7 @@ import { listRecipients, openSigner, readKeyFile } from '../../repository/key-fi
 import { readConfigFile } from '../../config/read-file.ts'
 import { type Config, repositorySchema } from '../../config/schema.ts'
 import { errors, EXIT, hasErrorCode, messageOf } from '../../core/errors.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { checkAgeKeys } from '../../repository/stream/artifact-sink.ts'
 import { ensureBackupPrograms } from '../../programs/required-programs.ts'
 import { fingerprintInstallation } from '../../status/recovery-kit.ts'
@@ -40,7 +41,10 @@ export const exportKit = (context: CommandContext, options: { file?: string; pas
       try {
         await (await services.catalog(name)).recordKit({ createdAt: kit.createdAt, ...fingerprint })
       } catch (error) {
-        warnings.push(`the status may still ask for a kit, because ${name} did not record this one: ${messageOf(error)}`)
+        warnings.push({
+          id: 'not-recorded',
+          message: `the status may still ask for a kit, because ${name} did not record this one: ${messageOf(error)}`,
+        })
       }
     }
     const held = [kit.configFile, ...kit.files.map(({ origin }) => origin)]
@@ -74,11 +78,12 @@ async function requireMatchingKeys({ encryption, signing }: Config): Promise<voi
 }
 
 /** Collects the keys, the repositories' secrets, and the files that the configuration names in its own folder or in the identity's folder. */
-async function collectKit(config: Config, configFile: string): Promise<{ kit: RecoveryKit; warnings: string[] }> {
+async function collectKit(config: Config, configFile: string): Promise<{ kit: RecoveryKit; warnings: Warning[] }> {
   const folder = dirname(configFile)
   const ownFolders = [folder, dirname(config.encryption.identityFile ?? configFile)]
   const files: RecoveryKit['files'] = []
-  const [notHeld, warnings]: [string[], string[]] = [[], []]
+  const notHeld: string[] = []
+  const warnings: Warning[] = []
   for (const [origin, uses] of Map.groupBy(listSecretsAndFiles(config), ({ kind, name }) => (kind === 'env' ? `env:${name}` : name))) {
     const variable = /^env:(.*)/.exec(origin)?.[1]
     const isEssential = uses.some(({ setting }) => ESSENTIAL_SETTING.test(setting))
@@ -88,7 +93,8 @@ async function collectKit(config: Config, configFile: string): Promise<{ kit: Re
     const name = isInFolder(folder, origin) ? relative(folder, origin) : `keys/${files.length}-${basename(variable ?? origin)}`
     if (content) files.push({ name, origin, content })
     else notHeld.push(description)
-    if (!content && isEssential) warnings.push(`cannot read ${description}. Make it available, and export again`)
+    if (!content && isEssential)
+      warnings.push({ id: 'left-out', message: `cannot read ${description}. Make it available, and export again` })
   }
   for (const [name, repository] of Object.entries(config.repositories)) {
     const hasLogin = repository.type === 'folder' || listSettings(repositorySchema, repository).some(({ kind }) => isCredential(kind))

@@ -5,6 +5,7 @@ import { type Config, isDump } from '../../config/schema.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { readPart } from '../../driver-kit/manifest.ts'
 import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
 import { getTraits, loadDriver } from '../../drivers/registry.ts'
@@ -39,7 +40,7 @@ export interface RecoveredLogins {
   isReconnected: boolean
   /** The roles that got a password from the configuration. */
   rolesWithPassword: string[]
-  warnings: string[]
+  warnings: Warning[]
 }
 
 /** Sets up the roles of Holdfast's logins, points the source at the new server, and tests its logins. A failure becomes a warning. */
@@ -48,7 +49,10 @@ export async function recoverLogins(job: LoginRecovery): Promise<RecoveredLogins
   const warnOnFailure = (problem: string, step: () => Promise<unknown>) =>
     step().catch((error: unknown) => {
       if (job.signal.aborted) throw error
-      result.warnings.push(`${problem}: ${messageOf(error)}${error instanceof HoldfastError ? `. Next: ${error.next}` : ''}`)
+      result.warnings.push({
+        id: 'step-failed',
+        message: `${problem}: ${messageOf(error)}${error instanceof HoldfastError ? `. Next: ${error.next}` : ''}`,
+      })
     })
   for (const [role, logins] of Map.groupBy(await listLogins(job), ({ user }) => user)) {
     if (job.existingRoles.includes(role)) continue
@@ -65,7 +69,8 @@ export async function recoverLogins(job: LoginRecovery): Promise<RecoveredLogins
       const context = { source: job.name, config: source, connection, secret: resolveSecret }
       const { checks } = await openSource(await loadDriver(source), context).preflight(job)
       for (const { required, ok, detail, next } of checks)
-        if (required && !ok) result.warnings.push(`Holdfast cannot back up ${job.name}: ${detail}. Next: ${next}`)
+        if (required && !ok)
+          result.warnings.push({ id: 'check-failed', message: `Holdfast cannot back up ${job.name}: ${detail}. Next: ${next}` })
     })
     const { restoreLogin } = getTraits(source)
     if (!restoreLogin) return
@@ -138,9 +143,10 @@ async function setUpRole(job: LoginRecovery, role: string, logins: ConfiguredLog
   const isCreated = !isMissing || !refused.includes(`${statements[0]};`)
   if (!isCreated && password) refused.push(`\\password ${quoteIdentifier(role)}`)
   if (refused.length > 0)
-    result.warnings.push(
-      `Holdfast's login ${role} is incomplete, because ${rights.user} may not run these statements. Run them in psql as a superuser: ${refused.join(' ')}`,
-    )
+    result.warnings.push({
+      id: 'privileges',
+      message: `Holdfast's login ${role} is incomplete, because ${rights.user} may not run these statements. Run them in psql as a superuser: ${refused.join(' ')}`,
+    })
   if (!isCreated || !password) return
   // Parameters keep the password out of the statements that the server logs for DDL and for errors.
   await withClient(server, {}, async (client) => {

@@ -7,6 +7,7 @@ import { resolveSecret } from '../../schema/secrets.ts'
 import { errors, FALLBACK_ERROR_CODES, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
 import { formatMissingPassword } from '../../drivers/postgres-logical/load/roles-and-database.ts'
 import { identifyDatabase } from '../../drivers/postgres-logical/restore-target.ts'
@@ -28,7 +29,7 @@ interface SourceRecovery extends DriverContext {
   point?: { id: string }
   /** The repositories that have `point`, in the order to try them. */
   repositories: string[]
-  warnings: string[]
+  warnings: Warning[]
   /** A connection string, a folder, `keep` or `skip`. */
   target?: string
   /** The targets of all sources, by name. */
@@ -46,7 +47,7 @@ export interface SourceOutcome {
   source: string
   state: 'restored' | 'unpacked' | 'kept' | 'skipped' | 'failed'
   summary: string
-  warnings: string[]
+  warnings: Warning[]
   notes: string[]
   /** True if the sources that depend on this one must wait. */
   isBlocking?: boolean
@@ -80,7 +81,8 @@ export async function recoverSource(job: SourceRecovery): Promise<SourceOutcome>
     if (!found) throw failures[0]?.error
     const { state, location, repository, notes, isLive } = found
     if (isLive) await resumeSchedules()
-    const warnings = [...job.warnings, ...failures.map(({ repository, error }) => `${repository}: ${error.message}`), ...found.warnings]
+    const fallbacks = toWarnings('replica-used', ...failures.map(({ repository, error }) => `${repository}: ${error.message}`))
+    const warnings = [...job.warnings, ...fallbacks, ...found.warnings]
     return { source, state, summary: `${state} ${point.id} from ${repository} into ${location}`, warnings, notes }
   } catch (error) {
     if (job.signal.aborted) throw error

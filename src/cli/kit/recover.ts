@@ -4,12 +4,14 @@ import { viewConfigAsOf } from '../../config/as-of.ts'
 import { parseConfig } from '../../config/load.ts'
 import { getConfigEntry, getSourceConfig, listSourceRepositories } from '../../config/lookup.ts'
 import { DEFAULT_CONFIG_FILE } from '../../config/read-file.ts'
+import { formatWarnings } from '../../temporal/runs/format.ts'
 import { type Config, isDump, isFolder } from '../../config/schema.ts'
 import { errors, EXIT, HoldfastError, messageOf } from '../../core/errors.ts'
 import { formatBytes } from '../../core/format.ts'
 import { sortByDependencies } from '../../core/sets.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { describeConnection, formatConnection, parseConnection, queryValue } from '../../postgres/client.ts'
 import { resolveSecret } from '../../schema/secrets.ts'
 import { prompt } from '../confirm.ts'
@@ -69,7 +71,7 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
       ...[point?.verified ? 'yes' : 'NO', repositories.join(', ')],
     ])
     const table = formatColumns([['source', 'driver', 'recovery point', 'size', 'verified', 'repositories'], ...rows])
-    output.note([...warnings.map((warning) => `warning: ${warning}`), ...table, ''].join('\n'))
+    output.note([...formatWarnings(warnings), ...table, ''].join('\n'))
     await askForTargets({ config, folder: dirname(recovered.file), plan, targets, server: options.server }, ask)
     const shared = { targets, config, services, recovered, skipUnrestorable: options.skipUnrestorable }
     const sources: SourceOutcome[] = []
@@ -85,9 +87,9 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
     output.result({ config: recovered.file, sources, waiting, warnings, notHeld: kit.notHeld }, [
       ...sources.flatMap(({ source, summary, warnings, notes }) => [
         `${source}: ${summary}`,
-        ...[...warnings.map((warning) => `warning: ${warning}`), ...notes].map((line) => `  ${line}`),
+        ...[...formatWarnings(warnings), ...notes].map((line) => `  ${line}`),
       ]),
-      ...warnings.map((warning) => `warning: ${warning}`),
+      ...formatWarnings(warnings),
       ...formatNotHeld(kit),
       ...formatNextSteps(recovered.file, waiting),
     ])
@@ -100,21 +102,22 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
 
 /** Reads all repositories, and selects a recovery point for each waiting source, in the order of restore. */
 async function planRecovery(services: OpenedServices, config: Config, requested: Record<string, string>, set: string | undefined) {
-  const warnings: string[] = []
+  const warnings: Warning[] = []
+  const warn = (message: string) => warnings.push({ id: 'repository-unreadable', message })
   const read = async (repository: string) => {
     try {
       const catalog = await services.catalog(repository)
       const { points, problems } = await catalog.scan()
-      warnings.push(...problems.map(({ message }) => `${repository}: ${message}`))
+      for (const { message } of problems) warn(`${repository}: ${message}`)
       await catalog.checkRepositoryId().catch((error: unknown) => {
         if (points.length === 0) throw error
-        warnings.push(messageOf(error))
+        warn(messageOf(error))
       })
-      return [{ repository, points, sets: set === undefined ? [] : await catalog.listSets(set, ({ message }) => warnings.push(message)) }]
+      return [{ repository, points, sets: set === undefined ? [] : await catalog.listSets(set, ({ message }) => warn(message)) }]
     } catch (error) {
       if (!(error instanceof HoldfastError)) throw error
       const moved = `If it has moved, or you have a copy, add --repository ${repository}=FOLDER. `
-      warnings.push(`cannot read the repository ${repository}: ${error.message}. ${moved}If it is lost, see docs/total-loss.md`)
+      warn(`cannot read the repository ${repository}: ${error.message}. ${moved}If it is lost, see docs/total-loss.md`)
       return []
     }
   }

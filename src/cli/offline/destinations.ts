@@ -12,6 +12,7 @@ import { createSilentContext, type DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records.ts'
 import { listPointWarnings } from '../../core/select-point.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { attributeWarnings, type Warning } from '../../core/warnings.ts'
 import { restoreFiles } from '../../download/plain-files.ts'
 import { formatCondition } from '../../driver-kit/confirm-in-place.ts'
 import type { DriverRestoreOptions, ReplayStopTarget } from '../../driver-kit/job.ts'
@@ -29,19 +30,19 @@ export interface OpenedPoint {
   catalog: Catalog
   manifest: Manifest
   artifacts: ArtifactSource
-  warnings: string[]
+  warnings: Warning[]
 }
 
 /** The result of a step that writes data. */
 export interface WrittenData {
   /** The recovery point that was restored, if a recovery target has replaced the selected one. */
-  base?: { id: string; warnings: string[] }
+  base?: { id: string; warnings: Warning[] }
   /** The files or the database that were written. */
   files?: string[]
   /** The commands to run afterwards, in order. */
   next?: string[]
   notes?: string[]
-  warnings?: string[]
+  warnings?: Warning[]
   /** The value by which the driver recognizes the staged data. */
   staged?: unknown
 }
@@ -53,7 +54,6 @@ export interface DestinationSteps
 }
 
 const nameScratchDir = (): string => join(tmpdir(), `holdfast-offline-${randomUUID()}`)
-const listBackupWarnings = (warnings: string[]): string[] => warnings.map((warning) => `from the backup: ${warning}`)
 
 /** A database on a PostgreSQL server, and the options of its restore. */
 export interface ServerRequest extends Pick<DriverRestoreOptions, 'roles' | 'createRoles' | 'skipUnrestorable'> {
@@ -117,7 +117,7 @@ export function createDriverFolderSteps(driver: Source, path: string): Destinati
       const request = { dir, options: { into: path }, isSourceLost: true }
       const { notes, warnings = [] } = await driver.restore(context, manifest, artifacts, request)
       await driver.destroy({ dir })
-      return { notes, warnings: [...warnings, ...listBackupWarnings(omissionWarnings(manifest.omissions))] }
+      return { notes, warnings: [...warnings, ...attributeWarnings('from the backup', omissionWarnings(manifest.omissions))] }
     },
     rollBack: () => driver.destroy({ dir }),
   }
@@ -180,6 +180,6 @@ async function unpackPoint(
   return {
     ...written,
     base: base && { id: base.id, warnings: listPointWarnings(base, points) },
-    warnings: listBackupWarnings([...used.warnings, ...omissionWarnings(used.omissions)]),
+    warnings: attributeWarnings('from the backup', [...used.warnings, ...omissionWarnings(used.omissions)]),
   }
 }

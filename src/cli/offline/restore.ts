@@ -18,6 +18,7 @@ import type { Manifest } from '../../core/records.ts'
 import { createArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { openStore } from '../../repository/stores/open.ts'
 import { describeFork } from '../../core/forked-history.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import type { DestinationSteps, OpenedPoint } from './destinations.ts'
 
 /** Names a recovery point, and the key that decrypts it. */
@@ -187,13 +188,13 @@ const MAX_SUGGESTED_IDS = 5
  * Reads the manifest of the requested recovery point, given as an ID or as `latest`. `latest` considers only recovery points that are
  * signed with a trusted key, and `chooseForRestore` picks among them.
  */
-async function selectManifest(catalog: Catalog, store: Store, request: PointRequest): Promise<{ manifest: Manifest; warnings: string[] }> {
+async function selectManifest(catalog: Catalog, store: Store, request: PointRequest): Promise<{ manifest: Manifest; warnings: Warning[] }> {
   const { source, point, repository } = request
   if (point !== 'latest') {
     const manifest = await readManifestById(catalog, request)
     // A key that can read the recovery point may be unable to list the repository.
     const points = manifest.consistency.position ? await catalog.listPoints(source).catch(() => []) : []
-    return { manifest, warnings: points.flatMap((listed) => (listed.id === point && describeFork(listed)) || []) }
+    return { manifest, warnings: toWarnings('forked-history', ...points.filter(({ id }) => id === point).map(describeFork)) }
   }
   const { points, problems } = await catalog.scan(source)
   // A point-in-time recovery selects its own base backup, and needs this one only to find the pgBackRest repository.

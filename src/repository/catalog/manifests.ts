@@ -178,6 +178,6 @@ export async function checkStoredObjects(
     const canCompareCrc = storeChecksum !== undefined && stored?.crc32 !== undefined
     const expected = `${storedBytes} bytes${canCompareCrc ? `, crc32 ${storeChecksum.value}` : ''}`
     const actual = stored ? `${stored.size} bytes${canCompareCrc ? `, crc32 ${stored.crc32}` : ''}` : 'no object'
-    return { name: key, ok: expected === actual, expected, actual }
+    return { id: 'stored-object', object: key, name: key, ok: expected === actual, expected, actual }
   })
 }

@@ -7,6 +7,7 @@ import { POINT_KINDS } from '../../contract/queues-and-roles.ts'
 import type { WorkflowInput } from '../../contract/inputs.ts'
 import { omissionSchema } from '../../core/records.ts'
 import { newestFirst } from '../../core/select-point.ts'
+import { formatWarning } from '../../core/warnings.ts'
 import { listRecoveryPoints, readOmissions } from '../../status/list-points.ts'
 import { computeSourceStats } from '../../status/growth-stats.ts'
 import {
@@ -91,7 +92,7 @@ async function takeBackup(context: McpContext, input: Partial<WorkflowInput<'bac
     verified: verification?.ok === true,
     created_at: point?.createdAt,
     file_count: point?.fileCount,
-    warnings: warnings.length > 0 ? warnings : undefined,
+    warnings: warnings.length > 0 ? warnings.map(formatWarning) : undefined,
     omissions: omissions?.length ? omissions : undefined,
   }
 }

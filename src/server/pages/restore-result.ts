@@ -4,6 +4,7 @@ import type { CopyBackResult, LostDependents, RecoveryReport, RestoreReport } fr
 import { formatStopPosition, plural } from '../../core/format.ts'
 import { formatMeasurement, type RecoveryMeasurement } from '../../core/measurement.ts'
 import { formatConnectCommand } from '../../core/shell.ts'
+import { formatWarning, type Warning } from '../../core/warnings.ts'
 import type { RunDescription } from '../../temporal/runs/describe.ts'
 import { describeCopiedObjects } from '../../temporal/runs/format.ts'
 import { badge, bulletList, figureList, notice, panel, paragraphs, renderTime } from './components.ts'
@@ -22,8 +23,8 @@ export function renderRestoreResult({ type, input = {}, result }: RunDescription
   return renderWarnings(report.warnings) + renderCopyBackOffer(report, input, context) + renderInstanceReport(report, context)
 }
 
-const renderWarnings = (warnings: readonly string[] = [], title = 'Warnings'): string =>
-  warnings.length === 0 ? '' : notice('warn', title, bulletList(warnings))
+const renderWarnings = (warnings: readonly Warning[] = [], title = 'Warnings'): string =>
+  warnings.length === 0 ? '' : notice('warn', title, bulletList(warnings.map(formatWarning)))
 
 function renderInstanceReport(report: InstanceReport, context: FormContext): string {
   const { source, instance, host, repository, expiresAt, destination, measurement, notes = [] } = report

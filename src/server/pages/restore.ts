@@ -9,6 +9,7 @@ import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { PointSummary } from '../../core/records.ts'
 import { choosePoint, findVerifiedAlternative, newestFirst, type PointSelection } from '../../core/select-point.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
+import { formatWarning } from '../../core/warnings.ts'
 import { listRecoveryPoints } from '../../status/list-points.ts'
 import type { WebContext } from '../api.ts'
 import { hasRole, roleToStart } from '../roles.ts'
@@ -123,7 +124,7 @@ function renderPointChoice(data: RestorePageData, now: number): string {
     html`<p>This recovery point is not verified yet. The newest verified one is from !${link(verified.id, renderTime(verified.createdAt))}, and lacks the writes since then.</p>`
   return panel('Recovery point', [
     figures,
-    ...selected.warnings.map((warning) => notice('warn', undefined, html`<p>${warning}</p>`)),
+    ...selected.warnings.map((warning) => notice('warn', undefined, html`<p>${formatWarning(warning)}</p>`)),
     verifiedNote ? notice('info', undefined, verifiedNote) : '',
     points.length > 1 ? others : '',
   ])

@@ -2,9 +2,10 @@
 import { type DrillReport, formatDrillName, listDrillProblems } from '../../contract/drills.ts'
 import { plural } from '../../core/format.ts'
 import { formatMeasurement } from '../../core/measurement.ts'
+import { formatWarning, type Warning } from '../../core/warnings.ts'
 
 /** Formats the verdict of a drill, its measurements, and the problems to fix. */
-export function formatDrillReport(report: DrillReport & { warnings?: string[] }): string[] {
+export function formatDrillReport(report: DrillReport & { warnings?: Warning[] }): string[] {
   const { verdict, summary, recoveries, checks, skipped, cleanup, interruptedBy, warnings = [] } = report
   const problems = listDrillProblems(report)
   return [
@@ -14,7 +15,7 @@ export function formatDrillReport(report: DrillReport & { warnings?: string[] })
     `  ${checks.filter(({ ok }) => ok).length} of ${plural(checks.length, 'check')} passed`,
     ...(cleanup?.ok ? [`  ${cleanup.detail}`] : []),
     ...(skipped.length > 0 ? ['Not tested:', ...skipped.map((part) => `  ${part}`)] : []),
-    ...warnings.map((warning) => `warning: ${warning}`),
+    ...warnings.map((warning) => `warning: ${formatWarning(warning)}`),
     ...(problems.length > 0 ? ['To fix:', ...problems.map((problem) => `  ${problem}`)] : []),
   ]
 }

@@ -20,6 +20,7 @@ import { capitalize, formatBytes, formatDuration, formatStopPosition, plural } f
 import { formatMeasurement, type RecoveryMeasurement } from '../../core/measurement.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import { formatConnectCommand, formatCopyBackCommand } from '../../core/shell.ts'
+import { formatWarning, type Warning } from '../../core/warnings.ts'
 import { formatDrillReport } from './format-drill.ts'
 
 /** Lines of output. Undefined entries are skipped. */
@@ -53,7 +54,8 @@ export function formatWorkflowResult(type: string, result: unknown): string[] {
 }
 
 /** Formats one line per warning. */
-export const formatWarnings = (warnings: readonly string[] = []): string[] => warnings.map((warning) => `warning: ${warning}`)
+export const formatWarnings = (warnings: readonly Warning[] = []): string[] =>
+  warnings.map((warning) => `warning: ${formatWarning(warning)}`)
 
 function formatBackupResult(result: BackupResult): Lines {
   const {
@@ -269,7 +271,7 @@ const formatLostWrites = (lost: LostWrites): string[] => [
     : `The lost writes could not be determined: ${lost.reason}`,
   ...lost.tables.map(({ name, rows, deletes }) => `  ${name}: ${rows} rows, ${deletes} deletes`),
   ...lost.exported.map((key) => `  exported ${key}`),
-  ...(lost.warnings ?? []).map((warning) => `  not exported: ${warning}`),
+  ...(lost.warnings ?? []).map((warning) => `  not exported: ${formatWarning(warning)}`),
 ]
 
 function formatFailbackReport(report: FailbackReport): Lines {

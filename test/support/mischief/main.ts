@@ -46,7 +46,7 @@ function onCommand(args: string[], result: CommandResult): void {
   const { error, value } = result
   if (values.verbose && args[0] !== 'status' && args[1] !== 'list')
     say(
-      `     ${args.join(' ')}: ${error ? `${error.code}: ${error.message}` : [value['outcome'], value['id'], value['warnings']].join(' ')}`,
+      `     ${args.join(' ')}: ${error ? `${error.code}: ${error.message}` : [value['outcome'], value['id'], JSON.stringify(value['warnings'])].join(' ')}`,
     )
   oracle.observe(args, result)
 }

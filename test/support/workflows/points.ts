@@ -55,7 +55,7 @@ function createFakeDriver(restored: string[], log: { there: boolean }): Reposito
         return { label: base.id, timeline: 1, pointId: base.id }
       },
     },
-    verify: async () => [{ name: 'files', ok: true, expected: '1', actual: '1' }],
+    verify: async () => [{ id: 'item', name: 'files', ok: true, expected: '1', actual: '1' }],
     destroy: async () => {},
   }
   return driver as RepositoryDriver

@@ -84,7 +84,7 @@ it('a restore skips a recovery point that is dated in the future, unless there i
   const { backUp, latest } = openRepository()
   const future = await backUp(10, { hoursLater: 8760 })
   vi.setSystemTime(Date.now() - 8760 * 3_600_000)
-  const warnings = [expect.stringContaining(`${future} is dated in the future`)]
+  const warnings = [{ id: 'point-choice', message: expect.stringContaining(`${future} is dated in the future`) }]
   expect(await latest()).toMatchObject({ id: future, warnings })
   const current = await backUp(10)
   expect(await latest()).toMatchObject({ id: current, warnings })
@@ -214,7 +214,7 @@ describe('the shrink guard', () => {
     const { backUp, accept, latest } = openRepository()
     const full = await backUp(10)
     const empty = await backUp(0)
-    expect(await latest()).toMatchObject({ id: empty, warnings: [expect.stringContaining(`holdfast restore orders ${full}`)] })
+    expect(await latest()).toMatchObject({ id: empty, warnings: [{ message: expect.stringContaining(`holdfast restore orders ${full}`) }] })
     await accept(full)
     expect(await latest()).toMatchObject({ id: empty, warnings: [] })
   })

@@ -135,7 +135,7 @@ it('compares two recovery points from different repositories', async () => {
   expect(JSON.parse(stdout)).toMatchObject({
     from: OLD,
     to: ID,
-    warnings: [expect.stringContaining(`no recovery point ${OLD}; the replica in dr`)],
+    warnings: [{ message: expect.stringContaining(`no recovery point ${OLD}; the replica in dr`) }],
   })
   expect((await holdfast('point', 'diff', 'conf', OLD, ID, '--repository', 'dr')).stdout).not.toContain('warning')
 })

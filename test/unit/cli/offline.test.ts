@@ -251,6 +251,6 @@ it('restore --offline skips newer recovery points that failed verification and e
     await catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { ok: false }))
   }
   const { code, stdout } = await offline(fresh(), '--public-key', signed, 'orders')
-  const warnings = newer.map((id) => expect.stringMatching(`${id} is newer, but was not used`))
+  const warnings = newer.map((id) => ({ id: 'point-choice', message: expect.stringMatching(`${id} is newer, but was not used`) }))
   expect([code, JSON.parse(stdout)]).toMatchObject([3, { id: OLD, warnings: expect.arrayContaining(warnings) }])
 })

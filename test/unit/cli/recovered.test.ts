@@ -14,7 +14,7 @@ it('a recovery report prints runnable commands, and only a warning for a table t
     seconds: 1,
     stoppedAt: { lsn: '0/1', paused: true },
     tables: [{ name: 'public.kept', rows: 5, copyBack, changes: ['It is gone'] }],
-    warnings: ['the restored database has no table nope'],
+    warnings: [{ id: 'not-restored', message: 'the restored database has no table nope' }],
   })
   expect(lines.slice(1)).toEqual([
     'warning: the restored database has no table nope',

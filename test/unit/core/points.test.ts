@@ -19,7 +19,7 @@ describe('the default recovery point of a restore', () => {
     verified: ok,
     ...more,
   })
-  const saying = (...words: string[]) => words.map((word) => expect.stringMatching(word))
+  const saying = (...words: string[]) => words.map((word) => expect.objectContaining({ message: expect.stringMatching(word) }))
 
   it('is the newest that has not failed verification, with a warning for each skipped one', () => {
     const over = saying('^3 manual is newer, but was not used: .*FAILED')

@@ -21,7 +21,7 @@ async function createHistory() {
     drills: { monthly: { scope: 'restore', source: 'orders', schedule: { calendar: 'monthly 1 04:00', timezone: 'Europe/Berlin' } } },
   })
   const { append, hot } = fixture
-  const omissions = [{ cause: 'secret' as const, reason: 'looks like a key', count: 1, names: ['tls.key'] }]
+  const omissions = [{ id: 'secret', cause: 'secret' as const, reason: 'looks like a key', count: 1, names: ['tls.key'] }]
   await addPoint(hot, '20260401_000000_manual', { omissions })
   await append('2025-12-31', 'backup', { outcome: 'failed', report: { code: 'BUSY', message: 'before the period' } })
   await append('2026-01-01T03:30Z', 'drill', { workflowId: 'drill/monthly', ...drillRecord('passed') })

@@ -83,7 +83,11 @@ async function extract(response: Response) {
 
 it('sends the decrypted artifacts, including those of a base, with instructions and two audit records', async () => {
   const base = await publish(BASE, { 'base/files': 'old rows' })
-  await publish(ID, { globals: '', database: 'new rows' }, { artifacts: base.artifacts, parents: [BASE], warnings: ['no passwords'] })
+  await publish(
+    ID,
+    { globals: '', database: 'new rows' },
+    { artifacts: base.artifacts, parents: [BASE], warnings: [{ id: 'left-out', message: 'no passwords' }] },
+  )
   const response = await request()
   expect(response.headers.get('content-disposition')).toBe(`attachment; filename="orders-${ID}.zip"`)
   const read = await extract(response)

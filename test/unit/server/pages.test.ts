@@ -115,7 +115,14 @@ it('escapes HTML on the run, failover group and restore pages', () => {
   const group = { group: EVIL, command: EVIL, lastSwitch: seen }
   const tables = [{ name: EVIL, target: EVIL, rows: 1, isMissing: true, changes: [EVIL] }]
   const instance = { source: EVIL, instance: EVIL, host: EVIL, owner: EVIL, connect: EVIL, keptBecause: EVIL, destination: EVIL }
-  const losses = { id: EVIL, tables, warnings: [EVIL], relatedTables: [EVIL], dependents: [EVIL], dependentsSql: EVIL }
+  const losses = {
+    id: EVIL,
+    tables,
+    warnings: [{ id: 'not-restored', message: EVIL }],
+    relatedTables: [EVIL],
+    dependents: [EVIL],
+    dependentsSql: EVIL,
+  }
   const pages = [
     runPage(run, act, { ui: `javascript:"${EVIL}`, namespace: EVIL }),
     groupPage(overviewOf({ groups: [group] }), group, act),

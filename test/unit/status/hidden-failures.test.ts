@@ -66,7 +66,7 @@ it.each([
   ['unavailable', ['backupIncomplete']],
   ['configured', []],
 ] as const)('an omission with the cause %s gives the reasons %j', async (cause, reasons) => {
-  const omissions = [{ cause, reason: 'a reason', count: 400, names: ['a'] }]
+  const omissions = [{ id: 'other', cause, reason: 'a reason', count: 400, names: ['a'] }]
   expect(await reasonsOf('full', -10, [], { omissions })).toEqual(reasons)
 })
 

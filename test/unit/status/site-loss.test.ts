@@ -118,7 +118,7 @@ describe('without a site', () => {
     const checked = { at: ago(0), ready: true, primary: 'east', standby: 'west', lag: '', failing: [] }
     expect(isGroupReady(addSiteLoss(options.config, { group: 'shop', command: '', checked }, overview.sources))).toBe(false)
     const [check] = await checkSiteLoss(options, ['orders'])
-    expect(check).toEqual({ name: 'orders without east', ok: false, blocking: false, detail: `LOST: ${detail}` })
+    expect(check).toEqual({ id: 'site-loss', name: 'orders without east', ok: false, blocking: false, detail: `LOST: ${detail}` })
   })
 
   it('the outcome is unknown if the pgBackRest repository of the other site cannot be read', async () => {

@@ -86,7 +86,7 @@ describe('object lock', () => {
     await backUp()
     proxy.failNext(isLockRequest, 'denied')
     const full = await backUp()
-    expect(full).toMatchObject({ parents: [], warnings: [expect.stringMatching(/403 AccessDenied.*s3:PutObjectRetention/)] })
+    expect(full).toMatchObject({ parents: [], warnings: [{ message: expect.stringMatching(/403 AccessDenied.*s3:PutObjectRetention/) }] })
     const delta = await backUp()
     proxy.failNext(isLockRequest, 'denied')
     expect(await replicate()).toEqual([expect.stringContaining(`the object lock of the base of ${delta.id} ends too early`)])

@@ -18,6 +18,7 @@ import {
   findPrimaries,
   listSites,
 } from '../checks/failover-group.ts'
+import { formatWarning } from '../../../../src/core/warnings.ts'
 
 export interface FailoverLane {
   lane: Lane
@@ -182,7 +183,7 @@ const restoreInPlace = (context: ScenarioContext): Scenario => ({
       async compare({ outcome }) {
         if ('error' in outcome) return []
         const { outcome: end, warnings = [], keptAs } = outcome.value as RestoreReport & RunCompletion
-        const reportProblems = end === 'success' ? [] : [`the outcome is ${end}: ${warnings.join('; ')}`]
+        const reportProblems = end === 'success' ? [] : [`the outcome is ${end}: ${warnings.map(formatWarning).join('; ')}`]
         if (keptAs !== undefined) await rm(keptAs, { recursive: true })
         const keptDataProblems = keptAs === undefined ? ['the replaced data directory was not kept'] : []
         // The standby is fenced twice: for the restore and for its rebuild.
