@@ -27,7 +27,7 @@ Commands that back up, restore or fail over start a Temporal workflow, and wait 
 command that does. You can start the same [workflows](workflows.md) from the Temporal UI.
 
 Progress is printed on stderr. With \`--json\`, stdout is one JSON document, and errors are printed as JSON on stderr:
-\`{"error":{"code","message","next","object","exitCode"}}\`. [Error codes](errors.md) do not change.
+\`{"error":{"code","message","next","object","exitCode"}}\`. [Error codes](errors.md) do not change. Each entry of \`warnings\` has a [stable \`id\`](../src/core/warnings.ts) and a \`message\`.
 
 ## Exit codes
 

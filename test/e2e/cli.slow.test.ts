@@ -131,7 +131,7 @@ describe('backup and verify', { timeout: 300_000 }, () => {
     const lines = stderr.trim().split('\n')
     expect(new Set(lines).size).toBe(lines.length)
     expect(stderr).not.toContain('\r')
-    expect(stderr).toMatch(/^ {2}done {5}publish/m)
+    expect(stderr).toMatch(/^ {2}done {5}Check and publish/m)
   })
 
   it('a backup can be started with the temporal CLI, and follow waits for its result', async () => {
@@ -216,14 +216,17 @@ describe('in a terminal', { timeout: 300_000 }, () => {
       await client.query('begin; lock table writes in access exclusive mode')
       const started = inTerminal(on('backup', LOGICAL))
       // The progress line shows the current step, followed by the phase from the driver's heartbeat.
-      await until(() => /<replaced>backup: \w+: \w/.test(started.text()), { timeoutMs: 120_000, label: 'a live line with a heartbeat' })
+      await until(() => /<replaced>backup: Read, encrypt and store the data: \w/.test(started.text()), {
+        timeoutMs: 120_000,
+        label: 'a live line with a heartbeat',
+      })
       await client.query('rollback')
       return started
     })
     expect(await child.ended).toBe(0)
     // A progress line may or may not appear between the last step and the recovery point.
     expect(child.text()).toMatch(
-      /<replaced> {2}done [\s\S]*done {5}publish[^\n]*\n(?:[^\n]*<replaced>)?Recovery point \d{8}_\d{6}_manual: /,
+      /<replaced> {2}done [\s\S]*done {5}Check and publish[^\n]*\n(?:[^\n]*<replaced>)?Recovery point \d{8}_\d{6}_manual: /,
     )
     const { points } = await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL)
     const id = points.at(-1)?.id ?? ''
