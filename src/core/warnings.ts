@@ -12,12 +12,16 @@ export type WarningId =
   | 'source-damaged'
   /** The source changed during the backup, so the backup may not show one point in time. */
   | 'source-changed'
+  /** The source is a standby that is behind its primary, so the backup may lack recent writes. */
+  | 'source-behind'
   /** The source is much smaller than at an earlier backup. */
   | 'source-shrank'
   /** The backup lacks data of the source. */
   | 'left-out'
   /** A full backup was taken, because the base of a delta or an incremental backup is unusable. */
   | 'base-unusable'
+  /** Pages changed unnoticed, so earlier deltas that skipped unchanged pages may lack those changes. */
+  | 'page-skipping'
   /** The time, the origin or the completeness of an imported backup is uncertain. */
   | 'import-uncertain'
   /** A repository is near its size limit. */

@@ -127,17 +127,13 @@ export function compareContent(expected: DatabaseContent, actual: DatabaseConten
     checkTable(name, table, actual.tables[name], depth === 'digests' && !options.repairedTables?.includes(name)),
   )
   const extra = Object.keys(actual.tables).filter((name) => !expected.tables[name])
-  checks.push({
-    ...equalCheck('no other tables', 'none', extra.length === 0 ? 'none' : extra.slice(0, 20).join(', ')),
-    id: 'no-other-tables',
-  })
+  checks.push(equalCheck('no-other-tables', 'no other tables', 'none', extra.length === 0 ? 'none' : extra.slice(0, 20).join(', ')))
   for (const [name, sequence] of Object.entries(expected.sequences))
     checks.push(checkSequence(name, sequence, actual.sequences[name], options.sequences))
   const objects = ({ count, digest }: DatabaseContent['largeObjects']) =>
     depth === 'counts' || digest === '' ? `${count} objects` : `${count} objects, digest ${digest}`
-  checks.push({ ...equalCheck('large objects', objects(expected.largeObjects), objects(actual.largeObjects)), id: 'large-objects' })
-  if (expected.schema !== '' && actual.schema !== '')
-    checks.push({ ...equalCheck('definitions', expected.schema, actual.schema), id: 'definitions' })
+  checks.push(equalCheck('large-objects', 'large objects', objects(expected.largeObjects), objects(actual.largeObjects)))
+  if (expected.schema !== '' && actual.schema !== '') checks.push(equalCheck('definitions', 'definitions', expected.schema, actual.schema))
   return checks
 }
 
@@ -146,8 +142,7 @@ type TableState = DatabaseContent['tables'][string]
 function checkTable(name: string, expected: TableState, actual: TableState | undefined, hasDigest: boolean): VerificationCheck {
   const format = ({ rows, digest }: TableState) => (hasDigest ? `${rows} rows, digest ${digest}` : `${rows} rows`)
   return {
-    ...equalCheck(`table ${name}`, format(expected), actual ? format(actual) : 'missing'),
-    id: 'table',
+    ...equalCheck('table', `table ${name}`, format(expected), actual ? format(actual) : 'missing'),
     object: name,
     ...(!actual && { isMissing: true }),
     ...(actual?.rows === 0 && { isEmpty: true }),

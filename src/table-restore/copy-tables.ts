@@ -2,6 +2,7 @@
 import pg from 'pg'
 import { errors, hasErrorCode, messageOf } from '../core/errors.ts'
 import { formatRestoreLoginHint } from '../core/shell.ts'
+import { toWarnings } from '../core/warnings.ts'
 import { type Client, queryValue } from '../postgres/client.ts'
 import { NO_EVENT_TRIGGERS } from '../postgres/session-settings.ts'
 import { analyzeTables } from './analyze.ts'
@@ -59,17 +60,19 @@ async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOpt
   const copied: CopiedTables =
     committed ?? (await planAndWrite(sessions, tables, options).catch((error) => rethrowDatabaseError(error, options.tables)))
   const recreated = tables.filter(({ name }) => copied.tables.some((result) => result.name === name && result.method === 'recreate'))
-  for (const table of recreated)
-    copied.warnings.push(...(await addForeignKeys(sessions, table)), ...(await validateCheckConstraints(live, table)))
+  for (const table of recreated) {
+    const failures = [...(await addForeignKeys(sessions, table)), ...(await validateCheckConstraints(live, table))]
+    copied.warnings.push(...toWarnings('restored-differently', ...failures))
+  }
   const filled = copied.tables.filter(({ method, rows }) => method !== 'merge' || rows > 0).map(({ target }) => target)
   // ANALYZE includes the partitions of a table, but before PostgreSQL 18 not its inheritance children.
   const children = recreated.flatMap(({ isPartitioned, tree }) => (isPartitioned ? [] : tree))
-  copied.warnings.push(...(await analyzeTables(live, [...filled, ...children])))
+  copied.warnings.push(...toWarnings('statistics', ...(await analyzeTables(live, [...filled, ...children]))))
 
   let lost = await findLostDependents(sessions, options.dependents ? tables : recreated, options).catch((error: unknown) => {
     // The rows are committed, so a failure of pg_dump must not fail the run.
     if (!hasErrorCode(error, 'PROCESS_FAILED')) throw error
-    copied.warnings.push(`cannot list the objects that were dropped with the tables: ${error.message}`)
+    copied.warnings.push({ id: 'not-checked', message: `cannot list the objects that were dropped with the tables: ${error.message}` })
     return []
   })
   if (options.dependents) {
@@ -79,7 +82,11 @@ async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOpt
     copied.warnings.push(...warnings)
     lost = remaining
   }
-  if (lost.length > 0) copied.warnings.push(`these dependent objects are not restored: ${lost.map(({ name }) => name).join(', ')}`)
+  if (lost.length > 0)
+    copied.warnings.push({
+      id: 'not-restored',
+      message: `these dependent objects are not restored: ${lost.map(({ name }) => name).join(', ')}`,
+    })
   return { ...copied, ...describeDependents(lost, options) }
 }
 
@@ -133,7 +140,10 @@ async function planAndWrite(sessions: TableRestoreSessions, tables: readonly Tab
   for (const { selections, ...table } of planned)
     all.push({ ...table, rows: await Array.fromAsync(selections, (rows) => stageRows(sessions, rows)) })
   for (const { plan } of all) await advanceSequences(sessions, plan)
-  const warnings = [...related.tables.map(({ loss }) => `${loss}, and was not copied back`), ...related.warnings]
+  const warnings = [
+    ...toWarnings('not-restored', ...related.tables.map(({ loss }) => `${loss}, and was not copied back`)),
+    ...related.warnings,
+  ]
   const relatedTables = related.tables.length > 0 ? related.tables.map(({ table }) => table.name) : undefined
   return writeTables(live, all, { ...options, isSuperuser, altersTriggers, losses: { warnings, relatedTables } })
 }

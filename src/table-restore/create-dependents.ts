@@ -1,6 +1,7 @@
 /** Recreates the objects that were dropped with a table, each as its owner and in its own short transaction. */
 import { setTimeout as delay } from 'node:timers/promises'
 import pg from 'pg'
+import type { Warning } from '../core/warnings.ts'
 import { type Client, queryValue } from '../postgres/client.ts'
 import { NO_EVENT_TRIGGERS } from '../postgres/session-settings.ts'
 import type { Dependent } from './find-dependents.ts'
@@ -16,14 +17,14 @@ import { LIVE_LOCK_TIMEOUT } from '../postgres/restore-sessions.ts'
 export async function createDependents(live: Client, dependents: readonly Dependent[]) {
   const isSuperuser = (await queryValue(live, 'show is_superuser')) === 'on'
   if (isSuperuser) await live.query(NO_EVENT_TRIGGERS)
-  const result = { created: [] as string[], remaining: [] as Dependent[], warnings: [] as string[] }
+  const result = { created: [] as string[], remaining: [] as Dependent[], warnings: [] as Warning[] }
   for (const dependent of dependents) {
     const { name, owner, schema, statements, completion, table, forcesPolicies } = dependent
     if (owner === null || (statements.length === 0 && completion === null)) {
       result.remaining.push(dependent)
       continue
     }
-    const run = (privileges: string[], body: () => Promise<string[]>) =>
+    const run = (privileges: string[], body: () => Promise<Warning[]>) =>
       retryOnContention(() => withOwnerTransaction(live, { owner, objects: schema === null ? [] : [schema], privileges }, body))
     let remaining = dependent
     try {
@@ -46,9 +47,8 @@ export async function createDependents(live: Client, dependents: readonly Depend
     } catch (error) {
       if (!(error instanceof pg.DatabaseError)) throw error
       result.remaining.push(remaining)
-      result.warnings.push(
-        `cannot ${remaining === dependent && statements.length > 0 ? 'create' : 'complete'} the ${name}: ${error.message}`,
-      )
+      const action = remaining === dependent && statements.length > 0 ? 'create' : 'complete'
+      result.warnings.push({ id: 'not-restored', message: `cannot ${action} the ${name}: ${error.message}` })
     }
   }
   return result
@@ -61,7 +61,7 @@ const MAX_ATTEMPTS = 3
 const RETRY_DELAY_MS = 500
 
 /** Runs a transaction, and retries it if other sessions hold the locks. */
-async function retryOnContention(transaction: () => Promise<string[]>): Promise<string[]> {
+async function retryOnContention(transaction: () => Promise<Warning[]>): Promise<Warning[]> {
   for (let attempt = 1; ; attempt += 1) {
     try {
       return await transaction()

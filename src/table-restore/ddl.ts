@@ -4,6 +4,7 @@
  */
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
+import { toWarnings, type Warning } from '../core/warnings.ts'
 import { type Client, queryColumn, queryValue } from '../postgres/client.ts'
 import { createTocParser, qualifiedEntryName, type TocEntry } from '../postgres/dump-toc.ts'
 import { resolveDumpPrograms } from '../postgres/programs.ts'
@@ -32,7 +33,7 @@ export interface TableDdl {
   exclusions: PublicationExclusion[]
   /** ATTACH PARTITION statements. They run last because they lock the parent table. */
   attach: string[]
-  warnings: string[]
+  warnings: Warning[]
 }
 
 const EMPTY_DDL: TableDdl = {
@@ -75,21 +76,26 @@ async function buildNewTableDdl(
 ): Promise<Partial<TableDdl>> {
   const { restored, live } = sessions
   const { name, columns, tree, isPartitioned } = table
-  const warnings = reason ? [`the rows of ${name} are in ${target} only, because ${reason}`] : []
+  const warnings = toWarnings('restored-differently', reason ? `the rows of ${name} are in ${target} only, because ${reason}` : undefined)
   if (tree.length > 1 && !isPartitioned)
-    warnings.push(
-      `${target} lacks any columns that these tables add to ${name}; restore them by their own names: ${tree.slice(1).join(', ')}`,
-    )
+    warnings.push({
+      id: 'not-restored',
+      message: `${target} lacks any columns that these tables add to ${name}; restore them by their own names: ${tree.slice(1).join(', ')}`,
+    })
   const isUnlogged = avoidedPublications.length > 0
   if (isUnlogged)
-    warnings.push(
-      `${target} is unlogged, because the publication ${avoidedPublications.join(', ')} would publish rows that it did not publish. A crash empties the table, and standbys do not have its rows. To change that: alter table ${target} set logged;`,
-    )
+    warnings.push({
+      id: 'restored-differently',
+      message: `${target} is unlogged, because the publication ${avoidedPublications.join(', ')} would publish rows that it did not publish. A crash empties the table, and standbys do not have its rows. To change that: alter table ${target} set logged;`,
+    })
   const beforeRows = [`create ${isUnlogged ? 'unlogged ' : ''}table ${target} (${columns.map(formatColumn).join(', ')})`]
   const created = { relations: [target], beforeRows, warnings }
   if (!(await findTable(live, name)) || (await hasSameAccess(sessions, table)))
     return { ...created, policies: await buildPolicySql(restored, table, target), grants: await buildGrantSql(restored, name, target) }
-  warnings.push(`only its owner may use ${target}, because the privileges or policies of ${name} have changed since the backup`)
+  warnings.push({
+    id: 'privileges',
+    message: `only its owner may use ${target}, because the privileges or policies of ${name} have changed since the backup`,
+  })
   return { ...created, grants: [buildOwnerGrantSql(table, target)] }
 }
 

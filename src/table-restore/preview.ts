@@ -2,6 +2,7 @@
 import type { LostDependents, RestoredTable } from '../contract/results.ts'
 import { hasErrorCode, messageOf } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
+import { formatWarning } from '../core/warnings.ts'
 import { findPartitionChanges } from './changed-partitions.ts'
 import { compareRows, planTableRestore, requireOwnerPrivileges, type TableRestorePlan } from './choose-strategy.ts'
 import type { CopyTablesOptions } from './copy-tables.ts'
@@ -69,7 +70,7 @@ export async function previewTables(
     const remarks = preview.tables[0]?.changes ?? []
     if (merged.length > 0) {
       const related = await findRelatedLosses(databases, named)
-      remarks.push(...related.warnings)
+      remarks.push(...related.warnings.map(formatWarning))
       for (const { table, loss } of related.tables) await add(table.name, [loss, ...(await previewChanges(databases, table)).changes], true)
     }
     if (withDependents.length === 0) return preview

@@ -1,5 +1,6 @@
 /** Copies the privileges of tables, views, sequences and routines from the restored instance to the live database. */
 import { messageOf } from '../core/errors.ts'
+import type { Warning } from '../core/warnings.ts'
 import { type Client, queryColumn } from '../postgres/client.ts'
 
 const GRANTEE_SQL = `case a.grantee when 0 then 'public' else a.grantee::regrole::text end`
@@ -49,18 +50,18 @@ export interface ObjectPrivileges {
  *
  * @returns A warning for each failed grant, for example to a dropped role.
  */
-export async function applyGrants(live: Client, { relations, routines = [], grants }: ObjectPrivileges): Promise<string[]> {
+export async function applyGrants(live: Client, { relations, routines = [], grants }: ObjectPrivileges): Promise<Warning[]> {
   const revokeAll = async (name: string, aclSql: string, keyword = '') => {
     const roles = await queryColumn(live, `select distinct ${GRANTEE_SQL} from ${aclSql}`, name)
     if (roles.length > 0) await live.query(`revoke all on ${keyword} ${name} from ${roles.join(', ')} cascade`)
   }
   for (const name of relations) await revokeAll(name, RELATION_ACL_SQL)
   for (const name of routines) await revokeAll(name, ROUTINE_ACL_SQL, 'routine')
-  const warnings: string[] = []
+  const warnings: Warning[] = []
   for (const sql of grants)
     await live.query(`savepoint attempt; ${sql}; release attempt`).catch(async (error: unknown) => {
       await live.query('rollback to attempt')
-      warnings.push(`cannot ${sql}: ${messageOf(error)}`)
+      warnings.push({ id: 'privileges', message: `cannot ${sql}: ${messageOf(error)}` })
     })
   return warnings
 }

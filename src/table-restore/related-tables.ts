@@ -7,6 +7,7 @@
 import { messageOf } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
 import { quoteShellArg } from '../core/shell.ts'
+import type { Warning } from '../core/warnings.ts'
 import { type Client, queryRows } from '../postgres/client.ts'
 import { compareRows, planTableRestore } from './choose-strategy.ts'
 import {
@@ -56,8 +57,8 @@ export async function listReferencingTables(live: Client, typedNames: readonly s
 export interface RelatedLosses {
   /** The tables with missing rows that can be copied back, each with a sentence that describes the loss. */
   tables: { table: TableInfo; loss: string }[]
-  /** Descriptions of the losses that a copy-back cannot repair, or that could not be checked. */
-  warnings: string[]
+  /** The losses that a copy-back cannot repair, or that could not be checked. */
+  warnings: Warning[]
 }
 
 /**
@@ -70,7 +71,7 @@ export async function findRelatedLosses(databases: TableRestoreDatabases, tables
     collectLosses(sessions, await rereadTables(sessions.restored, tables), databases, losses),
   ).catch((error: unknown) => {
     if (databases.signal.aborted) throw error
-    losses.warnings.push(`cannot check whether related tables lost rows too: ${messageOf(error)}`)
+    losses.warnings.push({ id: 'not-checked', message: `cannot check whether related tables lost rows too: ${messageOf(error)}` })
   })
   return losses
 }
@@ -94,18 +95,25 @@ async function collectLosses(
       const option = `--table ${quoteShellArg(child.name)}`
       if (!missing) {
         const reason = `the rows of ${parent.name} cannot be matched with the live table`
-        losses.warnings.push(`${child.name} refers to ${parent.name} and may have lost rows too, but ${reason}. To check, add ${option}`)
+        losses.warnings.push({
+          id: 'not-checked',
+          message: `${child.name} refers to ${parent.name} and may have lost rows too, but ${reason}. To check, add ${option}`,
+        })
         continue
       }
       if (!hasRestoredRows(databases, child.name)) {
-        losses.warnings.push(`${child.name} refers to ${parent.name} and may have lost rows too. To check, restore it with ${option}`)
+        losses.warnings.push({
+          id: 'not-checked',
+          message: `${child.name} refers to ${parent.name} and may have lost rows too. To check, restore it with ${option}`,
+        })
         continue
       }
       const { deleted, unlinked, isTruncated } = await countLostRows(sessions, findMissing, { key, parent, child, missing })
       if (unlinked > 0)
-        losses.warnings.push(
-          `ON DELETE ${key.resetAction} changed ${key.columns.join(', ')} in ${plural(unlinked, 'row')} of ${child.name}, and a copy-back never changes live rows. To get the old values in a new table, copy back ${option} --into NAME`,
-        )
+        losses.warnings.push({
+          id: 'not-restored',
+          message: `ON DELETE ${key.resetAction} changed ${key.columns.join(', ')} in ${plural(unlinked, 'row')} of ${child.name}, and a copy-back never changes live rows. To get the old values in a new table, copy back ${option} --into NAME`,
+        })
       if (covered.has(child.name) || (deleted === 0 && !isTruncated)) continue
       for (const name of child.tree) covered.add(name)
       queue.push(child)

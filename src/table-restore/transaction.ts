@@ -7,6 +7,7 @@ import pg from 'pg'
 import type { CopyBackResult } from '../contract/results.ts'
 import { errors } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
+import type { Warning } from '../core/warnings.ts'
 import { type Client, queryColumn } from '../postgres/client.ts'
 import { readJson } from '../filesystem/durable-files.ts'
 import { buildOwnerGrantSql, type TableDdl } from './ddl.ts'
@@ -90,7 +91,7 @@ export async function writeTables(live: Client, all: readonly PreparedTable[], o
 }
 
 /** Applies the policies and privileges of a table, and returns warnings. A new table whose policies fail is only for its owner. */
-async function applyAccess(live: Client, prepared: PreparedTable): Promise<string[]> {
+async function applyAccess(live: Client, prepared: PreparedTable): Promise<Warning[]> {
   const { plan, policies } = prepared
   if (policies.length === 0) return applyGrants(live, prepared)
   await live.query('savepoint policies')
@@ -100,8 +101,11 @@ async function applyAccess(live: Client, prepared: PreparedTable): Promise<strin
     // Class 42 covers missing objects and privileges, and 3F000 is a missing schema. Other errors, such as a lock timeout, may be temporary.
     if (!(error instanceof pg.DatabaseError) || !/^(?:42|3F)/.test(error.code ?? '')) throw error
     await live.query('rollback to policies')
-    const warning = `only its owner may use ${plan.target}, because the policies of ${plan.table.name} cannot be created: ${error.message}`
-    return [warning, ...(await applyGrants(live, { ...prepared, grants: [buildOwnerGrantSql(plan.table, plan.target)] }))]
+    const message = `only its owner may use ${plan.target}, because the policies of ${plan.table.name} cannot be created: ${error.message}`
+    return [
+      { id: 'privileges', message },
+      ...(await applyGrants(live, { ...prepared, grants: [buildOwnerGrantSql(plan.table, plan.target)] })),
+    ]
   }
   await live.query('release policies')
   return applyGrants(live, prepared)
@@ -118,13 +122,17 @@ async function insertRows(live: Client, all: readonly PreparedTable[], { isSuper
     for (const { insert, partitionChanges } of rows) {
       const run = () => runAsOwner(live, owner, [insert], options)
       inserted += await (partitionChanges ? insertOutsideDefaults(live, partitionChanges, run) : run())
-      if (partitionChanges) copied.warnings.push(partitionChanges.description)
+      if (partitionChanges) copied.warnings.push({ id: 'restored-differently', message: partitionChanges.description })
     }
     // Fire deferred triggers as late as possible, because deferred foreign keys may form a cycle.
     if (owners[at + 1] !== owner) await fireDeferredTriggers(live, owner, options)
     const skipped = rows.reduce((sum, { count }) => sum + count, 0) - inserted
     const reason = 'a live row has the same unique value'
-    if (skipped > 0) copied.warnings.push(`${plural(skipped, 'row')} of ${target} could not be inserted: ${reason}. ${INTO_HINT}`)
+    if (skipped > 0)
+      copied.warnings.push({
+        id: 'not-restored',
+        message: `${plural(skipped, 'row')} of ${target} could not be inserted: ${reason}. ${INTO_HINT}`,
+      })
     copied.tables.push({ name: table.name, target, method, rows: inserted })
   }
   return copied

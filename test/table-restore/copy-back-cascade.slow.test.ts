@@ -14,6 +14,7 @@ import {
   values,
 } from '../support/copy-back.ts'
 import { connect } from '../support/session.ts'
+import { warningsOf } from '../support/warnings.ts'
 
 useDatabases()
 
@@ -44,7 +45,7 @@ describe('rows that were lost by cascade', () => {
     const receipt = newReceipt()
     const first = await copyBack('invoices', { receipt })
     expect(first.relatedTables).toEqual(['public.lines', 'public.taxes'])
-    expect(first.warnings[0]).toBe('public.lines lost 300 rows together with public.invoices, and was not copied back')
+    expect(first.warnings[0]?.message).toBe('public.lines lost 300 rows together with public.invoices, and was not copied back')
     expect(await copyBack('invoices', { receipt })).toEqual(first)
     expect(await copyBack(first.relatedTables ?? [])).toMatchObject({ tables: [{ rows: 300 }, { rows: 1 }], warnings: [] })
   })
@@ -52,12 +53,15 @@ describe('rows that were lost by cascade', () => {
   it('cause a warning if the instance lacks them, or if their live table cannot be read', async () => {
     await mistake(INVOICES, DELETE)
     const partial = await copyBack('invoices', { restoredTables: ['public.invoices'] })
-    expect(partial.warnings[0]).toMatch(/^public.lines refers to public.invoices and may have lost rows too/)
+    expect(partial.warnings[0]?.message).toMatch(/^public.lines refers to public.invoices and may have lost rows too/)
     await live('delete from invoices where id <= 100')
     const other = await connect(cluster.connection('live'))
     await other.query('begin; lock table lines')
     const locked = await copyBack('invoices').finally(() => other.end())
-    expect(locked).toMatchObject({ tables: [{ rows: 100 }], warnings: [expect.stringContaining('cannot check whether related tables')] })
+    expect(locked).toMatchObject({
+      tables: [{ rows: 100 }],
+      warnings: [{ id: 'not-checked', message: expect.stringContaining('cannot check whether related tables') }],
+    })
   })
 
   it('are found if equal keys differ as text, through four levels with unusual names', async () => {
@@ -84,7 +88,9 @@ describe('rows that were lost by cascade', () => {
   it('cause a warning if the table between them and the restored table cannot be merged', async () => {
     await mistake(`${INVOICES}; alter table lines add note text`, `${DELETE}; alter table lines drop note`)
     const { warnings } = await copyBack('invoices')
-    expect(warnings).toContainEqual(expect.stringMatching(/^public.taxes refers to public.lines and may have lost rows too/))
+    expect(warningsOf({ warnings })).toContainEqual(
+      expect.stringMatching(/^public.taxes refers to public.lines and may have lost rows too/),
+    )
   })
 
   it('are found after TRUNCATE CASCADE, through an empty table and null keys', async () => {
@@ -102,7 +108,7 @@ describe('rows that were lost by cascade', () => {
       `create table staff (id int primary key, boss int references staff on delete ${action}); insert into staff values (1, null), (2, 1), (3, 1)`,
       'delete from staff where id = 1',
     )
-    expect((await copyBack('staff')).warnings).toEqual([expect.stringContaining(`${action} changed boss in 2 rows of public.staff`)])
+    expect(warningsOf(await copyBack('staff'))).toEqual([expect.stringContaining(`${action} changed boss in 2 rows of public.staff`)])
     expect(await values('select count(*) as rows, count(boss) from staff')).toEqual(['3 0'])
   })
 })
@@ -166,7 +172,7 @@ describe('objects that were dropped with a table', () => {
     const blocked = await copyBack('t', { dependents: 'with' }).finally(() => other.end())
     expect(blocked).toMatchObject({ createdDependents: ['view public.v'], dependents: ['foreign key to_t of public.lines'] })
     const violated = await copyBack('t', { dependents: 'only' })
-    expect(violated.warnings[0]).toMatch(/^cannot complete the foreign key to_t .* violates/)
+    expect(violated.warnings[0]?.message).toMatch(/^cannot complete the foreign key to_t .* violates/)
     expect(violated.dependentsSql).toMatch(/lines\nalter table public.lines validate constraint to_t;$/)
     await live('delete from lines')
     expect(await copyBack('t', { dependents: 'only' })).toEqual({ tables: [], warnings: [], createdDependents: blocked.dependents })

@@ -112,7 +112,10 @@ describe('planner statistics', () => {
     const other = await connect(cluster.connection('live'))
     await other.query('begin; lock table t in share update exclusive mode')
     const { tables, warnings } = await copyBack('t').finally(() => other.end())
-    expect([tables[0]?.rows, warnings]).toEqual([2, [expect.stringContaining('To try again: analyze public.t;')]])
+    expect([tables[0]?.rows, warnings]).toEqual([
+      2,
+      [{ id: 'statistics', message: expect.stringContaining('To try again: analyze public.t;') }],
+    ])
   })
 })
 
@@ -181,7 +184,10 @@ describe('a backup of PostgreSQL 15', () => {
     await expect(copyBack('t', options)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: expect.stringContaining('--into') })
     expect(await values(`select to_regclass('t')`)).toEqual([''])
     const copied = await copyBack('t', { ...options, into: 'before' })
-    expect(copied).toMatchObject({ tables: [{ rows: 2 }], warnings: [expect.stringContaining('only its owner may use public.before')] })
+    expect(copied).toMatchObject({
+      tables: [{ rows: 2 }],
+      warnings: [{ id: 'privileges', message: expect.stringContaining('only its owner may use public.before') }],
+    })
     await expect(live('set role reader; table before')).rejects.toThrow('permission denied')
   })
 })
@@ -194,7 +200,7 @@ describe('a condition that PostgreSQL prints differently after a restore', () =>
 
   it.each([
     ['stars between 1 and 5 and id > 0', []],
-    ['stars between 1 and 4 and id > 0', [expect.stringContaining('only its owner')]],
+    ['stars between 1 and 4 and id > 0', [{ id: 'privileges', message: expect.stringContaining('only its owner') }]],
   ])('is a change only if its meaning differs (%s)', async (condition, warnings) => {
     await mistake(TABLE, `delete from t; ${define(condition)}`)
     await cluster.query(RESTORED, 'copy')

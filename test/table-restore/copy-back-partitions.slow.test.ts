@@ -1,5 +1,6 @@
 import { expect, it } from 'vitest'
 import { copyBack, mistake, preview, useDatabases, values } from '../support/copy-back.ts'
+import { warningsOf } from '../support/warnings.ts'
 
 useDatabases()
 
@@ -37,7 +38,7 @@ it('names the dropped partition if there is no default partition, and recreates 
 it('warns if the rows go to partitions that have replaced their own', async () => {
   const halves = 'create table a partition of t for values from (0) to (5); create table b partition of t for values from (5) to (10)'
   await mistake(TABLE, `drop table low; ${halves}; delete from rest`)
-  expect((await copyBack('t')).warnings).toEqual([expect.stringMatching(/2 rows .*public\.low no longer exists/)])
+  expect(warningsOf(await copyBack('t'))).toEqual([expect.stringMatching(/2 rows .*public\.low no longer exists/)])
   expect(await listRows()).toEqual(['1 a', '6 b', '11 teens', '21 high_rest', '99 rest'])
 })
 
@@ -48,5 +49,5 @@ it('does not warn about a renamed partition, or about a dropped partition that w
 
 it('warns if a named partition was detached', async () => {
   await mistake(TABLE, 'alter table t detach partition low; delete from low')
-  expect((await copyBack('low')).warnings).toEqual([expect.stringContaining('public.low is detached')])
+  expect(warningsOf(await copyBack('low'))).toEqual([expect.stringContaining('public.low is detached')])
 })

@@ -2,6 +2,7 @@
 import { describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { cluster, copyBack, live, mistake, preview, useDatabases, values } from '../support/copy-back.ts'
+import { warningsOf } from '../support/warnings.ts'
 
 const TABLES = `create table open (id int); create table other (id int); create table secret (id int primary key, note text);
   insert into secret values (1, 'hidden'), (2, 'hidden')`
@@ -80,7 +81,7 @@ describe('a publication of a schema or of all tables', () => {
   ])('does not publish a new table with the rows of an unpublished table (%#)', async (sql, into) => {
     await mistake(sql, 'delete from secret')
     const before = await listPublished()
-    expect((await copyBack('secret', { into })).warnings).toEqual([expect.stringContaining('is unlogged')])
+    expect(warningsOf(await copyBack('secret', { into }))).toEqual([expect.stringContaining('is unlogged')])
     expect([await listPublished(), await values(`select count(*) from ${into}`)]).toEqual([before, ['2']])
   })
 

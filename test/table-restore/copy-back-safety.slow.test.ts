@@ -7,6 +7,7 @@ import type { Services } from '../../activities/runtime/services.ts'
 import { errors } from '../../src/core/errors.ts'
 import { cluster, copyBack, live, mistake, newReceipt, preview, useDatabases, values } from '../support/copy-back.ts'
 import { connect } from '../support/session.ts'
+import { warningsOf } from '../support/warnings.ts'
 
 useDatabases()
 
@@ -35,7 +36,7 @@ describe('privileges in a copy-back', () => {
 
   it('does not grant revoked privileges again on a new table', async () => {
     await mistake(`${T}; grant select on t to reader`, 'revoke select on t from reader')
-    expect((await copyBack('t', { into: 'before' })).warnings).toEqual([expect.stringContaining('only its owner')])
+    expect(warningsOf(await copyBack('t', { into: 'before' }))).toEqual([expect.stringContaining('only its owner')])
     expect(await values(`select has_table_privilege('reader', 'before', 'select')`)).toEqual(['false'])
   })
 
@@ -134,7 +135,7 @@ describe('copy-back of related tables', () => {
 
   it('recreates a dropped table with a NOT VALID foreign key if the referenced rows are missing', async () => {
     await mistake(LINES, 'drop table lines; delete from t')
-    expect((await copyBack('lines')).warnings).toEqual([expect.stringContaining('to_t of public.lines is NOT VALID')])
+    expect(warningsOf(await copyBack('lines'))).toEqual([expect.stringContaining('to_t of public.lines is NOT VALID')])
     expect(await keys()).toEqual(['false why'])
   })
 
@@ -143,7 +144,7 @@ describe('copy-back of related tables', () => {
     const other = await connect(cluster.connection('live'))
     await other.query('begin; insert into t default values')
     const { warnings } = await copyBack('lines').finally(() => other.end())
-    await live(warnings[0]?.split('To try again: ')[1] ?? '')
+    await live(warnings[0]?.message.split('To try again: ')[1] ?? '')
     expect([await values('select count(*) from lines'), await keys()]).toEqual([['1'], ['true ']])
   })
 

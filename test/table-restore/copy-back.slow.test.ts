@@ -3,6 +3,7 @@ import { describe, expect, it } from 'vitest'
 import { cluster, copyBack, live, previewNamedTables, mistake, preview, useDatabases, values } from '../support/copy-back.ts'
 import { connect } from '../support/session.ts'
 import { setTraps, readTriggeredTraps } from '../support/traps.ts'
+import { warningsOf } from '../support/warnings.ts'
 
 useDatabases()
 
@@ -131,7 +132,7 @@ describe('copy-back of a table with a key', () => {
 
   it('copies into a new table and warns if a column was renamed', async () => {
     await mistake(ORDERS, 'delete from orders; alter table orders rename v to w')
-    expect((await copyBack('orders')).warnings).toEqual([expect.stringContaining('no longer has the column v')])
+    expect(warningsOf(await copyBack('orders'))).toEqual([expect.stringContaining('no longer has the column v')])
     expect(await values('select count(v), (select count(*) from orders) as live from orders_recovered_0a1b2c')).toEqual(['1200 0'])
   })
 
@@ -163,7 +164,7 @@ describe('copy-back of a table with a key', () => {
       `create table t (id int primary key, mail text unique); insert into t values (1, 'a'), (2, 'b')`,
       `delete from t; insert into t values (3, 'a')`,
     )
-    expect((await copyBack('t')).warnings).toEqual([expect.stringContaining('1 row of public.t could not be inserted')])
+    expect(warningsOf(await copyBack('t'))).toEqual([expect.stringContaining('1 row of public.t could not be inserted')])
     expect(await values('select id, mail from t order by id')).toEqual(['2 b', '3 a'])
   })
 
@@ -176,7 +177,7 @@ describe('copy-back of a table with a key', () => {
     const lost = 'foreign key "to T" of public."Line", view public.v, view public.w'
     expect((await previewNamedTables('t')).dependents?.join(', ')).toBe(lost)
     const { warnings, dependentsSql } = await copyBack('t')
-    expect(warnings).toEqual([expect.stringContaining(lost)])
+    expect(warningsOf({ warnings })).toEqual([expect.stringContaining(lost)])
     expect(dependentsSql).toContain('CREATE VIEW public.v')
     expect(await values(`select id, to_regclass('v') from t`)).toEqual(['1 '])
     expect(await values(`select conname from pg_constraint where contype = 'f'`)).toEqual(['t_boss_fkey'])
@@ -323,7 +324,7 @@ describe('values in a copy-back', () => {
 
   it('warns that a new table lacks the extra columns of inheriting tables', async () => {
     await mistake('create table t (n int); create table k (extra text) inherits (t)', 'select')
-    expect((await copyBack('t', { into: 'before' })).warnings).toEqual([expect.stringMatching(/lacks any columns .*: public\.k$/)])
+    expect(warningsOf(await copyBack('t', { into: 'before' }))).toEqual([expect.stringMatching(/lacks any columns .*: public\.k$/)])
   })
 
   it('refuses --no-triggers if it would fire an ENABLE REPLICA trigger', async () => {
@@ -367,7 +368,10 @@ describe('values in a copy-back', () => {
     ]
     expect((await previewNamedTables('t')).dependents?.toSorted()).toEqual(lost)
     const { warnings, dependents = [] } = await copyBack('t')
-    expect([warnings, dependents.toSorted()]).toEqual([[`these dependent objects are not restored: ${dependents.join(', ')}`], lost])
+    expect([warnings, dependents.toSorted()]).toEqual([
+      [{ id: 'not-restored', message: `these dependent objects are not restored: ${dependents.join(', ')}` }],
+      lost,
+    ])
     expect((await copyBack('t', { dependents: 'only' })).dependents).toEqual(['table column public.docs.copy'])
   })
 
@@ -378,7 +382,7 @@ describe('values in a copy-back', () => {
      alter table t add constraint is_known check (known(c)) not valid, add constraint is_dollar check (c = 'USD') not valid`,
       `drop table t; insert into currencies values ('EUR')`,
     )
-    expect((await copyBack('t')).warnings).toEqual([expect.stringContaining('the check is_dollar of public.t is NOT VALID')])
+    expect(warningsOf(await copyBack('t'))).toEqual([expect.stringContaining('the check is_dollar of public.t is NOT VALID')])
     expect(await values(`select conname from pg_constraint where conrelid = 't'::regclass and convalidated`)).toEqual(['is_known'])
   })
 

@@ -20,6 +20,7 @@ import { readStandbyDataTime } from '../../postgres/standby-lag.ts'
 import { runAllOrStop } from '../../concurrency/parallel.ts'
 import type { BackupJob } from '../../driver-kit/job.ts'
 import type { BackupOutput } from '../../core/driver-results.ts'
+import { dedupeWarnings, toWarnings, type Warning } from '../../core/warnings.ts'
 import { keepDirAlive, removeAbandonedDirs } from '../../driver-kit/scratch-dir.ts'
 import { buildCorrections, buildValidations, CORRECTIONS_PART, digestColumns, VALIDATIONS_PART } from './columns.ts'
 import { listParts, type LogicalSourceConfig } from './config.ts'
@@ -139,14 +140,14 @@ async function backUpSnapshot(
 
   return withReaders(connection, { signal, applicationName }, async ({ clients: [reader], snapshot, time, lsn }) => {
     await requireOneServer([monitor, reader], connection)
-    const warnings = new Set<string>(standby?.warnings)
-    const onWarning = (warning: string) => {
+    const warnings = toWarnings('source-behind', ...(standby?.warnings ?? []))
+    const onWarning = (warning: Warning) => {
       // The omissions name the skipped subscriptions.
-      if (/subscriptions not dumped/.test(warning)) return
-      if (!Object.keys(info.extensions).some((name) => EXTENSIONS[name]?.harmlessDumpWarning?.test(warning))) warnings.add(warning)
+      if (/subscriptions not dumped/.test(warning.message)) return
+      if (!Object.keys(info.extensions).some((name) => EXTENSIONS[name]?.harmlessDumpWarning?.test(warning.message))) warnings.push(warning)
     }
     const selection = await resolveSelection(reader, config)
-    if (config.tables?.length && selectsOnlyViews(selection.relations)) warnings.add(ONLY_VIEWS_WARNING)
+    if (config.tables?.length && selectsOnlyViews(selection.relations)) warnings.push({ id: 'left-out', message: ONLY_VIEWS_WARNING })
     const job: DumpJob = { ...backup, signal, binDir, info, snapshot, selection: selection.dump, onWarning }
     const { dump, pages, isParallel } = await startReading(monitor, job, selection.relations, backup.pagesObstacle)
     // Read while pg_dump starts, so that its locks are not delayed.
@@ -205,7 +206,7 @@ async function backUpSnapshot(
       artifacts,
       sizeBytes: stats.bytes,
       fileCount: artifacts.length,
-      warnings: [...warnings],
+      warnings: dedupeWarnings(warnings),
       note: describeBackup(standby?.dataTime, pageReport),
       omissions: omissions.list(),
       content: toDatabaseContent(stats, [...skipped, ...providerOnly]),

@@ -78,10 +78,7 @@ export function compareColumns(expected: Record<string, string[]>, columns: read
     .filter(([table, digests]) => expected[table]?.slice(0, isSameVersion ? 2 : 1).some((digest, at) => digest !== digests[at]))
     .map(([table]) => table)
   const same = 'as in the source'
-  return {
-    ...equalCheck('columns', same, differing.length === 0 ? same : `other definitions in ${differing.slice(0, 20).join(', ')}`),
-    id: 'columns',
-  }
+  return equalCheck('columns', 'columns', same, differing.length === 0 ? same : `other definitions in ${differing.slice(0, 20).join(', ')}`)
 }
 
 /** The artifact with the result of `buildCorrections`. */

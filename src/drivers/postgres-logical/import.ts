@@ -7,6 +7,7 @@ import { buffer } from 'node:stream/consumers'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, hasErrorCode, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { IMPORTED_TAG } from '../../core/ids.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { parseConnection } from '../../postgres/client.ts'
 import { findBinDir } from '../../postgres/programs.ts'
 import { startChain } from '../../process/pipeline.ts'
@@ -81,13 +82,14 @@ async function describeDump(job: ImportJob, rules: DumpImportRules, file: string
     description: `imported from ${file}`,
     tags: [IMPORTED_TAG],
     sizeBytes: script.bytes,
-    warnings: [
+    warnings: toWarnings(
+      'import-uncertain',
       'the dump has no recorded row counts or digests, so a verification can check only that all data is readable',
       'the dump may lack tables and contains no roles; missing roles are created without privileges',
       ...rules.warnings,
-      ...(backupTime.warning ? [backupTime.warning] : []),
-      ...(dump.database === undefined ? [`the dump has no database name, so ${sourceDatabase} is assumed`] : []),
-    ],
+      backupTime.warning,
+      dump.database === undefined ? `the dump has no database name, so ${sourceDatabase} is assumed` : undefined,
+    ),
   }
 }
 

@@ -7,6 +7,7 @@ import { errors } from '../../core/errors.ts'
 import { formatBytes } from '../../core/format.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
 import type { Manifest } from '../../core/records.ts'
+import { formatWarning } from '../../core/warnings.ts'
 import { queryValue, withClient } from '../../postgres/client.ts'
 import { withDatabase } from '../../postgres/conninfo.ts'
 import { estimateLoss } from '../../postgres/estimate-loss.ts'
@@ -23,13 +24,13 @@ import { describeReplicationEffects, describeStoppedSubscriptions, dropDatabase,
 import { dropReprintDatabase } from './definitions/reprint.ts'
 import { requirePreloadedLibraries } from './live-settings.ts'
 import { listOmittedExtensions, runExtensionSteps } from './load/extension-steps.ts'
-import { listIncompleteObjects } from './load/materialized-views.ts'
+import { type IncompleteObject, listIncompleteObjects, toIncompleteWarning } from './load/materialized-views.ts'
 import { readEntries } from './load/plan-load.ts'
 import { readCopyScript } from './load/prepare-copy.ts'
 import { type DatabaseTarget, describeForeignSessions, findDatabaseOid, identifyDatabase, locateTarget } from './restore-target.ts'
 import { formatNewInstanceHint } from './require-complete.ts'
 import { describeOmittedData, LIVE_PROPERTIES, prepareStaging, stageDatabase, stagingReplacedError } from './stage-database.ts'
-import { formatProblem } from './load/load-problems.ts'
+import { toProblemWarning } from './load/load-problems.ts'
 
 type CheckJob = Omit<ConfirmedJob<LogicalSourceConfig>, 'dir'>
 
@@ -81,7 +82,7 @@ async function checkTarget(job: CheckJob): Promise<string[]> {
   return [
     isRelated &&
       `${server?.name} has the system identifier of ${manifest.source}, so it is that server or a clone. ${target.live} is treated as a copy: MAKE SURE THAT IT IS NOT PRODUCTION`,
-    ...[...plan.warnings, ...plan.risks, ...plan.notes],
+    ...[...plan.warnings.map(formatWarning), ...plan.risks, ...plan.notes],
     sessions && `${sessions}. Close them before the swap, or grant pg_signal_backend to ${rights.user}`,
     ownLoginReason && `functions in the backup can run with the rights of ${rights.user} during the load, because ${ownLoginReason}`,
     !rights.isSuperuser && `the server needs about ${formatBytes(bytes)} of free space, plus WAL. Only a superuser could check that`,
@@ -124,7 +125,7 @@ async function commitStagingDatabase(job: ConfirmedJob<LogicalSourceConfig>, oid
   const connection = withDatabase(server, live)
   const liveOid = await findDatabaseOid(server, live)
   let keptAs = await findKeptDatabase(job, target)
-  let previousProblems: string[] = []
+  let incompleteBefore: IncompleteObject[] = []
   const startJobs = () => runExtensionSteps({ connection: server, database: live, signal: job.signal }, 'startJobs')
   if (!keptAs && liveOid !== oid) {
     await requireConfirmedReplacement(job, target)
@@ -136,7 +137,7 @@ async function commitStagingDatabase(job: ConfirmedJob<LogicalSourceConfig>, oid
       })
     if (currentOid !== oid) throw stagingReplacedError(staging)
     if (liveOid !== undefined) {
-      previousProblems = await listIncompleteObjects(connection)
+      incompleteBefore = await listIncompleteObjects(connection)
       keptAs = appendIdentifierSuffix(live, `_pre_restore_${formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_')}`)
     }
     await swapDatabaseNames({ server, live, staging, oid, oldName: keptAs, onProgress: job.onProgress }).catch(async (error: unknown) => {
@@ -148,15 +149,16 @@ async function commitStagingDatabase(job: ConfirmedJob<LogicalSourceConfig>, oid
   job.onProgress({ phase: 'clean up' })
   // Without a live database to compare with, only what the restore has made incomplete is worth a warning.
   const backup = job.options.server || !keptAs ? await readEntries(job) : []
-  const warnings = (await listIncompleteObjects(connection, backup)).filter((problem) => !previousProblems.includes(problem))
-  warnings.push(...(await startJobs()).map(formatProblem))
+  const isNew = ({ kind, name }: IncompleteObject) => !incompleteBefore.some((old) => old.kind === kind && old.name === name)
+  const warnings = (await listIncompleteObjects(connection, backup)).filter(isNew).map(toIncompleteWarning)
+  warnings.push(...(await startJobs()).map(toProblemWarning))
   const notes = keptAs
     ? [
         `the old database is kept as ${keptAs}${isCopy ? '' : ' with all writes since the backup'}, and refuses connections`,
         `to inspect it: alter database ${quoteIdentifier(keptAs)} allow_connections true`,
         `to delete it: drop database ${quoteIdentifier(keptAs)}`,
         ...(job.manifest.imported ? [`${LIVE_PROPERTIES}, not those in the dump`] : []),
-        ...(await dropSlots(server, keptAs, live, (warning) => warnings.push(warning))),
+        ...(await dropSlots(server, keptAs, live, (message) => warnings.push({ id: 'leftover', message }))),
         ...(await describeStoppedSubscriptions(server, keptAs, live)),
       ]
     : []

@@ -1,12 +1,13 @@
 /** Decides whether a staging database is complete enough to take its place, and lists what it lacks. Performs no I/O. */
 import { errors } from '../../core/errors.ts'
 import type { Manifest, VerificationCheck } from '../../core/records.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { describeEntry, type TocEntry } from '../../postgres/dump-toc.ts'
 import { unquoteIdentifier } from '../../postgres/sql.ts'
 import { listOmittedExtensions } from './load/extension-steps.ts'
 import { SKIP_HINT } from './load/load-job.ts'
 import type { LoadPlan } from './load/load-plan.ts'
-import { formatProblem, isLoss, type LoadProblem, type Loss } from './load/load-problems.ts'
+import { formatProblem, isLoss, type LoadProblem, type Loss, toProblemWarning } from './load/load-problems.ts'
 import { isDenied, isUndefined } from './load/server-errors.ts'
 import type { TargetJob } from './restore-target.ts'
 
@@ -83,27 +84,31 @@ function describeLosses(plan: ExpectedLosses, losses: readonly Loss[]): string[]
 const formatDifference = ({ name, expected, actual }: VerificationCheck): string => `${name}: expected ${expected}, found ${actual}`
 
 /**
- * Returns the warnings about the missing objects and failed checks that the plan or the option `skipUnrestorable` allows.
+ * Returns the warnings about the missing objects and failed checks that the plan or the option `skipUnrestorable` allows, and about
+ * the failed steps of extensions. NOT VALID constraints and empty views are left to the commit, which compares them with the live database.
  *
- * @throws VERIFY_FAILED for any other.
+ * @throws VERIFY_FAILED for any other missing object or failed check.
  */
 export function requireComplete(
   { manifest, options }: Pick<TargetJob, 'manifest' | 'options'>,
   plan: ExpectedLosses,
   problems: readonly LoadProblem[],
   checks: readonly VerificationCheck[],
-): string[] {
+): Warning[] {
   const omitted = listOmittedExtensions(manifest)
   const relevant = checks.filter((check) => !omitted.some(({ hasCheck }) => hasCheck(check)))
   const { verdict, allowed, excused, failed } = assessCompleteness(plan, problems, relevant)
 
-  const warnings = describeLosses(plan, problems.filter(isLoss))
-  if (excused.length > 0) warnings.push(`left out with their extension: ${excused.map(({ name }) => name).join(', ')}`)
+  const warnings = toWarnings('not-restored', ...describeLosses(plan, problems.filter(isLoss)))
+  if (excused.length > 0)
+    warnings.push({ id: 'not-restored', message: `left out with their extension: ${excused.map(({ name }) => name).join(', ')}` })
+  warnings.push(...problems.filter(({ kind }) => kind === 'extension-step-failed').map(toProblemWarning))
   if (verdict === 'complete') return warnings
 
   if (verdict === 'skippable' && options.skipUnrestorable) {
-    const dependents = problems.filter(({ kind }) => kind === 'missing-dependents').map(formatProblem)
-    return [...warnings, ...dependents, ...failed.filter(({ id }) => id !== 'columns').map(formatDifference)]
+    const dependents = problems.filter(({ kind }) => kind === 'missing-dependents').map(toProblemWarning)
+    const differences = failed.filter(({ id }) => id !== 'columns').map(formatDifference)
+    return [...warnings, ...dependents, ...toWarnings('restored-differently', ...differences)]
   }
 
   // An allowed loss may be the reason why a check has failed.

@@ -3,6 +3,7 @@ import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { omissionLines } from '../../core/omissions.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { formatConnection, queryRows, queryValue, withClient } from '../../postgres/client.ts'
 import { describeEntry } from '../../postgres/dump-toc.ts'
 import { initScratchCluster, makeScratchFolder, scratchSocketDir, startInstance } from '../../postgres/isolated-instance.ts'
@@ -20,7 +21,7 @@ import { analyzeTables } from './load/analyze.ts'
 import { estimateDumpFraction } from './load/load-archive.ts'
 import type { LoadJob } from './load/load-job.ts'
 import { loadDatabase, loadRoles, restoreSearchPath } from './load/roles-and-database.ts'
-import { formatProblem } from './load/load-problems.ts'
+import { toProblemWarning } from './load/load-problems.ts'
 import { isAboutMissingSetting } from './load/server-errors.ts'
 
 /**
@@ -91,16 +92,16 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   const fail = (error: unknown) => throwLoadFailure(job, error, setup.notes)
   const roleWarnings = await loadRoles(load).catch(fail)
   const problems = await loadDatabase(load, () => restoreSearchPath(load)).catch(fail)
-  const warnings = [...setup.warnings, ...roleWarnings, ...problems.map(formatProblem)]
+  const warnings = [...toWarnings('settings', ...setup.warnings), ...roleWarnings, ...problems.map(toProblemWarning)]
   // A verification reports only warnings, and a setting that was not recorded may be their cause.
   const lacksSetting = problems.some((problem) => 'error' in problem && isAboutMissingSetting(problem.error.message))
-  if (lacksSetting) warnings.push(...setup.notes)
+  if (lacksSetting) warnings.push(...toWarnings('settings', ...setup.notes))
   await run({ program: 'rm', args: ['-rf', '--', load.dir] })
   if (contents) await writeFile(join(dir, CONTENTS_FILE), contents, { flag: 'wx', mode: 0o600 })
 
   const target: RestoredInstance = { kind: 'scratch', dir, connection: formatConnection({ ...server, dbname: database }), database }
   // A sample of 3,000 rows per table is enough for checks, and takes a tenth of the time of the default.
-  if (!tables) warnings.push(...(await analyzeTables(load, 'set default_statistics_target = 10')))
+  if (!tables) warnings.push(...toWarnings('statistics', ...(await analyzeTables(load, 'set default_statistics_target = 10'))))
   const bytes = await queryValue<number>(target.connection, 'select pg_database_size(current_database())::float8')
   const notes = omissionLines(manifest.omissions?.filter((omission) => omission.cause === 'unavailable' || isSkippedByRestore(omission)))
   if (!lacksSetting) notes.push(...setup.notes)

@@ -5,6 +5,7 @@ import { errors, hasErrorCode, type HoldfastError } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { omittedNames } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { queryColumn, queryValue } from '../../postgres/client.ts'
 import { formatConnection, parseConnection, withDatabase } from '../../postgres/conninfo.ts'
 import type { TocEntry } from '../../postgres/dump-toc.ts'
@@ -116,7 +117,11 @@ export async function stageDatabase(
     await dropDatabase(server, staging)
 
     // The roles come first, because the dump refers to them.
-    const warnings = [...plan.warnings, ...settings.warnings, ...(await loadRoles(load, { names: plan.newRoles, isCopy }))]
+    const warnings = [
+      ...plan.warnings,
+      ...toWarnings('settings', ...settings.warnings),
+      ...(await loadRoles(load, { names: plan.newRoles, isCopy })),
+    ]
 
     // The dump can contain code, so a login without privileges runs it if the server allows that.
     const login = await openLoadLogin(load, prepared)
@@ -132,9 +137,9 @@ export async function stageDatabase(
     // The remaining settings can no longer break the load. A copy is expected to differ from production in them.
     const differences = await applyDatabaseProperties(load, plan.properties, live)
     if (isCopy) notes.push(...differences)
-    else warnings.push(...differences)
+    else warnings.push(...toWarnings('settings', ...differences))
     if (!recorded.database && !job.manifest.imported && prepared.exists)
-      warnings.push(`${LIVE_PROPERTIES}, because those of the backup are not available`)
+      warnings.push({ id: 'settings', message: `${LIVE_PROPERTIES}, because those of the backup are not available` })
 
     // The caller's changes are the last ones. The result must not vouch for a database that another attempt has loaded.
     const connection = withDatabase(load.connection, staging)
@@ -144,9 +149,9 @@ export async function stageDatabase(
     // Whatever the database lacks is a loss only if it is to replace the live database.
     const omitted = listOmittedExtensions(job.manifest)
     if (isCopy) notes.push(...omitted.map(({ copyNote }) => copyNote), ...describeOmittedData(job.manifest))
-    else warnings.push(...omitted.map(({ warning }) => warning))
-    if (!isCopy && prepared.exists) warnings.push(...(await describeLosses(job, target, connection)))
-    warnings.push(...(await settings.describeDifferences(withDatabase(server, staging))))
+    else warnings.push(...toWarnings('not-restored', ...omitted.map(({ warning }) => warning)))
+    if (!isCopy && prepared.exists) warnings.push(...toWarnings('not-restored', ...(await describeLosses(job, target, connection))))
+    warnings.push(...toWarnings('settings', ...(await settings.describeDifferences(withDatabase(server, staging)))))
 
     const bytes = await queryValue<number>(server, 'select pg_database_size($1)::float8', staging)
     return { database: staging, staged: oid, bytes, notes, warnings: warnings.length > 0 ? warnings : undefined }
@@ -236,8 +241,8 @@ async function checkAndHandOver(loaded: LoadedDatabase) {
     }
 
     // Statistics contain values, so they are collected after the script has masked them.
-    result.warnings.push(...(await analyzeTables(load)))
-    if (plan.isOtherServer) result.warnings.push(...(await describeValuesAhead(load)))
+    result.warnings.push(...toWarnings('statistics', ...(await analyzeTables(load))))
+    if (plan.isOtherServer) result.warnings.push(...toWarnings('dependents', ...(await describeValuesAhead(load))))
     return result
   })
 
@@ -281,13 +286,14 @@ async function compareWithBackup({ job, load, plan, problems, contents }: Loaded
     if (!hasKnownDifference) warnings.push(...requireComplete(job, plan, [], await checkLoadedDefinitions(staged, entries)))
     else if (job.options.skipUnrestorable) {
       const missing = await listMissingObjects(staged, entries)
-      if (missing.length > 0) warnings.push(`the restored database lacks these objects: ${missing.join(', ')}`)
+      if (missing.length > 0)
+        warnings.push({ id: 'not-restored', message: `the restored database lacks these objects: ${missing.join(', ')}` })
     }
   }
 
   // A missing restrictive policy would let its roles see more rows than on the source.
   if (hasLosses || plan.leftOut.size > 0 || readRecordedSource(job.manifest).unrestorable)
-    warnings.push(...(await replaceMissingPolicies(load)))
+    warnings.push(...toWarnings('privileges', ...(await replaceMissingPolicies(load))))
   return { warnings, notes }
 }
 

@@ -83,12 +83,11 @@ async function checkServerStarts(job: VerifyJob<LogicalSourceConfig>, binDir: st
   const { instance, manifest } = job
   const recorded = manifest.versions['encoding']
   const describe = (encoding: string) => `accepts connections, encoding ${encoding}`
-  const check = await runCheck(job, 'engine', describe(recorded ?? 'not recorded'), async () => {
+  return runCheck(job, 'engine', 'engine', describe(recorded ?? 'not recorded'), async () => {
     if (instance.kind === 'scratch' && !(await findRunningInstance(join(instance.dir, 'data')))) await startScratchInstance(job, binDir)
     const encoding = await queryValue(instance.connection, 'show server_encoding')
     return describe(recorded === undefined ? 'not recorded' : encoding)
   })
-  return { ...check, id: 'engine' }
 }
 
 /** Uses each extension of the restored database. */
@@ -168,7 +167,7 @@ async function checkDefinitions(check: ContentCheck & ScratchDatabase, found: re
   const entries = select(contents ? parseContents(contents) : [])
   const expected = listDefinitions(entries)
   if (!contents || hashDefinitions(expected) !== recordedHash)
-    return { ...equalCheck('definitions', recordedHash, hashDefinitions(actual)), id: 'definitions' }
+    return equalCheck('definitions', 'definitions', recordedHash, hashDefinitions(actual))
 
   const load: LoadJob = {
     ...check,

@@ -3,6 +3,7 @@ import { afterAll, beforeAll, expect, it } from 'vitest'
 import { logicalSource } from '../../../src/config/schema.ts'
 import { openLogicalSource } from '../../support/logical-cases.ts'
 import { createPhysicalSource, dropTemplates, type PhysicalSource, quiet, withRestoredInstance } from '../../support/physical.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 let source: PhysicalSource
 beforeAll(async () => {
@@ -21,7 +22,7 @@ const CHANGED = /collation public\.swedish has 1\.1, but \S+ is installed.*datab
 it('reports a changed collation version in preflight, verification and restore, with SQL that fixes it', async () => {
   const manifest = await source.take('20260101_000000_full', 'full')
   await withRestoredInstance(source, manifest, {}, async ({ target, warnings }) => {
-    expect(warnings).toEqual([expect.stringMatching(CHANGED)])
+    expect(warningsOf({ warnings })).toEqual([expect.stringMatching(CHANGED)])
     const checks = await source.driver.verify(quiet(), manifest, target, { depth: 'restore', checks: [] })
     expect(checks).toContainEqual(expect.objectContaining({ name: 'collations (informational)', actual: expect.stringMatching(CHANGED) }))
   })

@@ -25,6 +25,7 @@ import {
 } from '../../support/logical-cases.ts'
 import { AS_APPLICATION, appendEventsSql, GRAPHS, ROLES_SQL, SCHEMA_SQL, startGateway, WORLDS } from '../../support/mnx.ts'
 import { connect } from '../../support/session.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 const FILE = 'examples/mnx-event-store/holdfast.yaml'
 const example = await readFile(FILE, 'utf8')
@@ -121,7 +122,7 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
       next: expect.stringContaining('drop_graph'),
     })
     await run(`${drop} reset role; select drop_label('${GRAPHS[1]}', 'FOLLOWS')`)
-    expect((await restoreLens('lens_graph')).warnings).toEqual([expect.stringContaining(`were created in ${GRAPHS.join(', ')}`)])
+    expect(warningsOf(await restoreLens('lens_graph'))).toEqual([expect.stringContaining(`were created in ${GRAPHS.join(', ')}`)])
     expect([await cypher(NOTES), await cypher(PATHS), await cypher(PATHS, GRAPHS[1])]).toEqual(['2,4,6,8,10', '10', '10'])
     await run(appendEventsSql(2))
     expect(await cypher(PATHS)).toBe('15')
@@ -199,8 +200,8 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
     const uncovered = expect.stringContaining(`no lens covers ${GRAPHS[0]}.*, ${GRAPHS[1]}.*`)
     expect(await failedChecks(withoutGraphs)).toMatchObject([{ required: false, detail: uncovered }])
     expect(await failedChecks(withoutGraphs, ['      lenses:', '      otherTables: [g_*.*]\n      lenses:'])).toEqual([])
-    expect((await restoreLens('lens_rel', withoutGraphs)).warnings).toEqual([uncovered])
-    expect((await restore({ sequence: 6 }, withoutGraphs)).warnings).toEqual([uncovered])
+    expect(warningsOf(await restoreLens('lens_rel', withoutGraphs))).toEqual([uncovered])
+    expect(warningsOf(await restore({ sequence: 6 }, withoutGraphs))).toEqual([uncovered])
   })
 
   it('does not take an accepted request and an old watermark for a rebuild', async () => {

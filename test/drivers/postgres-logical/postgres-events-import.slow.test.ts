@@ -14,6 +14,7 @@ import { findIn, importWithDriver } from '../../support/import.ts'
 import { askSql, eventsConfig } from '../../support/events.ts'
 import { inPlaceOf, openLogicalSource } from '../../support/logical-cases.ts'
 import { CACHED_INITDB_BIN } from '../../support/postgres-programs.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 let cluster: Cluster
 let repository: Repository
@@ -50,7 +51,7 @@ describe('importing an event store dump', () => {
     const [manifest, ...others] = (await importWithDriver(driver(), repository, [join(root, name)])) as [Manifest]
     expect(others).toEqual([])
     expect(manifest).toMatchObject({ driver: 'postgres-logical', createdAt: '2025-01-18T21:45:30.000Z', artifacts: [{ part }] })
-    expect(manifest.warnings).toContainEqual(expect.stringContaining('only as a whole'))
+    expect(warningsOf(manifest)).toContainEqual(expect.stringContaining('only as a whole'))
     const dir = join(root, `copy of ${part}`)
     const { target } = await driver().restore(contextFor(), manifest, source(), { dir })
     try {

@@ -16,6 +16,7 @@ import { inPlaceOf, type InPlaceSteps, openLogicalSource } from '../../support/l
 import { CACHED_INITDB_BIN } from '../../support/postgres-programs.ts'
 import { connect } from '../../support/session.ts'
 import { readTriggeredTraps, setTraps } from '../../support/traps.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 type Mode = 'empty' | 'replace' | 'upsert'
 let cluster: Cluster
@@ -194,7 +195,7 @@ describe('restoring a lens in place', () => {
     const problem = 'no table matches lens_emo.*'
     await expect(inActivity(() => preflight({ source: 'nexus' }))).rejects.toThrow(problem)
     const { warnings } = await inActivity(() => preflight({ source: 'nexus', kind: 'pre_restore' }))
-    expect(warnings).toEqual([expect.stringContaining(problem)])
+    expect(warningsOf({ warnings })).toEqual([expect.stringContaining(problem)])
   })
 
   it('upsert mode is rejected for tables without a primary key', async () => {

@@ -16,6 +16,7 @@ import { askSql, eventsConfig } from '../../support/events.ts'
 import { openLogicalSource } from '../../support/logical-cases.ts'
 import { CACHED_INITDB_BIN } from '../../support/postgres-programs.ts'
 import { type Client, connect } from '../../support/session.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 let cluster: Cluster
 let repository: Repository
@@ -71,7 +72,7 @@ describe('the event log inventory of a recovery point', () => {
       inFlight: 2,
       inFlightNumbers: '21-22',
     })
-    expect(manifest.warnings).toEqual([
+    expect(warningsOf(manifest)).toEqual([
       expect.stringMatching(
         /^the event log ends at 25, but is known to be complete only up to 20: the session \d+ since .* may have an uncommitted event/,
       ),

@@ -87,7 +87,7 @@ describe.skipIf(!lookUpProgram('postgres-18-extensions'))('a dump with extension
     await createDatabase('selected', `${SAMPLES.timescaledb.create}; ${SAMPLES.pointcloud.create}`)
     const driver = driverFor('selected')
     const sql = `select (select count(*)::int from m) as rows, (select count(*)::int from show_chunks('m')) as chunks, pc_get(p, 'X') as x from points`
-    const read = async ({ connection }: RestoredInstance, warnings: string[]) => [warnings, await answerOf(connection, sql)]
+    const read = async ({ connection }: RestoredInstance, warnings: unknown) => [warnings, await answerOf(connection, sql)]
     expect(await withRestored(driver, await backUp(driver), read, { tables: ['m', 'points'] })).toEqual([
       [],
       [{ rows: 20, chunks: 3, x: '3' }],

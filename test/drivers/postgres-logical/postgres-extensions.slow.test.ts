@@ -53,7 +53,7 @@ async function compareRestores(
   const [driver, live, dump] = [driverFor(name), cluster.connection(name), join(root, `${name}.dump`)]
   const manifest = await takePoint(driver, repository, nextRequest())
   expect(manifest.warnings ?? []).toEqual([])
-  expect(omissionWarnings(manifest.omissions)).toEqual(isLostByDump ? [expect.stringContaining(name)] : [])
+  expect(omissionWarnings(manifest.omissions).map(({ message }) => message)).toEqual(isLostByDump ? [expect.stringContaining(name)] : [])
   await runProgram('pg_dump', '--format=custom', `--file=${dump}`, name)
   const expected = await cluster.query(use, name)
   expect(expected).not.toEqual([])

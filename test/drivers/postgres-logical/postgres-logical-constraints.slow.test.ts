@@ -15,6 +15,7 @@ import {
   runInPlace,
   source,
 } from '../../support/logical-cases.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 const CONSTRAINTS = `select conrelid::regclass::text as table, conname::text as name, convalidated as "isValid" from pg_constraint
   where connamespace = 'public'::regnamespace order by 1, 2`
@@ -67,7 +68,9 @@ describe.skipIf(!lookUpProgram('postgres-18'))('PostgreSQL 18', () => {
        alter table orders_1 validate constraint known; alter table orders_11 validate constraint "is; positive"`,
     )
     const { warnings } = await expectSameConstraints('keys', 'alter table orders drop constraint known')
-    expect(warnings).toEqual(['orders', 'orders_2'].map((name) => `known of public.${name} is NOT VALID, so existing rows may violate it`))
+    expect(warningsOf({ warnings })).toEqual(
+      ['orders', 'orders_2'].map((name) => `known of public.${name} is NOT VALID, so existing rows may violate it`),
+    )
   })
 
   it('leaves the constraint of a partition NOT VALID if rows violate it, and says so', async () => {
@@ -80,7 +83,7 @@ describe.skipIf(!lookUpProgram('postgres-18'))('PostgreSQL 18', () => {
     const { checks, warnings } = await roundTrip(openDriver('broken'))
     expect([failures(checks), warnings]).toEqual([
       [],
-      [expect.stringMatching(/^known is NOT VALID, because rows of the source violate it/)],
+      [{ id: 'restored-differently', message: expect.stringMatching(/^known is NOT VALID, because rows of the source violate it/) }],
     ])
   })
 })

@@ -40,7 +40,10 @@ describe.skipIf(!lookUpProgram('pg_cron.so'))('a database with pg_cron (needs it
     await expect(live.check(manifest, '')).rejects.toMatchObject({ next: expect.stringContaining('pg_cron is not restored') })
     const { warnings } = await live.stage(manifest)
     await live.commit(manifest, await live.fingerprint())
-    expect([warnings, await ask('select n from kept')]).toEqual([[expect.stringContaining('--table cron.job')], [{ n: 7 }]])
+    expect([warnings, await ask('select n from kept')]).toEqual([
+      [{ id: 'not-restored', message: expect.stringContaining('--table cron.job') }],
+      [{ n: 7 }],
+    ])
 
     await ask('create extension pg_cron')
     const [dir, tables] = [join(root, 'jobs'), ['cron.job']]

@@ -13,6 +13,7 @@ import { inPlaceOf, openLogicalSource } from '../../support/logical-cases.ts'
 import { CACHED_INITDB_BIN } from '../../support/postgres-programs.ts'
 import { connect, pgEnvironment } from '../../support/session.ts'
 import { fillShop } from '../../support/shop.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 let cluster: Cluster
 let repository: Repository
@@ -87,7 +88,7 @@ describe('importing a PostgreSQL dump', () => {
     expect(manifest).toMatchObject({ kind: 'imported', createdAt: '2025-01-18T21:45:30.000Z', imported: { from: file } })
     expect(manifest?.artifacts.map(({ part }) => part)).toEqual(['database'])
     expect(manifest?.versions).toMatchObject({ encoding: 'UTF8', pg_dump: expect.stringMatching(/^\d+/) })
-    expect(manifest?.warnings.join('\n')).toMatch(/no recorded row counts or digests.*\n.*no roles.*\n.*has no time zone/)
+    expect(warningsOf(manifest ?? {}).join('\n')).toMatch(/no recorded row counts or digests.*\n.*no roles.*\n.*has no time zone/)
     await withRestoredInstance(manifest as Manifest, async (ask, red, names) => {
       expect(red).toEqual([])
       expect(names).toEqual(['engine', 'content (not compared: imported without statistics)', 'amcheck'])

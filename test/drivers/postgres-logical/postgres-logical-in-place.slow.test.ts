@@ -10,6 +10,7 @@ import { contextFor, nextRequest, openRepository, type Repository, takePoint } f
 import { inPlaceOf, type InPlaceSteps, openLogicalSource } from '../../support/logical-cases.ts'
 import { connect } from '../../support/session.ts'
 import { FEW_ORDERS, fillShop } from '../../support/shop.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 let cluster: Cluster
 let repository: Repository
@@ -189,8 +190,8 @@ describe('restoring a database in place', () => {
     await cluster.query(`update pg_db_role_setting set setconfig = setconfig || 'removed_setting=secret'::text where setrole = 0`)
     const point = await takePoint(openLogicalSource(config, cluster.connection('shop')), repository, nextRequest())
     const { warnings } = await live.stage(point)
-    expect(warnings).toEqual([expect.stringContaining('lacks the setting removed_setting, because')])
-    expect(String(warnings)).not.toContain('secret')
+    expect(warningsOf({ warnings })).toEqual([expect.stringContaining('lacks the setting removed_setting, because')])
+    expect(JSON.stringify(warnings)).not.toContain('secret')
   })
 
   it('commits even if clients reconnect immediately after being terminated', async () => {
@@ -266,7 +267,7 @@ describe('restoring a database in place', () => {
     const before = await settings()
     const point = await takePoint(openLogicalSource(config, cluster.connection('shop')), repository, nextRequest())
     await live.stage(point)
-    expect((await live.commit(point, await live.fingerprint())).warnings).toEqual([expect.stringContaining('public.shares is empty')])
+    expect(warningsOf(await live.commit(point, await live.fingerprint()))).toEqual([expect.stringContaining('public.shares is empty')])
     expect(await cluster.query('select * from public.k, public.v', 'shop')).toEqual([{ n: 1, by_path: 1 }])
     const sorted = (rows: Record<string, unknown>[]) => rows.map((row) => [row['setrole'], (row['setconfig'] as string[]).toSorted()])
     expect(sorted(await settings())).toEqual(sorted(before))

@@ -12,6 +12,7 @@ import {
   restoreAndAsk,
   runInPlace,
 } from '../../support/logical-cases.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 beforeAll(() => openLogicalCases())
 afterAll(closeLogicalCases)
@@ -34,7 +35,7 @@ it.each([
      set session_replication_role = replica; insert into child values (7); reset session_replication_role`,
   )
   const { warnings } = await runInPlace(inPlaceOf(driver), manifest)
-  expect(warnings).toEqual([`${name} of public.child is NOT VALID, so existing rows may violate it`])
+  expect(warningsOf({ warnings })).toEqual([`${name} of public.child is NOT VALID, so existing rows may violate it`])
   expect(await cluster.query('table child', database)).toEqual([{ id: 7 }])
 })
 
@@ -45,7 +46,7 @@ it('restores in place if the refresh of a view fails in a schema whose name begi
      create materialized view missing_data.share as select 1 / n as share from divisor; update divisor set n = 0`,
   )
   const { warnings } = await runInPlace(inPlaceOf(driver), manifest)
-  expect(warnings).toEqual([expect.stringMatching(/^missing_data\.share is empty/)])
+  expect(warningsOf({ warnings })).toEqual([expect.stringMatching(/^missing_data\.share is empty/)])
 })
 
 it('reports the duplicate rows of a unique index whose name reads like another error', async () => {
@@ -56,5 +57,5 @@ it('reports the duplicate rows of a unique index whose name reads like another e
      create or replace function key(int) returns int language sql immutable as 'select 1'`,
   )
   const { warnings } = await restoreAndAsk(driver, manifest, 'select 1', { verify: false })
-  expect(warnings).toEqual([expect.stringMatching(/: could not create unique index .*; remove the duplicate rows/)])
+  expect(warningsOf({ warnings })).toEqual([expect.stringMatching(/: could not create unique index .*; remove the duplicate rows/)])
 })

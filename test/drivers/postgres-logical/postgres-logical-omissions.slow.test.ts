@@ -14,6 +14,7 @@ import {
   roundTrip,
 } from '../../support/logical-cases.ts'
 import { withClient } from '../../support/session.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 beforeAll(async () => {
   await openLogicalCases()
@@ -48,7 +49,7 @@ describe('data that pg_dump omits', () => {
     const preview = await live.preview(manifest)
     expect(preview.target.effects).toContainEqual(expect.stringContaining('public.q'))
     expect(JSON.stringify(preview.difference)).toContain('public.q')
-    expect((await live.stage(manifest)).warnings).toEqual([expect.stringContaining('public.q'), expect.stringContaining('public.later')])
+    expect(warningsOf(await live.stage(manifest))).toEqual([expect.stringContaining('public.q'), expect.stringContaining('public.later')])
     await live.rollback(manifest)
   })
 
@@ -168,7 +169,7 @@ describe('a selection', () => {
     expect((await restore({ tables: ['app.users', 'app.names'] })).rows).toEqual(['app.names=1', 'app.users=1'])
     expect((await restore({ tables: ['app.animals', 'app.newest', 'app.totals'] })).rows).toEqual(['app.animals=2', 'parts.cats=1'])
     const { manifest } = await restore({ tables: ['app.recent', 'app.totals'] })
-    expect(manifest.warnings).toEqual([expect.stringContaining('selects only views')])
+    expect(warningsOf(manifest)).toEqual([expect.stringContaining('selects only views')])
   })
 
   it('excludes descendants too, and verifies without the objects that depend on an excluded table', async () => {
@@ -201,7 +202,7 @@ describe('a selection', () => {
        language c as '$libdir/unaccent', 'unaccent_lexize'; update pg_proc set probin = '$libdir/no_such_library' where proname = 'gone'`,
     )
     const { checks, warnings } = await roundTrip(open('broken', { excludeTables: ['log'] }))
-    expect(warnings).toEqual([expect.stringMatching(/^missing: function public\.gone/)])
+    expect(warningsOf({ warnings })).toEqual([expect.stringMatching(/^missing: function public\.gone/)])
     expect(failures(checks).map(({ name }) => name)).toEqual(['definitions'])
   })
 })

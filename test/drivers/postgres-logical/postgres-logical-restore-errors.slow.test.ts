@@ -24,6 +24,7 @@ import {
   source,
 } from '../../support/logical-cases.ts'
 import { storingScripts } from '../../support/script-source.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 beforeAll(() => openLogicalCases())
 afterAll(closeLogicalCases)
@@ -46,12 +47,12 @@ describe('restoring a dump that the server partly rejects', () => {
       `select (select p from names) as name, (select count(*)::int from small) as small`,
     )
     expect(rows).toEqual([{ name: 'Zoe', small: 2 }])
-    expect(warnings).toEqual([expect.stringContaining('few is NOT VALID, because rows of the source violate it')])
+    expect(warningsOf({ warnings })).toEqual([expect.stringContaining('few is NOT VALID, because rows of the source violate it')])
     expect(failures(checks)).toEqual([])
 
     const live = inPlaceOf(driver)
     await live.stage(manifest)
-    expect((await live.commit(manifest, await live.fingerprint())).warnings).toEqual([
+    expect(warningsOf(await live.commit(manifest, await live.fingerprint()))).toEqual([
       'few of public.small is NOT VALID, so existing rows may violate it',
     ])
   })
@@ -95,7 +96,11 @@ describe('restoring a dump that the server partly rejects', () => {
        insert into kept values (7), (9); ${most(5)}`,
     )
     const { checks, rows, warnings } = await roundTrip(driverOf({}, cluster.connection('inherited')), 'select sum(n)::int from kept')
-    expect([rows, warnings, failures(checks)]).toEqual([[{ sum: 16 }], [expect.stringMatching(/^few is NOT VALID/)], []])
+    expect([rows, warnings, failures(checks)]).toEqual([
+      [{ sum: 16 }],
+      [{ id: 'restored-differently', message: expect.stringMatching(/^few is NOT VALID/) }],
+      [],
+    ])
   })
 
   it('restores rows that violate a domain constraint, or a check or foreign key of a partitioned table', async () => {
@@ -113,7 +118,7 @@ describe('restoring a dump that the server partly rejects', () => {
        from pg_constraint where conrelid = 'orphans_rest'::regclass`,
     )
     expect(rows).toEqual([{ parted: 16, typed: 16, orphan: 7, conname: 'orphans_n_fkey' }])
-    expect(warnings.toSorted()).toEqual(
+    expect(warningsOf({ warnings }).toSorted()).toEqual(
       ['of_domain', 'of_parent', 'orphans_n_fkey'].map((name) => expect.stringMatching(new RegExp(`^${name} is NOT VALID`))),
     )
     // pg_dump prints a partition or a domain differently once its check is NOT VALID.
@@ -138,7 +143,7 @@ describe('restoring a dump that the server partly rejects', () => {
       `select (table total) as total, (table seen) as seen, to_regclass('public.was_run') as run`,
     )
     expect(rows).toEqual([{ total: 200000, seen: 1, run: null }])
-    expect(warnings).toEqual([
+    expect(warningsOf({ warnings })).toEqual([
       expect.stringMatching(/^missing: function public\.gone/),
       expect.stringMatching(/^also missing.* table public\.a_lost/),
       expect.stringMatching(/^missing: rows of public\.a_lost/),
@@ -161,7 +166,7 @@ describe('restoring a dump that the server partly rejects', () => {
       verify: false,
     })
     expect(rows).toEqual([{ n: 7 }, { n: 7 }])
-    expect(warnings.join()).toContain('table a.t')
+    expect(warningsOf({ warnings }).join()).toContain('table a.t')
   })
 
   it('warns about rows of an extension table that the installed extension does not create', async () => {
@@ -173,7 +178,9 @@ describe('restoring a dump that the server partly rejects', () => {
       'extended',
     )
     const { warnings } = await roundTrip(driverOf({}, cluster.connection('extended')), 'select 1', { verify: false })
-    expect(warnings).toEqual([expect.stringContaining('missing: rows of public.rules: relation "public.rules" does not exist; ')])
+    expect(warningsOf({ warnings })).toEqual([
+      expect.stringContaining('missing: rows of public.rules: relation "public.rules" does not exist; '),
+    ])
   })
 
   it('reports objects that need a missing library, restores the rest, and refuses a restore in place', async () => {
@@ -188,7 +195,7 @@ describe('restoring a dump that the server partly rejects', () => {
     const driver = driverOf({}, cluster.connection('older'))
     const { checks, rows, warnings, manifest } = await roundTrip(driver, 'select n from kept')
     expect(rows).toEqual([{ n: 7 }])
-    expect(warnings).toEqual([
+    expect(warningsOf({ warnings })).toEqual([
       expect.stringMatching(
         /^missing: function public\.gone\(.*could not access file "\$libdir\/no_such_library".*; install this library /,
       ),

@@ -99,7 +99,10 @@ it('duplicate keys cause a missing unique index but no missing rows', async () =
     'twice',
   )
   const { warnings, rows } = await roundTrip(driverOf({}, cluster.connection('twice')), 'select count(*)::int from k', { verify: false })
-  expect([rows, warnings]).toEqual([[{ count: 2 }], [expect.stringMatching(/^missing: index public\.once: .*remove the duplicate rows/)]])
+  expect([rows, warnings]).toEqual([
+    [{ count: 2 }],
+    [{ id: 'not-restored', message: expect.stringMatching(/^missing: index public\.once: .*remove the duplicate rows/) }],
+  ])
 })
 
 it('row data in a script with INSERT statements is never run as SQL', async () => {
@@ -174,7 +177,7 @@ it('does not confuse a foreign key with a same-named key that the server created
   const keys = `select from pg_constraint where contype = 'f' and conparentid = 0`
   const { warnings, rows } = await roundTrip(driverOf({}, cluster.connection('clash')), keys, { verify: false })
   // Each of the two foreign keys must exist or be reported as missing. See findings/pg-restore-partition-key-name.sh.
-  expect([...rows, ...warnings.filter((warning) => warning.startsWith('missing: fk constraint'))]).toHaveLength(2)
+  expect([...rows, ...warnings.filter(({ message }) => message.startsWith('missing: fk constraint'))]).toHaveLength(2)
 })
 
 it.each([

@@ -20,6 +20,7 @@ import {
   roundTrip,
 } from '../../support/logical-cases.ts'
 import { connect } from '../../support/session.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 beforeAll(openShopCases)
 afterAll(closeLogicalCases)
@@ -97,13 +98,15 @@ describe('logical backup, restore and verification', () => {
       'select n, list[1] is null as missing, (select a from b) as a from n, t',
     )
     expect([failures(checks), rows]).toEqual([[], [{ n: 1, missing: true, a: 7 }]])
-    expect(warnings).toEqual([expect.stringContaining('b_a_fkey is NOT VALID'), expect.stringContaining('no statistics')])
+    expect(warningsOf({ warnings })).toEqual([expect.stringContaining('b_a_fkey is NOT VALID'), expect.stringContaining('no statistics')])
 
     const live = inPlaceOf(driver)
     const confirm = await live.fingerprint()
     await live.check(manifest, confirm)
     await live.stage(manifest)
-    expect(await live.commit(manifest, confirm)).toMatchObject({ warnings: [expect.stringContaining('b_a_fkey of public.b is NOT VALID')] })
+    expect(await live.commit(manifest, confirm)).toMatchObject({
+      warnings: [{ id: 'restored-differently', message: expect.stringContaining('b_a_fkey of public.b is NOT VALID') }],
+    })
     expect(await cluster.query('select n from n', 'stubborn')).toEqual([{ n: 1 }])
   })
 
@@ -261,7 +264,7 @@ describe('a dump of a database whose name looks like a pattern or connection str
 
   it('refreshes a materialized view that needs a search path, and skips a view on a foreign table with a warning', () => {
     expect(restored.rows).toMatchObject([{ by_path: 1 }])
-    expect(restored.warnings).toEqual([expect.stringContaining('public.by_server is empty')])
+    expect(warningsOf(restored)).toEqual([expect.stringContaining('public.by_server is empty')])
     expect(visits).toBe(0)
   })
 })

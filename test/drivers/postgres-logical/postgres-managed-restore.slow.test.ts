@@ -5,6 +5,7 @@ import { formatConnection, parseConnection } from '../../../src/postgres/conninf
 import { nextRequest, takePoint } from '../../conformance/driver.ts'
 import { closeLogicalCases, cluster, driverOf, inPlaceOf, openLogicalCases, repository, runInPlace } from '../../support/logical-cases.ts'
 import { imitateRds, imitateSupabase, type ManagedImitation } from '../../support/managed-postgres.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 let others: Cluster[] = []
 let stock: Cluster
@@ -32,7 +33,9 @@ it('restores a database of RDS in place, and reports the event trigger that the 
   await rds.asProvider('delete from orders')
   const { limits, warnings } = await runInPlace(inPlaceOf(open(rds)), manifest)
   expect(limits).toContainEqual(expect.stringMatching(/event trigger log_ddl, unless the server allows it/))
-  expect(warnings).toContainEqual(expect.stringMatching(/^only a superuser can create the event trigger log_ddl, so it is left out/))
+  expect(warningsOf({ warnings })).toContainEqual(
+    expect.stringMatching(/^only a superuser can create the event trigger log_ddl, so it is left out/),
+  )
   expect(await rds.asProvider('select count(*)::int as n from orders')).toEqual([{ n: 100 }])
 })
 
@@ -47,8 +50,10 @@ it.each(['deployer', 'postgres'])('%s restores a database of Supabase to a stock
   const database = `by_${user}`
   const { limits, warnings } = await runInPlace(steps, await backUp(supabase), { server: { name: 'stock', database, isSource: false } })
   const announced = limits.map((limit) => limit.replace(', unless the server allows it. Otherwise it', ', so it'))
-  expect(announced).toEqual(expect.arrayContaining([...warnings, 'the server lacks the extension pg_graphql, so it is left out']))
-  expect(warnings).toContain('left out with their extension: rows of vault.secrets')
+  expect(announced).toEqual(
+    expect.arrayContaining([...warningsOf({ warnings }), 'the server lacks the extension pg_graphql, so it is left out']),
+  )
+  expect(warningsOf({ warnings })).toContain('left out with their extension: rows of vault.secrets')
   const sql = `select (select count(*)::int from auth.users) as users, (select count(*)::int from pg_event_trigger) as triggers,
     (select count(*)::int from pg_policy) as policies, exists (select from pg_tables where schemaname = 'public' and tableowner = 'postgres') as promoted`
   // The policy is for a role that the server lacks.

@@ -13,6 +13,7 @@ import {
 } from '../../support/logical-cases.ts'
 import { storingScripts } from '../../support/script-source.ts'
 import { backUpNewDatabase, connectionOf, listAs, openSecondServer, type SecondServer } from '../../support/second-server.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 let second: SecondServer
 beforeAll(async () => {
@@ -101,12 +102,12 @@ describe('an object that the server rejects', () => {
 
     const { warnings } = await runInPlace(steps, manifest, { skipUnrestorable: true })
     for (const part of ['function public.quiet(integer)', 'view public.small_items', 'is_small in', 'was_small in', 'of small in'])
-      expect(warnings).toContainEqual(containing(part))
+      expect(warningsOf({ warnings })).toContainEqual(containing(part))
     expect(await listAs(cluster, 'app', 'quiet', `insert into item (id) values (4); select note from item`)).toEqual(Array(4).fill('a,(b'))
     expect(await listAs(cluster, 'postgres', 'quiet', 'table secret')).toEqual([1, 3])
     // Without its restrictive policy, the application would see the row 3.
     expect(await listAs(cluster, 'app', 'quiet', 'table secret')).toEqual([])
-    expect(warnings).toContainEqual(containing('restrictive policy small_only on public.secret could not be restored'))
+    expect(warningsOf({ warnings })).toContainEqual(containing('restrictive policy small_only on public.secret could not be restored'))
   })
 
   it('costs no row if it is a check whose function fails during the load', async () => {
@@ -119,7 +120,7 @@ describe('an object that the server rejects', () => {
     await expect(runInPlace(steps, manifest)).rejects.toMatchObject({ next: containing('--skip-unrestorable') })
     const { warnings } = await runInPlace(steps, manifest, { skipUnrestorable: true })
     expect([warnings, await cluster.query('table item', 'picky')]).toEqual([
-      [containing('is_picky of public.item is NOT VALID')],
+      [{ id: 'restored-differently', message: containing('is_picky of public.item is NOT VALID') }],
       [{ id: 1 }],
     ])
   })
@@ -136,7 +137,9 @@ describe('an object that the server rejects', () => {
     expect(limits).toContainEqual(
       containing('function public.fold(text) (needed by function public.sort_key(text) and index public.by_key)'),
     )
-    expect(warnings).toEqual(Array(3).fill(expect.stringMatching(/^only a superuser can create the .*, so it is left out$/)))
+    expect(warningsOf({ warnings })).toEqual(
+      Array(3).fill(expect.stringMatching(/^only a superuser can create the .*, so it is left out$/)),
+    )
     expect((await runInPlace(inPlaceAs('postgres', 'folded'), manifest)).warnings).toEqual([])
   })
 
@@ -148,7 +151,7 @@ describe('an object that the server rejects', () => {
     )
     await expect(second.copy(manifest, 'places')).rejects.toMatchObject({ next: containing('--skip-unrestorable') })
     const { warnings } = await second.copy(manifest, 'places', { skipUnrestorable: true })
-    expect(warnings).toContainEqual(containing('with the column as: at text'))
+    expect(warningsOf({ warnings })).toContainEqual(containing('with the column as: at text'))
     expect(await second.listAsApp('places', 'select at from place')).toEqual(['(6378168, 0, 0)'])
   })
 
@@ -174,7 +177,9 @@ describe('an object that the server rejects', () => {
     const foreign = { ...manifest, consistency: { ...manifest.consistency, database } }
     await expect(second.copy(foreign, 'exotic')).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: containing('--skip-unrestorable') })
     const { warnings } = await second.copy(foreign, 'exotic', { skipUnrestorable: true })
-    expect(warnings).toEqual(expect.arrayContaining([containing('extension exotic'), containing('missing: locale xx_XX.UTF-8')]))
+    expect(warningsOf({ warnings })).toEqual(
+      expect.arrayContaining([containing('extension exotic'), containing('missing: locale xx_XX.UTF-8')]),
+    )
     expect(await second.listAsApp('exotic', 'table t')).toEqual(['A'])
   })
 })
@@ -196,8 +201,8 @@ describe('the application afterwards', () => {
     )
     const { limits, warnings } = await second.copy(manifest, 'outbox')
     expect(limits).toContainEqual(containing('table public.outbox can hold transaction IDs'))
-    expect(warnings).toEqual([expect.stringMatching(/^public\.outbox\.old_tx, public\.outbox\.tx has transaction IDs/)])
-    const repair = warnings[0]?.replace(/.*: update/, 'update')
+    expect(warningsOf({ warnings })).toEqual([expect.stringMatching(/^public\.outbox\.old_tx, public\.outbox\.tx has transaction IDs/)])
+    const repair = warnings[0]?.message.replace(/.*: update/, 'update')
     const sql = `${repair} select tx < pg_current_xact_id() and old_tx < txid_current() from outbox`
     expect(await second.listAsApp('outbox', sql)).toEqual([true])
   })
@@ -237,8 +242,8 @@ describe('the application afterwards', () => {
     )
     const { limits, warnings } = await runInPlace(inPlaceAs('postgres', 'wrapped'), manifest)
     expect(limits).toContainEqual(containing('wrapper w will belong to postgres instead of migrator'))
-    expect(warnings).toEqual([containing('wrapper w belongs to the login of the restore instead of migrator')])
-    await cluster.query(warnings[0]?.replace(/.*: begin/, 'begin') ?? '', 'wrapped')
+    expect(warningsOf({ warnings })).toEqual([containing('wrapper w belongs to the login of the restore instead of migrator')])
+    await cluster.query(warnings[0]?.message.replace(/.*: begin/, 'begin') ?? '', 'wrapped')
     expect(await listAs(cluster, 'app', 'wrapped', 'select fdwowner::regrole::text from pg_foreign_data_wrapper')).toEqual(['migrator'])
   })
 

@@ -31,6 +31,7 @@ import {
   source,
 } from '../../support/logical-cases.ts'
 import { storingScripts } from '../../support/script-source.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 const SECRET = "s3cret \\ 'value'"
 const SCHEMA = `create extension age; create extension pg_stat_statements;
@@ -123,7 +124,7 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own
     const check = (await driver.preflight(contextFor())).checks.find(({ name }) => name === 'preloaded libraries')
     expect(check).toMatchObject({ ok: false, detail: expect.stringContaining('pg_stat_statements, pgaudit, pg_cron') })
     const { warnings } = await restoreAndAsk(driver, await backUp('postgres'), undefined, { verify: false })
-    expect(warnings[0]).toContain('runs without the library pg_stat_statements, which the source preloads: it is not installed')
+    expect(warnings[0]?.message).toContain('runs without the library pg_stat_statements, which the source preloads: it is not installed')
     await expect(restoreAndAsk(driver, manifest)).rejects.toMatchObject({
       retryable: false,
       message: expect.stringContaining('its database needs the preloaded library pg_stat_statements'),
@@ -139,7 +140,7 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own
     const [driver, dir] = [driverOn(cluster, 'postgres'), join(root, 'rejected')]
     onTestFinished(() => driver.destroy({ dir }))
     const { warnings } = await driver.restore(contextFor(), point, { ...artifacts, read }, { dir })
-    expect(warnings).toEqual([expect.stringContaining('invalid value for parameter "lc_time": "xx_XX"')])
+    expect(warningsOf({ warnings })).toEqual([expect.stringContaining('invalid value for parameter "lc_time": "xx_XX"')])
   })
 
   it('records a failed verification if the restore fails permanently or on every attempt, unless the worker is at fault', async () => {
@@ -183,7 +184,9 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own
     const { warnings } = await live.stage(point)
     await live.commit(point, await live.fingerprint())
     expect(await readFile(plain.logFile, 'utf8')).not.toContain('s3cret')
-    expect(warnings).toEqual([expect.stringMatching(/lacks settings .*app\.max, .*app\.jwt_secret, .*age in session_preload_libraries/)])
+    expect(warningsOf({ warnings })).toEqual([
+      expect.stringMatching(/lacks settings .*app\.max, .*app\.jwt_secret, .*age in session_preload_libraries/),
+    ])
     expect(await plain.query(ASK, 'app')).toEqual(ANSWER)
     expect(await plain.query(`select current_setting('app.max', true) as max`, 'app')).toEqual([{ max: null }])
   })
@@ -208,7 +211,7 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own
       const { checks, warnings, rows } = await restoreAndAsk(driverOn(cluster, 'vectors'), point, INDEXES)
       expect([failures(checks), warnings, rows]).toEqual([[], [], [{ count: 2 }]])
       const live = inPlaceOf(driverOn(plain, 'vectors'))
-      expect((await live.stage(point)).warnings?.join()).not.toContain('maintenance_work_mem')
+      expect(warningsOf(await live.stage(point)).join()).not.toContain('maintenance_work_mem')
       await live.commit(point, await live.fingerprint())
       expect(await plain.query(`${INDEXES} and not exists (select from pg_matviews where not ispopulated)`, 'vectors')).toEqual([
         { count: 2 },

@@ -66,7 +66,9 @@ async function restoreInPlace(database: string, manifest: Manifest, filledByLogi
   const confirm = await live.fingerprint()
   await live.check(manifest, confirm)
   const { warnings } = await live.stage(manifest)
-  expect(warnings).toEqual(filledByLogin && [expect.stringContaining(`instead of their owners: ${filledByLogin}. `)])
+  expect(warnings).toEqual(
+    filledByLogin && [{ id: 'restored-differently', message: expect.stringContaining(`instead of their owners: ${filledByLogin}. `) }],
+  )
   expect((await live.commit(manifest, confirm)).warnings).toBeUndefined()
 }
 

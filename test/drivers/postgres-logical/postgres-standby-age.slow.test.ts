@@ -1,6 +1,7 @@
 /** Tests the age that a dump of a standby records, as a superuser and as a role that cannot see the WAL receiver's statistics. */
 import { rm } from 'node:fs/promises'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
+import { warningsOf } from '../../support/warnings.ts'
 import { createPair, type Pair } from '../../../scripts/toolbox/pair.ts'
 import { withClient } from '../../../src/postgres/client.ts'
 import { readStandbyDataTime } from '../../../src/postgres/standby-lag.ts'
@@ -79,7 +80,7 @@ describe('the data of a standby', () => {
     const manifest = await takePoint(openTestSource(driver, config, { connection }), repository, nextRequest()).finally(() =>
       rm(repository.dir, { recursive: true }),
     )
-    expect(manifest.warnings).toEqual([expect.stringContaining('a standby that is not connected to its primary')])
+    expect(warningsOf(manifest)).toEqual([expect.stringContaining('a standby that is not connected to its primary')])
     expect(Date.parse(summarizePoint(manifest, [], []).dataTime ?? '')).toBeLessThanOrEqual(brokenAt)
   })
 })

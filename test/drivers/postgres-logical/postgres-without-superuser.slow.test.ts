@@ -6,6 +6,7 @@ import { nextRequest, takePoint } from '../../conformance/driver.ts'
 import { closeLogicalCases, cluster, driverOf, inPlaceOf, openLogicalCases, repository, runInPlace } from '../../support/logical-cases.ts'
 import { OWNED_ROLES_SQL, OWNED_SCHEMA_SQL, OWNERS_SQL } from '../../support/owned-schema.ts'
 import { connect } from '../../support/session.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 const connectionOf = (user: string, database: string) => formatConnection(parseConnection(cluster.connection(database)), { user })
 const restoreAs = (user: string, database: string) => inPlaceOf(driverOf({ binDir: cluster.binDir }, connectionOf(user, database)))
@@ -93,8 +94,11 @@ describe.each([
       cluster.query(`select attacl::text from pg_attribute where attname = 'id' and attacl is not null order by 1`, 'granted')
     const before = await read()
     const { limits, warnings } = await runInPlace(restoreAs('admin', 'granted'), await backUp('granted'))
-    expect([await read(), warnings]).toEqual([before, [expect.stringContaining('that reader granted get another grantor')]])
-    expect(limits).toContain(warnings[0])
+    expect([await read(), warnings]).toEqual([
+      before,
+      [{ id: 'privileges', message: expect.stringContaining('that reader granted get another grantor') }],
+    ])
+    expect(limits).toContain(warnings[0]?.message)
   })
 
   it('lists the objects that need a superuser beforehand, and restores the rest', async () => {
@@ -105,12 +109,12 @@ describe.each([
        reset role; create event trigger on_ddl on ddl_command_end execute function noop(); grant select on pg_buffercache to reader`,
     )
     const { limits, warnings } = await runInPlace(restoreAs('admin', 'privileged'), await backUp('privileged'))
-    expect(warnings).toEqual([
+    expect(warningsOf({ warnings })).toEqual([
       'only a superuser can create the extension pg_buffercache (needed by view public.buffers), so it is left out',
       'only a superuser can create the publication everything, so it is left out',
       'only a superuser can create the event trigger on_ddl, so it is left out',
     ])
-    const risks = warnings.map((warning) => warning.replace(', so it', ', unless the server allows it. Otherwise it'))
+    const risks = warnings.map(({ message }) => message.replace(', so it', ', unless the server allows it. Otherwise it'))
     expect(limits).toEqual(expect.arrayContaining(risks))
     expect(await cluster.query('table t', 'privileged')).toEqual([{ id: 1 }])
   })

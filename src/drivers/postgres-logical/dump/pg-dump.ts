@@ -2,6 +2,7 @@
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import type { Artifact } from '../../../core/records.ts'
+import type { Warning } from '../../../core/warnings.ts'
 import { databaseArgument, pgEnvironment } from '../../../postgres/conninfo.ts'
 import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import { mergeDumpSettings } from '../../../postgres/extensions.ts'
@@ -33,7 +34,7 @@ export interface PgDumpOptions extends Pick<Job<LogicalSourceConfig>, 'config' |
 export interface DumpJob extends BackupJob<LogicalSourceConfig>, PgDumpOptions {
   /** An existing scratch folder for the temporary files of the dumps. */
   folder: string
-  onWarning(warning: string): void
+  onWarning(warning: Warning): void
 }
 
 export interface RunningDump {
@@ -221,6 +222,7 @@ function reportWarnings({ onWarning }: DumpJob, stderr: string): void {
     if (detail !== undefined && warnings.length > 0) warnings[warnings.length - 1] += ` ${detail}`
     else if (line !== '' && !/^pg_\w+: hint: /.test(line)) warnings.push(line)
   }
-  for (const warning of warnings.slice(0, MAX_WARNINGS)) onWarning(warning)
-  if (warnings.length > MAX_WARNINGS) onWarning(`… and ${warnings.length - MAX_WARNINGS} more warnings`)
+  const messages = warnings.slice(0, MAX_WARNINGS)
+  if (warnings.length > MAX_WARNINGS) messages.push(`… and ${warnings.length - MAX_WARNINGS} more warnings`)
+  for (const message of messages) onWarning({ id: 'engine-output', message })
 }

@@ -41,7 +41,10 @@ export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promis
     const { log, recorded, tables } = await read((client) => withTablesOnly(client, () => readState(client)))
     const reason = boundary.unsettledReason ?? 'transactions were open during the backup'
     if (log.inFlight.length > 0)
-      onWarning(`the event log ends at ${log.max}, but is known to be complete only up to ${log.settled}: ${reason}`)
+      onWarning({
+        id: 'source-changed',
+        message: `the event log ends at ${log.max}, but is known to be complete only up to ${log.settled}: ${reason}`,
+      })
 
     const inventory: Inventory = { ...describeLog(log), ...recorded }
     const artifacts: Artifact[] = []

@@ -3,6 +3,7 @@
  * projectors fill).
  */
 import { errors } from '../../../core/errors.ts'
+import { toWarnings, type Warning } from '../../../core/warnings.ts'
 import { queryValue, withClient } from '../../../postgres/client.ts'
 import { dropLogin, formatLoginName } from '../../../postgres/temporary-login.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult } from '../../../driver-kit/driver.ts'
@@ -54,7 +55,7 @@ export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
   async stage(job) {
     const { parts, sequence } = job.options
     if (!parts) {
-      const warnings: string[] = []
+      const warnings: Warning[] = []
       const staged = await stageDatabase(job, async (connection, role) => {
         if (sequence !== undefined) warnings.push(...(await rewindToEvent(job.config.events, connection, job.manifest, sequence, role)))
       })
@@ -105,8 +106,13 @@ async function commitLenses(job: ConfirmedJob<EventStoreConfig>): Promise<InPlac
   const { lenses, warnings } = await withClient(job.connection, {}, async (client) => {
     const selected = await selectLenses(client, job)
     const labels = selected.flatMap(({ missingLabels }) => missingLabels)
-    const created = await createLabels(client, labels)
-    const uncovered = warnOfUncoveredTables(job.config.events, await listCatalogTables(client), 'these tables were not restored')
+    const created = toWarnings('restored-differently', ...(await createLabels(client, labels)))
+    const uncovered = warnOfUncoveredTables(
+      job.config.events,
+      await listCatalogTables(client),
+      'not-restored',
+      'these tables were not restored',
+    )
     return { lenses: labels.length > 0 ? await selectLenses(client, job) : selected, warnings: [...created, ...uncovered] }
   })
   const load = { ...job, binDir, lenses, mode: job.options.mode ?? 'empty' }

@@ -1,5 +1,6 @@
 /** Resolves the configured lenses (the tables that projectors derive from the events) to tables, and finds the tables that no lens covers. */
 import { globToRegExp } from '../../../core/format.ts'
+import type { Warning, WarningId } from '../../../core/warnings.ts'
 import { type Client, queryColumn, queryRows } from '../../../postgres/client.ts'
 import { quoteIdentifier, unquoteIdentifier } from '../../../postgres/sql.ts'
 import type { EventsConfig } from '../config.ts'
@@ -89,9 +90,9 @@ export function listUncoveredTables(events: EventsConfig, all: readonly CatalogT
 export const UNCOVERED_ADVICE = 'add derived tables to the schemas or tables of a lens, and all others to events.otherTables'
 
 /** Returns a warning about the tables that no lens covers, or no warning if there are none. `effect` says what the restore did to them. */
-export function warnOfUncoveredTables(events: EventsConfig, tables: readonly CatalogTable[], effect: string): string[] {
+export function warnOfUncoveredTables(events: EventsConfig, tables: readonly CatalogTable[], id: WarningId, effect: string): Warning[] {
   const names = listUncoveredTables(events, tables)
-  return names.length === 0 ? [] : [`no lens covers ${formatNames(names)}, so ${effect}. Next: ${UNCOVERED_ADVICE}`]
+  return names.length === 0 ? [] : [{ id, message: `no lens covers ${formatNames(names)}, so ${effect}. Next: ${UNCOVERED_ADVICE}` }]
 }
 
 const MAX_LISTED_NAMES = 20

@@ -1,6 +1,7 @@
 /** Restores an event store to a new instance, and rewinds a restored store to a given event number. */
 import { errors, messageOf } from '../../../core/errors.ts'
 import type { Manifest } from '../../../core/records.ts'
+import type { Warning } from '../../../core/warnings.ts'
 import { type Client, withClient } from '../../../postgres/client.ts'
 import { withUserSearchPath } from '../../../postgres/session-settings.ts'
 import type { ReplayStopTarget, RestoreJob, RestoreOutput } from '../../../driver-kit/job.ts'
@@ -138,7 +139,7 @@ export async function rewindToEvent(
   manifest: Manifest,
   target: number,
   role?: string,
-): Promise<string[]> {
+): Promise<Warning[]> {
   requireRewindable(events, manifest, target)
   const { table, sequence, outbox, watermarks } = quoteEventNames(events)
   const ahead = findLensesAhead(events, manifest, target)
@@ -184,7 +185,7 @@ export async function rewindToEvent(
     const remaining = await listCatalogTables(client)
     for (const name of listTableNames(remaining)) if (lensTables.includes(name)) await client.query(`analyze ${name}`)
     if (readRecordedLog(manifest).max <= BigInt(target)) return []
-    return warnOfUncoveredTables(events, remaining, `these tables may still have the effects of events after ${target}`)
+    return warnOfUncoveredTables(events, remaining, 'dependents', `these tables may still have the effects of events after ${target}`)
   }
   const rewindAs = (writer: string) => withClient(writer, {}, rewind)
   return role === undefined ? rewindAs(connection) : withTableWriter({ connection, tables: written, role }, rewindAs)

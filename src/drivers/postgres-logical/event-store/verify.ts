@@ -31,8 +31,10 @@ export async function verifyEventStore(job: VerifyJob<EventStoreConfig>): Promis
   for (const command of [...commands, ...listBaselineCommands(events)]) {
     job.onProgress({ phase: command.name })
     const expected = `${command.run.join(' ')} exits 0`
-    const check = await runCheck(job, command.name, expected, () => runCheckCommand(command, connection, job.signal).then(() => expected))
-    results.push({ ...check, id: 'user-check', object: command.name })
+    const check = await runCheck(job, 'user-check', command.name, expected, () =>
+      runCheckCommand(command, connection, job.signal).then(() => expected),
+    )
+    results.push({ ...check, object: command.name })
   }
   return results
 }
@@ -48,11 +50,8 @@ async function checkEventLog(client: Client, events: EventsConfig, manifest: Man
   const log = readRecordedLog(manifest)
   const settledEvents = await countEventsUpTo(client, events, log.settled)
   return [
-    { ...equalCheck('event log', describe(log.events, log.max), describe(count, max)), id: 'event-log' },
-    {
-      ...equalCheck('settled events', describe(log.settledEvents, log.settled), describe(settledEvents, log.settled)),
-      id: 'settled-events',
-    },
+    equalCheck('event-log', 'event log', describe(log.events, log.max), describe(count, max)),
+    equalCheck('settled-events', 'settled events', describe(log.settledEvents, log.settled), describe(settledEvents, log.settled)),
     ...invariants,
   ]
 }

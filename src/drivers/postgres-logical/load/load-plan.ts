@@ -1,4 +1,5 @@
 /** The types of the plan for a load into a live server, which plan-load.ts makes. */
+import type { Warning } from '../../../core/warnings.ts'
 import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import type { LoginRights } from '../../../postgres/login-rights.ts'
 import type { RoleMapping } from '../../../postgres/role-mapping.ts'
@@ -27,8 +28,8 @@ export interface LoadPlan {
   /** Statements that run before the privileges of the dump are granted. */
   firstGrants: string[]
   ignoresTablespaces: boolean
-  /** Sentences about the data that the restored database will lack. */
-  warnings: string[]
+  /** The warnings about what the restored database will lack, or will have in another form. */
+  warnings: Warning[]
   /** Sentences about what the server may refuse. The result of the restore says what it did refuse. */
   risks: string[]
   /** Sentences about intended differences from the source. */

@@ -1,4 +1,5 @@
 /** Defines the problems that a load of a dump reports, and formats them for people. Performs no I/O. */
+import type { Warning } from '../../../core/warnings.ts'
 import { describeEntry, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { isDenied, isUndefined, type ServerError } from './server-errors.ts'
 
@@ -50,6 +51,12 @@ export function toLosses(objects: readonly MissingObject[]): Loss[] {
 }
 
 /** Returns the warning for a problem. */
+export const toProblemWarning = (problem: LoadProblem): Warning => ({
+  id: isLoss(problem) ? 'not-restored' : 'restored-differently',
+  message: formatProblem(problem),
+})
+
+/** Describes a problem in one sentence, for a warning or an error. */
 export function formatProblem(problem: LoadProblem): string {
   if (problem.kind === 'missing-dependents') {
     const names = [...new Set(problem.objects.map(describeObject))]

@@ -4,6 +4,7 @@
  * A view's query may need a search path or another server, so a failed refresh is a warning and not an error.
  */
 import { messageOf } from '../../../core/errors.ts'
+import type { Warning } from '../../../core/warnings.ts'
 import { queryColumn, queryRows, queryValue } from '../../../postgres/client.ts'
 import { patchArchiveFile, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { withUserSearchPath } from '../../../postgres/session-settings.ts'
@@ -91,12 +92,19 @@ const EMPTY_VIEWS_SQL = `select format('%I.%I', nspname, relname) as sql, nspnam
 const NOT_VALID_SQL = `select conname::text as name, format('%I of %s', conname, case conrelid when 0 then contypid::regtype::text else conrelid::regclass::text end) as sql
   from pg_constraint where contype in ('f', 'c', 'n') and not convalidated order by 2`
 
+/** An unpopulated materialized view or a NOT VALID constraint. */
+export interface IncompleteObject {
+  kind: 'empty-view' | 'not-valid'
+  /** The SQL name, such as `public.totals` for a view, or `positive of public.orders` for a constraint. */
+  name: string
+}
+
 /**
- * Describes the unpopulated materialized views and NOT VALID constraints of a database, for the operator.
+ * Lists the unpopulated materialized views and NOT VALID constraints of a database.
  *
  * @param backup - The entries of a dump. Objects that are just as incomplete there are left out.
  */
-export async function listIncompleteObjects(connection: string, backup: readonly TocEntry[] = []): Promise<string[]> {
+export async function listIncompleteObjects(connection: string, backup: readonly TocEntry[] = []): Promise<IncompleteObject[]> {
   const listViews = (kind: string) => new Set(backup.flatMap((entry) => (entry.kind === kind ? `${entry.schema}.${entry.name}` : [])))
   const emptyViews = listViews('MATERIALIZED VIEW').difference(listViews('MATERIALIZED VIEW DATA'))
   const notValid = backup
@@ -106,7 +114,16 @@ export async function listIncompleteObjects(connection: string, backup: readonly
   const views = (await list(EMPTY_VIEWS_SQL)).filter(({ name }) => !emptyViews.has(name))
   const constraints = (await list(NOT_VALID_SQL)).filter(({ name }) => !notValid.includes(name))
   return [
-    ...views.map(({ sql }) => `${sql} is empty. To fill it: refresh materialized view ${sql}`),
-    ...constraints.map(({ sql }) => `${sql} is NOT VALID, so existing rows may violate it`),
+    ...views.map(({ sql }): IncompleteObject => ({ kind: 'empty-view', name: sql })),
+    ...constraints.map(({ sql }): IncompleteObject => ({ kind: 'not-valid', name: sql })),
   ]
 }
+
+/** Returns the warning for an object that a restore has left incomplete. */
+export const toIncompleteWarning = ({ kind, name }: IncompleteObject): Warning => ({
+  id: 'restored-differently',
+  message:
+    kind === 'empty-view'
+      ? `${name} is empty. To fill it: refresh materialized view ${name}`
+      : `${name} is NOT VALID, so existing rows may violate it`,
+})

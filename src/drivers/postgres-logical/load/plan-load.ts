@@ -134,9 +134,11 @@ async function planObjects({ job, target, rights }: PlanRequest, plan: LoadPlan)
   const findUsers = createDependentsLookup(entries, listCallers(entries))
   const obstacles: Obstacle[] = []
 
-  const leaveOut = (entry: TocEntry, sentences: string[], describe: (subject: string) => string) => {
+  const leaveOut = (entry: TocEntry, reportAs: 'note' | 'warning', describe: (subject: string) => string) => {
     const { affected, fullSubject } = findDependents(entry)
-    sentences.push(describe(fullSubject))
+    const message = describe(fullSubject)
+    if (reportAs === 'note') plan.notes.push(message)
+    else plan.warnings.push({ id: 'not-restored', message })
     for (const other of affected) leftOut.add(other)
   }
   const planMissingExtension = (entry: TocEntry) => {
@@ -146,12 +148,7 @@ async function planObjects({ job, target, rights }: PlanRequest, plan: LoadPlan)
     if (!job.options.skipUnrestorable && (hasTables || !(target.isCopy || isOfProvider)))
       obstacles.push({ problem, next: `install ${entry.name} on the server, or ${SKIP_HINT}` })
     else if (hasTables) plan.risks.push(`${problem}, so ${describeRejection(job)}`)
-    else
-      leaveOut(
-        entry,
-        target.isCopy && isOfProvider ? plan.notes : plan.warnings,
-        (full) => `the server lacks the ${full}, so it is left out`,
-      )
+    else leaveOut(entry, target.isCopy && isOfProvider ? 'note' : 'warning', (full) => `the server lacks the ${full}, so it is left out`)
   }
   // Only the server knows what it allows an administrator who is not a superuser, so the load tries these objects.
   const planPrivileged = (entry: TocEntry) => {
@@ -168,9 +165,9 @@ async function planObjects({ job, target, rights }: PlanRequest, plan: LoadPlan)
     const isPrivileged = kind === 'EXTENSION' ? extensions.get(name) : PRIVILEGED_KINDS.test(kind) || PRIVILEGED_SQL.test(sql)
     if (leftOut.has(entry)) continue
     if (kind === 'EXTENSION' && !extensions.has(name)) planMissingExtension(entry)
-    else if (target.isCopy && PRODUCTION_KINDS.test(kind)) leaveOut(entry, plan.notes, () => describeProductionObject(entry, job))
+    else if (target.isCopy && PRODUCTION_KINDS.test(kind)) leaveOut(entry, 'note', () => describeProductionObject(entry, job))
     else if (kind === 'EVENT TRIGGER' && rights.isSuperuser && !job.manifest.imported && !hasSuperuserOwner(entry))
-      leaveOut(entry, plan.warnings, (subject) => `only a superuser can own the ${subject}, so it is left out`)
+      leaveOut(entry, 'warning', (subject) => `only a superuser can own the ${subject}, so it is left out`)
     else if (kind === 'FOREIGN DATA WRAPPER' && rights.isSuperuser && !hasSuperuserOwner(entry))
       plan.risks.push(
         `the ${describeEntry(entry)} will belong to ${rights.user} instead of ${entry.owner}, because only a superuser can become its owner`,
@@ -183,7 +180,7 @@ async function planObjects({ job, target, rights }: PlanRequest, plan: LoadPlan)
     lostRows.length > 0 &&
     entries.some((entry) => entry.kind === 'EXTENSION' && leftOut.has(entry) && providerOnly.includes(describeEntry(entry)))
   )
-    plan.warnings.push(`left out with their extension: ${lostRows.map(describeEntry).join(', ')}`)
+    plan.warnings.push({ id: 'not-restored', message: `left out with their extension: ${lostRows.map(describeEntry).join(', ')}` })
   // The dump does not link the members of an extension to it. The comparison shows whether their rows have arrived.
   const lacksExtension = entries.some(({ kind, name }) => kind === 'EXTENSION' && !extensions.has(name))
   if (lacksExtension || !rights.isSuperuser) for (const entry of listForeignEntries(entries)) optional.add(entry)
@@ -245,7 +242,10 @@ async function planPlacement(job: TargetJob, { server }: DatabaseTarget, plan: L
   const unusable = [...new Set(plan.entries.flatMap(({ tablespace }) => (tablespace && !usable.includes(tablespace) ? tablespace : [])))]
   plan.ignoresTablespaces = unusable.length > 0
   if (plan.ignoresTablespaces)
-    plan.warnings.push(`all tables go to the default tablespace, because these are missing or not permitted: ${unusable.join(', ')}`)
+    plan.warnings.push({
+      id: 'restored-differently',
+      message: `all tables go to the default tablespace, because these are missing or not permitted: ${unusable.join(', ')}`,
+    })
   const { collate } = readRecordedSource(job.manifest).database
   const sql = `select replace(lower($1), '-', '') in (select replace(lower(collcollate), '-', '') from pg_collation union all
     select replace(lower(datcollate), '-', '') from pg_database) is true`

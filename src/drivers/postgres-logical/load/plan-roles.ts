@@ -81,7 +81,9 @@ export async function planRoles(request: PlanRequest, plan: LoadPlan): Promise<O
   // Nobody stands in for any other role, because the stand-in would gain its rights.
   const grantees = others.filter((role) => used.grantees.has(role))
   if (grantees.length > 0 && (target.isCopy || wildcard !== undefined || job.options.skipUnrestorable))
-    (target.isCopy ? plan.notes : plan.warnings).push(
+    reportLostPrivileges(
+      target,
+      plan,
       `the privileges and policies of ${grantees.join(', ')} are left out, because the server has no such role. To keep them: --role OLD=NEW${target.isCopy ? ', or --create-roles' : ''}`,
     )
   else obstacles.push(...grantees.map(describeMissingGrantee))
@@ -202,6 +204,12 @@ function listMappedMembers(
   return members
 }
 
+/** Reports privileges that are left out. A copy is expected to lack them, so it gets only a note. */
+function reportLostPrivileges({ isCopy }: PlanRequest['target'], plan: LoadPlan, message: string): void {
+  if (isCopy) plan.notes.push(message)
+  else plan.warnings.push({ id: 'privileges', message })
+}
+
 /** Says which role replaces which, and warns of policies that compare with the name of a replaced role. */
 function describeMapping({ mapping: { roles }, entries, notes, warnings }: LoadPlan): void {
   for (const [to, pairs] of Map.groupBy(roles, ([, to]) => to)) {
@@ -213,9 +221,10 @@ function describeMapping({ mapping: { roles }, entries, notes, warnings }: LoadP
   for (const [from, to] of roles) {
     const names = policies.filter(({ sql }) => from !== to && sql.includes(quoteLiteral(from))).map(describeEntry)
     if (names.length > 0)
-      warnings.push(
-        `${formatShortList(names)} has the name ${from} in a string, which is not replaced with ${to}. To change it: alter policy`,
-      )
+      warnings.push({
+        id: 'privileges',
+        message: `${formatShortList(names)} has the name ${from} in a string, which is not replaced with ${to}. To change it: alter policy`,
+      })
   }
 }
 
@@ -255,12 +264,15 @@ function leaveOutUnassignable({ target, rights }: PlanRequest, plan: LoadPlan): 
   )
   for (const entry of defaults) leftOut.add(entry)
   const names = [...new Set(defaults.map(({ owner }) => owner))].join(', ')
-  if (names) (target.isCopy ? plan.notes : plan.warnings).push(`the default privileges for new objects of ${names} are left out`)
+  if (names) reportLostPrivileges(target, plan, `the default privileges for new objects of ${names} are left out`)
 
   const grantors = entries.flatMap(({ sql }) => sql.match(/^SET SESSION AUTHORIZATION .*/gm) ?? []).flatMap(listRoles)
   const lost = [...new Set(grantors.filter((role) => isForeign(role) && !mapping.dropped.has(role)))].join(', ')
   if (lost)
-    plan.warnings.push(`the privileges that ${lost} granted get another grantor, because ${rights.user} lacks the rights of that role`)
+    plan.warnings.push({
+      id: 'privileges',
+      message: `the privileges that ${lost} granted get another grantor, because ${rights.user} lacks the rights of that role`,
+    })
 
   // Such grants serve tools, like the backup role's on pg_file_settings. A lost REVOKE would widen access, and stays a warning.
   const isCatalogGrant = ({ kind, schema, sql }: TocEntry) => kind === 'ACL' && schema === 'pg_catalog' && /^(?:GRANT .*\n)+$/.test(sql)

@@ -2,13 +2,14 @@
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, messageOf } from '../../../core/errors.ts'
+import type { Warning } from '../../../core/warnings.ts'
 import { queryColumn, queryRows } from '../../../postgres/client.ts'
 import { listInstalledExtensions } from '../../../postgres/extensions.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 import { run } from '../../../process/run.ts'
 import { loadEnvironment, type LoadJob, type LoadLogin, withLoadSession } from './load-job.ts'
 import { refreshViews } from './materialized-views.ts'
-import { formatProblem } from './load-problems.ts'
+import { toProblemWarning } from './load-problems.ts'
 
 /** @throws CONFIG_INVALID if the file cannot be read. */
 export const readCopyScript = (path: string): Promise<Buffer> =>
@@ -23,7 +24,7 @@ export const readCopyScript = (path: string): Promise<Buffer> =>
  *
  * @throws PROCESS_FAILED at the first statement that fails, or if the file leaves a transaction open.
  */
-export async function runCopyScript(load: LoadJob & { login: LoadLogin }, path: string): Promise<string[]> {
+export async function runCopyScript(load: LoadJob & { login: LoadLogin }, path: string): Promise<Warning[]> {
   const { login, signal } = load
   load.onProgress({ phase: 'run the SQL file' })
   // The file may rely on triggers and on cascading deletes.
@@ -48,7 +49,7 @@ export async function runCopyScript(load: LoadJob & { login: LoadLogin }, path: 
     for (const name of names) await client.query(`refresh materialized view ${name} with no data`)
     return names.map((name) => `REFRESH MATERIALIZED VIEW ${name};`)
   })
-  return (await refreshViews(load, views)).map(formatProblem)
+  return (await refreshViews(load, views)).map(toProblemWarning)
 }
 
 /** Pauses the scheduled jobs of extensions. Returns a note with the statement that resumes them. */

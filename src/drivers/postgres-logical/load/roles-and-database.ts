@@ -5,6 +5,7 @@ import { join } from 'node:path'
 import { setInterval as every } from 'node:timers/promises'
 import { errors, messageOf } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
+import { toWarnings, type Warning } from '../../../core/warnings.ts'
 import { queryColumn, queryRows, queryValue, withClient } from '../../../postgres/client.ts'
 import { withDatabase } from '../../../postgres/conninfo.ts'
 import { readLeadingContents, rewriteContents } from '../../../postgres/dump-toc.ts'
@@ -39,7 +40,7 @@ interface NewRoles {
  * passwords and privileges, and an administrator who is not a superuser becomes a member of the new ones. Without `chosen`, the server is a
  * scratch instance, which gets all roles and also the tablespaces that the database may refer to.
  */
-export async function loadRoles(load: LoadJob, chosen?: NewRoles): Promise<string[]> {
+export async function loadRoles(load: LoadJob, chosen?: NewRoles): Promise<Warning[]> {
   const { manifest, connection } = load
   if (chosen?.names.length === 0) return []
   const existing = await queryColumn(connection, 'select rolname::text from pg_roles')
@@ -52,7 +53,7 @@ export async function loadRoles(load: LoadJob, chosen?: NewRoles): Promise<strin
   }
   if (!load.isSuperuser)
     for (const role of chosen?.names ?? []) await queryRows(connection, `grant ${quoteIdentifier(role)} to current_user`)
-  return warnings
+  return toWarnings('privileges', ...warnings)
 }
 
 /** Returns the statements that create the roles and tablespaces of the source. None if the backup lacks them. */

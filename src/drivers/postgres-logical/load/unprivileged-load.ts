@@ -7,6 +7,7 @@
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors } from '../../../core/errors.ts'
+import { toWarnings } from '../../../core/warnings.ts'
 import { queryColumn, queryRows, withDatabase } from '../../../postgres/client.ts'
 import { FIRST_USER_OID } from '../../../postgres/dependencies.ts'
 import { listRoles, mapRoles } from '../../../postgres/role-mapping.ts'
@@ -126,7 +127,7 @@ async function refreshAsOwners(load: LoadJob, { views, isImported }: LoadLogin) 
   const names = unsafe.flatMap(({ name, isFilled }) => (isFilled ? name : [])).join(', ')
   const warning = `a temporary role filled these materialized views instead of their owners: ${names}. Their rows differ if they depend on the current role. If you trust the code that they call, run: refresh materialized view NAME`
   const statements = safe.map(({ statement }) => statement)
-  return { problems: await refreshViews(load, statements), warnings: names ? [warning] : [] }
+  return { problems: await refreshViews(load, statements), warnings: toWarnings('restored-differently', names ? warning : undefined) }
 }
 
 /** Makes `$1` the owner of the dump's schemas. The login never owns them, because it could then rename the schema of an extension. */
@@ -242,7 +243,8 @@ export async function handOver(job: LoadJob & { login: LoadLogin }, owner: strin
     return error.kind === 'owner-denied' ? 'ownersOf' : 'others'
   })
   const failed = others.filter(({ error }) => !(allowsDropped && isUndefined(error)))
-  warnings.push(...ownersOf.flatMap(({ entry }) => (entry ? describeRefusedOwner(entry, login.mapping.roles) : [])))
+  for (const { entry } of ownersOf)
+    if (entry) warnings.push({ id: 'privileges', message: describeRefusedOwner(entry, login.mapping.roles) })
   return { problems: [...toLosses(failed), ...problems], warnings, isChanged: grantors.length + ownersOf.length > 0 }
 }
 

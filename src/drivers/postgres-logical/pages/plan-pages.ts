@@ -78,7 +78,7 @@ async function openPlan(
     const violation = tables.length > 0 ? { base: index.id, foundBy: id, tables } : undefined
     if (recorded) writeIndex?.(encodePageIndex(violation ? { ...EMPTY_INDEX, violation } : recorded.index))
     if (violation) {
-      job.onWarning(describeViolation(violation))
+      job.onWarning({ id: 'page-skipping', message: describeViolation(violation) })
       return { violation }
     }
 
