@@ -71,14 +71,16 @@ const IS_SUPERUSER = `(select r.rolsuper from pg_catalog.pg_roles r where r.roln
  * Setting the path as a connection option instead would prevent `reset search_path` from restoring the user's path.
  *
  * Also resets a superuser's session to its login role. Other users keep their default role, which may be the source of their privileges.
+ *
+ * JIT is turned off, because a catalog query over thousands of tables has a cost estimate that triggers a compilation of about a second.
  */
 const BEGIN_SESSION_SQL = `select pg_catalog.set_config('holdfast.schemas', pg_catalog.current_schemas(true)::pg_catalog.text, false),
-  pg_catalog.set_config('search_path', '${SEARCH_PATH}', false),
+  pg_catalog.set_config('search_path', '${SEARCH_PATH}', false), pg_catalog.set_config('jit', 'off', false),
   case when ${IS_SUPERUSER} then pg_catalog.set_config('role', 'none', false) end,
   ${NEWER_TIMEOUTS.map((name) => `case when pg_catalog.current_setting('${name}', true) is not null then pg_catalog.set_config('${name}', '0', false) end`).join(', ')}`
 
-/** SQL that prepares a session for large catalog queries. The text of an SQL_ASCII database may be invalid UTF-8. */
-export const CATALOG_SETTINGS = `set jit = off; select set_config('client_encoding', 'SQL_ASCII', false) where getdatabaseencoding() = 'SQL_ASCII'`
+/** SQL that prepares a session for catalog queries. The text of an SQL_ASCII database may be invalid UTF-8. */
+export const CATALOG_SETTINGS = `select set_config('client_encoding', 'SQL_ASCII', false) where getdatabaseencoding() = 'SQL_ASCII'`
 
 /** SQL statement that disables triggers, including event triggers, which could reject or audit Holdfast's own DDL. Needs a superuser. */
 export const NO_EVENT_TRIGGERS = 'set session_replication_role = replica'

@@ -70,8 +70,6 @@ export const isSelected = ({ isIncluded, isExcluded }: SourceRelation): boolean 
  * @throws CONFIG_INVALID if `schemas` or `tables` selects nothing.
  */
 export async function resolveSelection(client: Client, selection: TableSelection): Promise<ResolvedSelection> {
-  // The cost estimates of catalog queries are high enough to trigger a slow compilation.
-  await client.query('set local jit = off')
   const relations = await listSourceRelations(client, selection)
   if (listUsedSettings(selection).length === 0) return { relations, dump: {}, emptied: [] }
   const extensions = await listExtensions(client)
