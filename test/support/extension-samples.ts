@@ -4,6 +4,7 @@ import { queryOnce } from '../../scripts/toolbox/postgres.ts'
 import type { LogicalSourceConfig } from '../../src/config/schema.ts'
 import { messageOf } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
+import type { Warning } from '../../src/core/warnings.ts'
 import type { DriverRestoreOptions, RestoredInstance } from '../../src/driver-kit/job.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import { parseConnection } from '../../src/postgres/conninfo.ts'
@@ -147,7 +148,7 @@ export function answerOf(connection: string, sql: string): Promise<unknown> {
 export async function withRestored<T>(
   driver: Source,
   manifest: Manifest,
-  use: (target: RestoredInstance, warnings: string[]) => Promise<T>,
+  use: (target: RestoredInstance, warnings: Warning[]) => Promise<T>,
   options?: DriverRestoreOptions,
 ): Promise<T> {
   const dir = join(root, manifest.id)

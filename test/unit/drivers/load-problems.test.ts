@@ -1,6 +1,7 @@
 /** Tests how the problems of a logical PostgreSQL load are classified, and when a restore counts as complete. */
 import { describe, expect, it } from 'vitest'
 import type { DatabaseContent, Manifest } from '../../../src/core/records.ts'
+import { formatWarning } from '../../../src/core/warnings.ts'
 import { hasLostRows, type LoadProblem, toLosses } from '../../../src/drivers/postgres-logical/load/load-problems.ts'
 import { parseServerError } from '../../../src/drivers/postgres-logical/load/server-errors.ts'
 import { assessCompleteness, requireComplete } from '../../../src/drivers/postgres-logical/require-complete.ts'
@@ -64,7 +65,7 @@ describe.each(NAMES)('an object named %s', (name) => {
     const losses = toLosses([reject(entryOf(kind, name), error.message)])
     expect(assessCompleteness(planOf(entryOf(kind, 'other')), losses, []).verdict).toBe('skippable')
     expect(assessCompleteness(planOf(entryOf(kind, name)), losses, []).verdict).toBe('complete')
-    expect(requireComplete(jobOf(), planOf(entryOf(kind, name)), losses, [])).toEqual([expect.stringContaining('division by zero')])
+    expect(requireComplete(jobOf(), planOf(entryOf(kind, name)), losses, [])).toEqual([{ id: 'not-restored', message: expect.stringContaining('division by zero') }])
     expect(losses.some(hasLostRows)).toBe(false)
   })
 
@@ -117,14 +118,21 @@ describe('the completeness of a restore', () => {
     expect(toLosses(rejected).some(hasLostRows)).toBe(true)
   })
 
+  it('warns about a failed step of an extension, although the restore is complete', () => {
+    const problem = { kind: 'extension-step-failed', extension: 'age', step: 'afterLoad', error: { message: 'no graph' } } as const
+    expect(requireComplete(jobOf(), planOf(), [problem], [])).toEqual([
+      { id: 'restored-differently', message: expect.stringContaining('may not work') },
+    ])
+  })
+
   it('uses the warning of the plan for an object that needs a superuser', () => {
     const plan = { ...planOf(routine, view), refusals: new Map([[routine, { warning: 'left out', affected: [routine, view] }]]) }
-    expect(requireComplete(jobOf(), plan, losses, [])).toEqual(['left out'])
+    expect(requireComplete(jobOf(), plan, losses, [])).toEqual([{ id: 'not-restored', message: 'left out' }])
   })
 
   it('fails for an unexpected loss, unless skipUnrestorable is set', () => {
     expect(() => requireComplete(jobOf(), planOf(), losses, [])).toThrow('it is incomplete on this server: missing: function public.f()')
-    expect(requireComplete(jobOf(true), planOf(), losses, [])).toEqual([
+    expect(requireComplete(jobOf(true), planOf(), losses, []).map(formatWarning)).toEqual([
       expect.stringMatching(/^missing: function public\.f\(\): permission denied for language c; /),
       'also missing, because of a missing dependency: view public.v',
     ])
