@@ -11,7 +11,7 @@ export type FailoverMode = 'planned' | 'unplanned' | 'failback' | 'rebuild'
 /** The result of one readiness check. */
 export interface ReadinessCheck {
   /** The stable ID of this kind of check. Code decides by the ID, and people read `name`. */
-  id?: string
+  id: string
   name: string
   ok: boolean
   /** If true, a failure of this check refuses the failover. */

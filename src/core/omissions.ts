@@ -1,6 +1,7 @@
 /** Records and formats omissions: data of a source that a backup does not contain, with the reason. */
 import { printable } from './format.ts'
 import type { Omission } from './records.ts'
+import type { Warning } from './warnings.ts'
 
 /**
  * Limits on how many reasons and names of omitted items are recorded, which keep manifests and workflow histories small. Counts remain
@@ -42,16 +43,20 @@ export function createOmissions(): OmissionCollector {
   }
 }
 
-const toGroupKey = ({ cause, reason }: OmissionReason): string => `${cause} ${reason}`
+const toGroupKey = ({ cause, reason }: Pick<Omission, 'cause' | 'reason'>): string => `${cause} ${reason}`
 
 /**
  * Returns the omission reason for items that the configuration excludes from a backup. `setting` is the name of the setting in
  * holdfast.yaml.
  */
-export const excludedBy = (setting: string): OmissionReason => ({ cause: 'configured', reason: `excluded by the setting ${setting}` })
+export const excludedBy = (setting: string): OmissionReason => ({
+  id: 'excluded',
+  cause: 'configured',
+  reason: `excluded by the setting ${setting}`,
+})
 
 /** The omission reason for items that were deleted while the backup ran. */
-export const VANISHED: OmissionReason = { cause: 'vanished', reason: 'deleted during the backup' }
+export const VANISHED: OmissionReason = { id: 'vanished', cause: 'vanished', reason: 'deleted during the backup' }
 
 /**
  * Returns true if the user would expect the omitted items to be in the backup. Such an omission marks the run as degraded (exit code 3).
@@ -64,14 +69,15 @@ export function omittedNames({ names, count }: Omission): string {
   return `${names.join(', ')}${count > names.length ? ` and ${count - names.length} more` : ''}`
 }
 
-/** Returns one line per omission, like `left out (deleted during the backup): a.log`. */
-export function omissionLines(omissions: readonly Omission[] = []): string[] {
-  return omissions.map((omission) => {
-    const { reason, next } = omission
-    return `${isDegrading(omission) ? 'warning: ' : ''}left out (${reason}): ${omittedNames(omission)}${next ? `. ${next}` : ''}`
-  })
+function describeOmission(omission: Omission): string {
+  const { reason, next } = omission
+  return `left out (${reason}): ${omittedNames(omission)}${next ? `. ${next}` : ''}`
 }
 
+/** Returns one line per omission, like `left out (deleted during the backup): a.log`. */
+export const omissionLines = (omissions: readonly Omission[] = []): string[] =>
+  omissions.map((omission) => `${isDegrading(omission) ? 'warning: ' : ''}${describeOmission(omission)}`)
+
 /** Returns a warning for each group of items that a backup left out unexpectedly. Use it for results that have no field for omissions. */
-export const omissionWarnings = (omissions: readonly Omission[] = []): string[] =>
-  omissionLines(omissions.filter(isDegrading)).map((line) => line.replace(/^warning: /, ''))
+export const omissionWarnings = (omissions: readonly Omission[] = []): Warning[] =>
+  omissions.filter(isDegrading).map((omission) => ({ id: 'left-out', message: describeOmission(omission) }))

@@ -146,7 +146,7 @@ export type BackupGap = z.infer<typeof gapSchema>
 /** A group of items that a backup left out for the same reason. omissions.ts limits how many groups and names are recorded. */
 export const omissionSchema = z.object({
   /** The stable ID of this kind of omission, such as `role-passwords`. Code decides by the ID, and people read `reason`. */
-  id: z.string().optional(),
+  id: z.string(),
   /**
    * The reason category for leaving the items out of the backup:
    * - `configured`: the user's configuration excludes the items.
@@ -260,7 +260,7 @@ export { isRestoreDepth, VERIFICATION_DEPTHS, type VerificationDepth } from './v
 
 export const checkResultSchema = z.object({
   /** The stable ID of this kind of check, such as `table`. Code decides by the ID, and people read `name`. */
-  id: z.string().optional(),
+  id: z.string(),
   /** The item that was checked, such as `public.orders`. Absent for a check of the whole recovery point. */
   object: z.string().optional(),
   name: z.string(),

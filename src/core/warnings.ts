@@ -14,6 +14,8 @@ export type WarningId =
   | 'source-changed'
   /** The source is much smaller than at an earlier backup. */
   | 'source-shrank'
+  /** The backup found no data in the source. */
+  | 'source-empty'
   /** The backup lacks data of the source. */
   | 'left-out'
   /** A full backup was taken, because the base of a delta or an incremental backup is unusable. */

@@ -18,9 +18,9 @@ export const noteCheck = preflightCheck({ required: false, report: 'note' })
 /** Creates a check of a recommended setting. If it fails, the backup adds a note, and `holdfast doctor` still succeeds. */
 export const adviceCheck = preflightCheck({ required: false, report: 'note', isAdvice: true })
 
-/** Creates a verification check that passes if both values are equal as text. */
-export function equalCheck(name: string, expected: string | number, actual: string | number): VerificationCheck {
-  return { name, ok: String(expected) === String(actual), expected: String(expected), actual: String(actual) }
+/** Creates a verification check that passes if both values are equal as text. `id` is the stable ID of this kind of check. */
+export function equalCheck(id: string, name: string, expected: string | number, actual: string | number): VerificationCheck {
+  return { id, name, ok: String(expected) === String(actual), expected: String(expected), actual: String(actual) }
 }
 
 /**
@@ -29,15 +29,16 @@ export function equalCheck(name: string, expected: string | number, actual: stri
  */
 export async function runCheck(
   { signal }: { signal: AbortSignal },
+  id: string,
   name: string,
   expected: string | number,
   read: () => Promise<string | number> | string | number,
 ): Promise<VerificationCheck> {
   try {
-    return equalCheck(name, expected, await read())
+    return equalCheck(id, name, expected, await read())
   } catch (error) {
     if (signal.aborted) throw error
-    return { name, ok: false, expected: String(expected), actual: messageOf(error) }
+    return { id, name, ok: false, expected: String(expected), actual: messageOf(error) }
   }
 }
 
@@ -65,7 +66,7 @@ export type Facts = Inventory[string]
 
 /**
  * Creates a verification check that compares the expected and actual values of one inventory entry, in any order. An undefined entry is
- * reported as `missing`.
+ * reported as `missing`. The check has the ID `item`, and `name` as its object.
  *
  * @param ignored - Names of the facts to leave out, such as `digest` if the verification did not read the contents.
  */
@@ -74,7 +75,7 @@ export function compareFacts(name: string, expected?: Facts, actual?: Facts, ign
   const [recorded, observed] = [expected, actual].map((facts) => facts && select(facts).sort(([a], [b]) => (a < b ? -1 : 1)))
   const format = (facts: typeof recorded) => (facts ? facts.map((fact) => fact.join(' ')).join(', ') || 'present' : 'missing')
   const ok = recorded !== undefined && JSON.stringify(recorded) === JSON.stringify(observed)
-  return { name, ok, expected: format(recorded), actual: format(observed) }
+  return { id: 'item', object: name, name, ok, expected: format(recorded), actual: format(observed) }
 }
 
 /** Compares two inventories, and returns one check per entry, sorted by name. `ignored` names the fields to leave out of the comparison. */

@@ -1,6 +1,7 @@
 /** Keeps a retried commit from applying a backup twice, for engines whose live data does not show whether it was restored. */
 import { join } from 'node:path'
 import { hasErrorCode, messageOf } from '../core/errors.ts'
+import { toWarnings, type Warning } from '../core/warnings.ts'
 import { openJournal } from '../filesystem/durable-files.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult } from './driver.ts'
 import { createMarkedDir, ensureMarkedDir, removeMarkedDir } from './scratch-dir.ts'
@@ -9,7 +10,7 @@ import { createMarkedDir, ensureMarkedDir, removeMarkedDir } from './scratch-dir
  * Runs `apply` unless an earlier attempt has completed it, and then `check`. In a retry, a VERIFY_FAILED from `check` is returned as a
  * warning, because applications may have written in between.
  */
-export type ApplyOnce = (apply: () => Promise<void>, check: () => Promise<void>) => Promise<string[] | undefined>
+export type ApplyOnce = (apply: () => Promise<void>, check: () => Promise<void>) => Promise<Warning[] | undefined>
 
 interface CommitOnceSteps<C, Staged> extends Omit<InPlace<C, Staged>, 'commit'> {
   commit(job: ConfirmedJob<C>, staged: Staged, applyOnce: ApplyOnce): Promise<InPlaceCommitResult>
@@ -41,7 +42,10 @@ export const commitOnce = <C, Staged>(steps: CommitOnceSteps<C, Staged>): InPlac
         return undefined
       } catch (error) {
         if (!earlier || !hasErrorCode(error, 'VERIFY_FAILED')) throw error
-        return [`an interrupted attempt restored the data. Check whether later writes explain this difference: ${messageOf(error)}`]
+        return toWarnings(
+          'restored-differently',
+          `an interrupted attempt restored the data. Check whether later writes explain this difference: ${messageOf(error)}`,
+        )
       }
     }
     const result = { ...(await steps.commit(job, staged, applyOnce)), needsCleanup: true }

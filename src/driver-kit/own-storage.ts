@@ -21,7 +21,7 @@ export interface OwnStorage {
 export const NO_OWN_STORAGE: OwnStorage = { repositories: [], scratchDirs: [], buckets: [], stanzas: [] }
 
 /** The omission reason for Holdfast's storage. */
-export const OWN_STORAGE: OmissionReason = { cause: 'unsupported', reason: "Holdfast's own storage" }
+export const OWN_STORAGE: OmissionReason = { id: 'own-storage', cause: 'unsupported', reason: "Holdfast's own storage" }
 
 /** Returns true if the names in a folder identify it as a repository, a state folder or a restored instance, by whichever path it is reached. */
 export const hasOwnMarker = (has: (name: string) => boolean): boolean => has(REPOSITORY_ID_KEY) || isPrivateFolder(has)

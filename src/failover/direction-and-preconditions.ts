@@ -49,7 +49,14 @@ export function decideFailover({ group, mode, home, sites, facts }: FailoverPlan
   if (!to) throw notReady('the failover group has only one site', 'correct failoverGroups in holdfast.yaml')
   if (mode === 'failback' && from === home) throw notReady(`${home} is already the primary`, 'nothing: there is no failback to do')
   const checks = [...checkTargetSite(mode, to, facts[to]), ...checkOldPrimaryDown(from, facts[from])]
-  if (manager) checks.unshift({ name: 'cluster manager', ok: false, blocking: true, detail: `${manager.detail}: ${manager.next}` })
+  if (manager)
+    checks.unshift({
+      id: 'cluster-manager',
+      name: 'cluster manager',
+      ok: false,
+      blocking: true,
+      detail: `${manager.detail}: ${manager.next}`,
+    })
   const epochs = names.map((name) => facts[name]?.epoch ?? 0)
   return { from, to, epoch: Math.max(...epochs) + 1, checks }
 }
@@ -77,13 +84,14 @@ function checkTargetSite(mode: FailoverMode, to: string, target: SiteFacts | und
 function checkOldPrimaryDown(from: string, old: SiteFacts | undefined): PlanChecks {
   if (old?.listenAddress === undefined) return []
   const detail = `the server of ${from} answers at ${old.listenAddress}; only the worker on its host is down. Start that worker: you may not need a failover`
-  return [{ name: 'old primary is down', ok: false, blocking: false, detail }]
+  return [{ id: 'old-primary-down', name: 'old primary is down', ok: false, blocking: false, detail }]
 }
 
 function checkStandby(to: string, target: SiteFacts | undefined): PlanChecks {
   const standby = target?.role === 'standby'
   return [
     {
+      id: 'standby-healthy',
       name: 'standby is healthy',
       ok: standby,
       blocking: true,
@@ -91,7 +99,13 @@ function checkStandby(to: string, target: SiteFacts | undefined): PlanChecks {
         ? `${to} is a standby on timeline ${target.timeline}`
         : `${to} is ${target?.role ?? 'unknown'}${target?.reason ? `: ${target.reason}` : ''}`,
     },
-    { name: 'not fenced', ok: !target?.isFenced, blocking: true, detail: target?.isFenced ? `${to} is fenced` : `${to} is not fenced` },
+    {
+      id: 'not-fenced',
+      name: 'not fenced',
+      ok: !target?.isFenced,
+      blocking: true,
+      detail: target?.isFenced ? `${to} is fenced` : `${to} is not fenced`,
+    },
   ]
 }
 
@@ -136,7 +150,9 @@ export interface SlotCheckInput {
  * failure: before PostgreSQL 17, a group with a logical slot could otherwise never be ready.
  */
 export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): PlanChecks {
-  const check = (isAdvice: boolean, detail: string) => [{ name: 'replication slots', ok: true, blocking: false, isAdvice, detail }]
+  const check = (isAdvice: boolean, detail: string) => [
+    { id: 'replication-slots', name: 'replication slots', ok: true, blocking: false, isAdvice, detail },
+  ]
   const old = facts[from]?.slots
   if (!old) {
     if (facts[to]?.walLevel !== 'logical') return []

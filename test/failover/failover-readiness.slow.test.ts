@@ -145,7 +145,7 @@ describe('settings that a standby must match', () => {
     const fix = expect.stringContaining('run on west: alter system set max_connections = 150;')
     const expectRefusal = async (mode: FailoverMode) => {
       const { checks, text } = await plan(mode)
-      expect(checks).toContainEqual({ name: 'standby settings', ok: false, blocking: true, detail: fix })
+      expect(checks).toContainEqual({ id: 'standby-settings', name: 'standby settings', ok: false, blocking: true, detail: fix })
       expect(text.join()).not.toContain('pg_wal_replay_resume')
     }
     await expectRefusal('planned')

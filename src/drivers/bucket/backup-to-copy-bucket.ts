@@ -11,6 +11,7 @@ import { createOmissions, type OmissionCollector, VANISHED } from '../../core/om
 import { mapOrdered } from '../../concurrency/parallel.ts'
 import type { BackupJob, BackupRequest } from '../../driver-kit/job.ts'
 import type { BackupOutput } from '../../core/driver-results.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { filterItems, type JoinedRow } from '../../driver-kit/sorted-index.ts'
 import { describeBackup, recordAclOmission } from './backup.ts'
 import { type BucketClient, type BucketLocation, getS3ErrorName, ignoreMissingObject, isSameStore, withBucket } from './client.ts'
@@ -54,7 +55,7 @@ async function syncBuckets(job: BackupJob<BucketSourceConfig>, sync: BucketSync)
   const { config } = job
   const { from, to, omissions } = sync
   const time = new Date().toISOString()
-  const warnings: string[] = []
+  const warnings: Warning[] = []
   const base = await openBaseIndex(job.request, warnings)
   await recordAclOmission(from, omissions)
   const selectAndRecord = recordingSelection(job, omissions)
@@ -83,20 +84,26 @@ async function syncBuckets(job: BackupJob<BucketSourceConfig>, sync: BucketSync)
 
   warnings.push(...warnAboutUnlistedObjects(from))
   if (sync.foreignObjects > 0)
-    warnings.push(`${to.title} has ${sync.foreignObjects} objects that do not come from this source: they were left unchanged`)
+    warnings.push({
+      id: 'leftover',
+      message: `${to.title} has ${sync.foreignObjects} objects that do not come from this source: they were left unchanged`,
+    })
   const output = describeBackup(config, { time, totals }, omissions)
   const inventory = { ...output.inventory, copies: describeCopyBucket(to) }
   return { ...output, artifacts: [index], inventory, storedBytes: index.storedBytes + sync.copiedBytes, warnings }
 }
 
 /** Returns the index of the previous backup if that backup also used `copyTo`, and if this worker can decrypt the index. */
-async function openBaseIndex({ base, baseSource }: BackupRequest, warnings: string[]) {
+async function openBaseIndex({ base, baseSource }: BackupRequest, warnings: Warning[]) {
   const index = base?.inventory?.['copies'] && base.artifacts.find(({ role }) => role === 'index')
   try {
     return index && baseSource ? parseIndex<VersionedEntry>(await baseSource.read(index)) : undefined
   } catch (error) {
     if (!hasErrorCode(error, 'KEY_MISSING')) throw error
-    warnings.push('all objects were compared with their copies, because the worker has no age identity to read the previous backup')
+    warnings.push({
+      id: 'base-unusable',
+      message: 'all objects were compared with their copies, because the worker has no age identity to read the previous backup',
+    })
     return undefined
   }
 }

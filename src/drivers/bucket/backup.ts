@@ -100,7 +100,10 @@ export function backUpToRepository(job: BucketBackupJob): Promise<BackupOutput> 
     }
     const warnings = warnAboutUnlistedObjects(bucket)
     if (state.changedCount > 0)
-      warnings.push(`${state.changedCount} objects changed during the backup: the newer version of each was stored`)
+      warnings.push({
+        id: 'source-changed',
+        message: `${state.changedCount} objects changed during the backup: the newer version of each was stored`,
+      })
     return { ...describeBackup(config, state, omissions), artifacts: state.artifacts, warnings }
   })
 }

@@ -2,6 +2,7 @@
 import type { Readable } from 'node:stream'
 import { GetObjectCommand, ListObjectsV2Command, ListObjectVersionsCommand, type ListObjectVersionsCommandOutput } from '@aws-sdk/client-s3'
 import { errors } from '../../core/errors.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { type BucketClient, ignoreMissingObject, isSeaweedFs, unquoteEtag } from './client.ts'
 import { compareKeys, type ListedObject } from './object-index.ts'
@@ -170,10 +171,10 @@ async function probeObject({ name, send }: BucketClient, key: string): Promise<L
 const sortByKey = <T extends { key: string }>(items: readonly T[]): T[] => items.toSorted((a, b) => compareKeys(a.key, b.key))
 
 /** Returns a warning if the store omitted objects from its listing. */
-export function warnAboutUnlistedObjects({ title, unlisted: { count, firstKey } }: BucketClient): string[] {
+export function warnAboutUnlistedObjects({ title, unlisted: { count, firstKey } }: BucketClient): Warning[] {
   if (count === 0) return []
   const omission = `${title} left ${count} objects out of its listing, like ${JSON.stringify(firstKey)}`
-  return [`${omission}: they were requested by key, and are in the backup`]
+  return toWarnings('source-damaged', `${omission}: they were requested by key, and are in the backup`)
 }
 
 export interface ListedVersion extends ListedObject {

@@ -3,6 +3,7 @@ import { isDeepStrictEqual } from 'node:util'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { hasErrorCode } from '../../core/errors.ts'
 import { createOmissions, type OmissionReason, omittedNames } from '../../core/omissions.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { noteProgress } from '../../concurrency/watchdog.ts'
 import { type BucketClient, withBucket } from './client.ts'
 import { getRecordedCopyBucket, readVersion } from './copy-bucket.ts'
@@ -57,16 +58,19 @@ async function digestCopy(job: BucketRestoreJob, entry: ObjectIndexEntry): Promi
 }
 
 const LOST_ENCRYPTION: OmissionReason = {
+  id: 'encryption',
   cause: 'unavailable',
   reason: 'the server-side encryption that they had at the backup, because the store rejected or ignored it',
   next: 'Make the encryption and its key available, and restore again',
 }
 const LOST_LOCK: OmissionReason = {
+  id: 'object-lock',
   cause: 'unavailable',
   reason: 'the retention or legal hold that they had at the backup, because a restore sets no locks',
   next: 'Set them again if they still apply',
 }
 const LOST_STORAGE_CLASS: OmissionReason = {
+  id: 'storage-class',
   cause: 'unsupported',
   reason: 'the storage class that they had at the backup',
   next: 'To change it, copy each object onto itself',
@@ -86,7 +90,7 @@ export function createAttributeReport() {
       if (entry.isLocked && !live.isLocked) lost.add(LOST_LOCK, [entry.key])
       if (entry.storage?.StorageClass !== live.storage?.StorageClass) lost.add(LOST_STORAGE_CLASS, [entry.key])
     },
-    listWarnings: () => describe('unavailable'),
+    listWarnings: () => toWarnings('restored-differently', ...describe('unavailable')),
     listNotes: () => describe('unsupported'),
   }
 }

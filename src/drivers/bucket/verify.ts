@@ -15,7 +15,7 @@ import { getObjectPath, getObjectsDir } from './restore.ts'
 type BucketVerifyJob = VerifyJob<BucketSourceConfig>
 
 export async function verify(job: BucketVerifyJob): Promise<VerificationCheck[]> {
-  const index = await runCheck(job, 'index', String(job.manifest.inventory?.['objects']?.['listing']), async () => {
+  const index = await runCheck(job, 'index', 'index', String(job.manifest.inventory?.['objects']?.['listing']), async () => {
     const totals = createTotals()
     for await (const entry of readIndexFile(getIndexPath(job.dir))) {
       job.signal.throwIfAborted()
@@ -27,7 +27,7 @@ export async function verify(job: BucketVerifyJob): Promise<VerificationCheck[]>
   if (!index.ok) return [index]
   const checkObjects = async (bucket?: BucketClient) => {
     const checks = [index, ...(await (bucket ? checkCopyBucket(job, bucket) : checkRestoredFiles(job)))]
-    for (const check of job.checks) checks.push(await runUserCheck(job, bucket, check))
+    for (const check of job.checks) checks.push({ ...(await runUserCheck(job, bucket, check)), object: check.name })
     return checks
   }
   const copyBucket = getRecordedCopyBucket(job)
@@ -62,7 +62,7 @@ async function checkRestoredFiles(job: BucketVerifyJob): Promise<VerificationChe
     if (!entry.isDirectory()) totals.objects += 1
   }
   // At depth `restore` the files were not read, so a passed check of their contents would be misleading.
-  return compareWithManifest(job, totals).filter(({ name, ok }) => name !== 'contents' || depth === 'full' || !ok)
+  return compareWithManifest(job, totals).filter(({ id, ok }) => id !== 'contents' || depth === 'full' || !ok)
 }
 
 const getFileSize = async (dir: string, key: string) => (await lstat(getObjectPath(dir, key)).catch(() => undefined))?.size
@@ -70,8 +70,12 @@ const getFileSize = async (dir: string, key: string) => (await lstat(getObjectPa
 function compareWithManifest({ manifest }: BucketVerifyJob, { objects, bytes, differingKey }: ObjectTotals): VerificationCheck[] {
   const recorded = manifest.inventory?.['objects'] ?? {}
   const expected = 'all objects match the index'
-  const contents = equalCheck('contents', expected, differingKey === undefined ? expected : `${differingKey} differs`)
-  return [equalCheck('objects', String(recorded['count']), objects), equalCheck('bytes', String(recorded['bytes']), bytes), contents]
+  const contents = equalCheck('contents', 'contents', expected, differingKey === undefined ? expected : `${differingKey} differs`)
+  return [
+    equalCheck('object-count', 'objects', String(recorded['count']), objects),
+    equalCheck('size', 'bytes', String(recorded['bytes']), bytes),
+    contents,
+  ]
 }
 
 /** Approximate number of objects that a verification at depth `restore` reads. The sample is spread evenly over the keys. */
@@ -103,7 +107,10 @@ async function checkCopyBucket(job: BucketVerifyJob, bucket: BucketClient): Prom
     job.onProgress({ phase: 'verify', parts, bytes: totals.bytes })
   }
   const expected = `${readCount} objects intact`
-  return [...compareWithManifest(job, totals), equalCheck('read', expected, problems.slice(0, 5).join('; ') || expected)]
+  return [
+    ...compareWithManifest(job, totals),
+    equalCheck('objects-readable', 'read', expected, problems.slice(0, 5).join('; ') || expected),
+  ]
 }
 
 async function findReadProblem(bucket: BucketClient, entry: VersionedEntry): Promise<string | undefined> {
@@ -128,19 +135,19 @@ async function runUserCheck(job: BucketVerifyJob, bucket: BucketClient | undefin
       job.signal.throwIfAborted()
       if (entry.key.startsWith(prefix)) count += 1
     }
-    return { name, ok: count >= Number(atLeast), expected: `at least ${atLeast} below ${prefix}`, actual: String(count) }
+    return { id: 'user-check', name, ok: count >= Number(atLeast), expected: `at least ${atLeast} below ${prefix}`, actual: String(count) }
   }
   const object = await findObject(job.dir, bucket, String(key))
-  if (!object) return equalCheck(name, `${key} exists`, 'it is missing')
+  if (!object) return equalCheck('user-check', name, `${key} exists`, 'it is missing')
   const actual = `${object.size} bytes`
-  if (bytes !== undefined && bytes !== object.size) return equalCheck(name, `${bytes} bytes`, actual)
-  if (typeof text !== 'string') return { name, ok: true, expected: `${key} exists`, actual }
+  if (bytes !== undefined && bytes !== object.size) return equalCheck('user-check', name, `${bytes} bytes`, actual)
+  if (typeof text !== 'string') return { id: 'user-check', name, ok: true, expected: `${key} exists`, actual }
   // Compare sizes first, so that a large object is not loaded into memory.
-  if (object.size !== Buffer.byteLength(text)) return { name, ok: false, expected: text, actual }
+  if (object.size !== Buffer.byteLength(text)) return { id: 'user-check', name, ok: false, expected: text, actual }
   // Only missing or damaged data fails the check. Other errors, such as an unreachable store, say nothing about the recovery point.
   // The result is stored without encryption, so it does not quote the object.
   const describe = (content: Buffer) => (content.toString() === text ? text : `${actual} of other content`)
-  return equalCheck(name, text, await object.read().then(describe, describeCorruption))
+  return equalCheck('user-check', name, text, await object.read().then(describe, describeCorruption))
 }
 
 async function findObject(dir: string, bucket: BucketClient | undefined, key: string) {

@@ -8,6 +8,7 @@ import { startChain } from '../../process/pipeline.ts'
 import { requireProgram } from '../../process/command.ts'
 import type { BackupJob, PreflightResult } from '../../driver-kit/job.ts'
 import type { BackupOutput } from '../../core/driver-results.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { requiredCheck } from '../../driver-kit/checks.ts'
 import type { CommandSourceConfig } from './config.ts'
 import { ANY_EXIT_CODE, type CommandJob, parseCounts, runCommand, withStreamingCommand } from './runner.ts'
@@ -45,7 +46,7 @@ export async function backup(job: BackupJob<CommandSourceConfig>): Promise<Backu
   const after = await readCounts(job)
   const bytes = artifact.plainBytes ?? 0
   const inventory: Inventory = { data: { bytes, digest: artifact.contentBlake3 ?? '' } }
-  const warnings = bytes === 0 ? ['the backup command printed nothing'] : []
+  const warnings = bytes === 0 ? toWarnings('source-empty', 'the backup command printed nothing') : []
 
   const names = Object.keys({ ...before, ...after })
   if (names.length > 0) inventory['counts'] = Object.fromEntries(names.map((name) => [name, before[name] ?? after[name] ?? '']))
@@ -53,7 +54,10 @@ export async function backup(job: BackupJob<CommandSourceConfig>): Promise<Backu
   const changed = names.filter((name) => before[name] !== after[name])
   if (changed.length > 0) {
     inventory['counts until'] = Object.fromEntries(changed.map((name) => [name, after[name] ?? before[name] ?? '']))
-    warnings.push(`these counts changed during the backup, and are compared as a range: ${changed.join(', ')}`)
+    warnings.push({
+      id: 'source-changed',
+      message: `these counts changed during the backup, and are compared as a range: ${changed.join(', ')}`,
+    })
   }
   const counts = Object.fromEntries(Object.entries(before).flatMap(([name, value]) => (/^\d+$/.test(value) ? [[name, Number(value)]] : [])))
   return { artifacts: [artifact], consistency: { time }, inventory, counts, sizeBytes: bytes, fileCount: 1, warnings }

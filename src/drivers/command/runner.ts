@@ -108,6 +108,7 @@ export function parseTapOutput(text: string): VerificationCheck[] {
     if (words === undefined) continue
     const [name = '', reason = ''] = not ? splitNameAndReason(words) : [words]
     checks.push({
+      id: 'tap-test',
       name: name || `check ${checks.length + 1}`,
       ok: !not,
       expected: 'ok',
@@ -115,7 +116,7 @@ export function parseTapOutput(text: string): VerificationCheck[] {
     })
   }
   if (planned !== undefined && planned !== checks.length)
-    checks.push({ name: 'plan', ok: false, expected: `${planned} checks`, actual: `${checks.length}` })
+    checks.push({ id: 'tap-plan', name: 'plan', ok: false, expected: `${planned} checks`, actual: `${checks.length}` })
   return checks
 }
 

@@ -19,26 +19,29 @@ export async function verifyStore(
 ): Promise<VerificationCheck[]> {
   const { commands } = job.config
   const { inventory = {} } = job.manifest
-  const verified = await runCheckCommand(job, 'verify', commands.verify, variables)
+  const verified = await runCheckCommand(job, 'verify-command', 'verify', commands.verify, variables)
   const checks = [...parseTapOutput(verified.stdout), verified.check]
-  for (const { name, run } of userChecks) checks.push((await runCheckCommand(job, name, run as string[], variables)).check)
+  for (const { name, run } of userChecks) {
+    const { check } = await runCheckCommand(job, 'user-check', name, run as string[], variables)
+    checks.push({ ...check, object: name })
+  }
   if (variables.target === 'source' || !inventory['counts'] || !commands.counts) return checks
 
-  const { stdout, check } = await runCheckCommand(job, 'counts', commands.counts, variables)
+  const { stdout, check } = await runCheckCommand(job, 'counts-command', 'counts', commands.counts, variables)
   return [...(check.ok ? compareCounts(inventory, parseCounts(stdout)) : [check]), ...checks]
 }
 
 /** Runs a command, and returns its output and a check that passes on exit code 0. Throws only after a cancellation. */
-async function runCheckCommand(job: CommandJob, name: string, argv: readonly string[], variables: CommandVariables) {
+async function runCheckCommand(job: CommandJob, id: string, name: string, argv: readonly string[], variables: CommandVariables) {
   job.signal.throwIfAborted()
   job.onProgress({ phase: 'verify' })
   try {
     const { exitCode, stdout, stderr } = await runCommand(job, argv, variables, ANY_EXIT_CODE)
     const reason = stderr.trim().slice(-500)
-    return { stdout, check: equalCheck(name, SUCCESS, exitCode === 0 ? SUCCESS : `exited with ${exitCode}${reason && `: ${reason}`}`) }
+    return { stdout, check: equalCheck(id, name, SUCCESS, exitCode === 0 ? SUCCESS : `exited with ${exitCode}${reason && `: ${reason}`}`) }
   } catch (error) {
     if (job.signal.aborted) throw error
-    return { stdout: '', check: equalCheck(name, SUCCESS, messageOf(error)) }
+    return { stdout: '', check: equalCheck(id, name, SUCCESS, messageOf(error)) }
   }
 }
 
@@ -47,8 +50,15 @@ function compareCounts(inventory: Inventory, found: Record<string, string>): Ver
     const from = inventory['counts']?.[name]?.toString() ?? MISSING
     const to = inventory['counts until']?.[name]?.toString()
     const actual = found[name] ?? MISSING
-    if (to === undefined) return equalCheck(`count ${name}`, from, actual)
+    if (to === undefined) return { ...equalCheck('count', `count ${name}`, from, actual), object: name }
     const isBetween = Number(actual) >= Math.min(Number(from), Number(to)) && Number(actual) <= Math.max(Number(from), Number(to))
-    return { name: `count ${name}`, ok: actual === from || actual === to || isBetween, expected: `${from} to ${to}`, actual }
+    return {
+      id: 'count',
+      object: name,
+      name: `count ${name}`,
+      ok: actual === from || actual === to || isBetween,
+      expected: `${from} to ${to}`,
+      actual,
+    }
   })
 }

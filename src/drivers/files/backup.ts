@@ -7,6 +7,7 @@ import type { Inventory } from '../../core/records.ts'
 import { listMappedFiles } from '../../process/procfs.ts'
 import type { BackupJob } from '../../driver-kit/job.ts'
 import type { BackupOutput } from '../../core/driver-results.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { type ArchiveSection, archiveTree } from './archive.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { commitTree, findGitRepository, readGitState } from './git.ts'
@@ -36,7 +37,10 @@ export async function backup(job: FilesBackupJob): Promise<BackupOutput> {
   const { artifacts, counts, digest, warnings, unreadFiles, timestamps, ownerIds } = await storeTree(job, selection, report)
   const owners = await readOwnerNames(ownerIds, job.signal).catch((error: unknown) => {
     if (job.signal.aborted) throw error
-    warnings.push(`cannot read the names of the owners, so a restore uses their IDs: ${messageOf(error)}. Check: getent passwd root`)
+    warnings.push({
+      id: 'privileges',
+      message: `cannot read the names of the owners, so a restore uses their IDs: ${messageOf(error)}. Check: getent passwd root`,
+    })
   })
   const readAll = `To read every file, set sources.${job.source}.trustTimestamps to false`
   const inventory: Inventory = { tree: counts, index: { digest } }
@@ -131,8 +135,8 @@ async function storeTree(job: FilesBackupJob, selection: FileSelection, report: 
     const { state: timestamps, warnings: missedChanges } = trust.finish()
     const warnings = [...changed.listWarnings(), ...missedChanges]
     const unmatched = include.filter((pattern) => !report.matched.has(pattern))
-    if (unmatched.length > 0) warnings.push(`no file matches these include patterns: ${unmatched.join(', ')}`)
-    if (counts.files === 0) warnings.push('there was no file to back up')
+    if (unmatched.length > 0) warnings.push({ id: 'left-out', message: `no file matches these include patterns: ${unmatched.join(', ')}` })
+    if (counts.files === 0) warnings.push({ id: 'source-empty', message: 'there was no file to back up' })
     return { artifacts, counts, digest: digest.hex(), warnings, unreadFiles, timestamps, ownerIds }
   } catch (error) {
     await Promise.all([tree.abort(error), index.abort(error)])
@@ -141,6 +145,7 @@ async function storeTree(job: FilesBackupJob, selection: FileSelection, report: 
 }
 
 const OUTSIDE_LINK: OmissionReason = {
+  id: 'link-targets',
   cause: 'unsupported',
   reason: 'the targets of links that lead out of the root',
   next: 'To back up a target, add a source for it',
@@ -203,8 +208,10 @@ class ChangedFiles {
     this.#isTruncated ||= isTruncated
   }
 
-  listWarnings(): string[] {
+  listWarnings(): Warning[] {
     const names = `${formatPathList(this.#paths, this.#count)}${this.#isTruncated ? ', and more' : ''}`
-    return this.#count === 0 ? [] : [`these files changed while they were read, and may be inconsistent: ${names}`]
+    return this.#count === 0
+      ? []
+      : toWarnings('source-changed', `these files changed while they were read, and may be inconsistent: ${names}`)
   }
 }

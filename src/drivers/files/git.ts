@@ -3,6 +3,7 @@ import { readFile, realpath, stat } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { join, relative } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { run, type RunResult } from '../../process/run.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { isInOwnFolder } from './own-folders.ts'
@@ -74,7 +75,7 @@ export async function commitTree(
   selection: FileSelection,
   repository: GitRepository,
   id: string,
-): Promise<string[]> {
+): Promise<Warning[]> {
   const { git } = repository
   const { message, push } = config.git
   const paths: BytePath[] = []
@@ -85,7 +86,8 @@ export async function commitTree(
     if (selection.isScanned(path) && (await mayContainSecret(join(config.root, toText(path))))) secrets.push(path)
     else paths.push(path)
   }
-  const warnings = secrets.length > 0 ? [`not committed to git because of a possible secret: ${formatPathList(secrets)}`] : []
+  const warnings =
+    secrets.length > 0 ? toWarnings('step-failed', `not committed to git because of a possible secret: ${formatPathList(secrets)}`) : []
   if (paths.length > 0) {
     const stdin = Buffer.concat(paths.map((path) => toBytes(`${path}\0`)))
     const fromStdin = ['--pathspec-from-file=-', '--pathspec-file-nul']
@@ -98,7 +100,7 @@ export async function commitTree(
     if (push !== undefined) await git(['push', '--quiet', push, 'HEAD'])
   } catch (error) {
     if (hasErrorCode(error, 'CANCELLED')) throw error
-    warnings.push(`Cannot push the commit to ${push}: ${messageOf(error)}`)
+    warnings.push({ id: 'step-failed', message: `Cannot push the commit to ${push}: ${messageOf(error)}` })
   }
   return warnings
 }

@@ -42,11 +42,16 @@ export const getRecordedMounts = ({ consistency }: Manifest, field: 'mounts' | '
   ((consistency[field] ?? []) as string[]).map(fromText)
 
 const UNMOUNTED: OmissionReason = {
+  id: 'unmounted',
   cause: 'unavailable',
   reason: 'file systems that an earlier backup read, and that are no longer mounted',
   next: 'Mount them again, or remove or exclude their folders',
 }
-const COVERED: OmissionReason = { cause: 'unsupported', reason: 'any files that are hidden by a mount that is new since the last backup' }
+const COVERED: OmissionReason = {
+  id: 'hidden-by-mount',
+  cause: 'unsupported',
+  reason: 'any files that are hidden by a mount that is new since the last backup',
+}
 
 /**
  * Records an omission for each mount that came or went since the `previous` backup. A missing mount is reported again by each backup for as

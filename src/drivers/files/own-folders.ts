@@ -18,6 +18,7 @@ import { createFileSelection, type FileSelection, isSelectedByName, type WalkRep
 const OWN_NAME = /^(holdfast|\.?holdfast-[^.]*|holdfast-repository\.json|\.uploads)$/
 
 const SILENT_MOUNT: OmissionReason = {
+  id: 'unresponsive-mount',
   cause: 'unavailable',
   reason: 'mounted file systems that do not answer',
   next: 'Check their servers, or exclude their folders',
@@ -92,6 +93,7 @@ export async function isInOwnFolder(root: string, selection: FileSelection, path
 }
 
 const FOREIGN_FILES: OmissionReason = {
+  id: 'foreign-files',
   cause: 'unavailable',
   reason: "other files in a folder of Holdfast's own storage",
   next: 'Move them out of that folder, or add them to exclude',

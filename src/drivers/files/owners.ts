@@ -1,6 +1,7 @@
 /** Records the names of the users and groups that own files, and finds their IDs on the machine that restores the files. */
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { run } from '../../process/run.ts'
 import type { TreeEntry } from './tree-index.ts'
 
@@ -44,7 +45,7 @@ export interface OwnerMapping {
   mapEntry(entry: TreeEntry): TreeEntry
   mapEntries(entries: AsyncIterable<TreeEntry>): AsyncGenerator<TreeEntry>
   /** Describes each owner that cannot be restored by name, with the command that repairs the restored `folder`. */
-  listWarnings(folder: string): string[]
+  listWarnings(folder: string): Warning[]
 }
 
 /** Maps the recorded owners to this machine's accounts by name. Maps nothing unless the process is root, which alone can set owners. */
@@ -61,7 +62,8 @@ export async function resolveOwners({ manifest, signal }: { manifest: Manifest; 
     async *mapEntries(entries) {
       for await (const entry of entries) yield mapEntry(entry)
     },
-    listWarnings: (folder) => [...users.problems, ...groups.problems].map((problem) => `${problem} ${quoteShellArg(folder)}`),
+    listWarnings: (folder) =>
+      [...users.problems, ...groups.problems].map((problem) => ({ id: 'privileges', message: `${problem} ${quoteShellArg(folder)}` })),
   }
 }
 

@@ -2,6 +2,7 @@
 import { basename } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { formatWarning } from '../../core/warnings.ts'
 import { silentMountError } from '../../filesystem/mounts.ts'
 import type { InPlace, RestoreDiff } from '../../driver-kit/driver.ts'
 import type { Job, RestoredInstance, RestoreJob, RestoreOutput } from '../../driver-kit/job.ts'
@@ -90,7 +91,7 @@ export const inPlace: InPlace<FilesSourceConfig, string> = {
     await openLiveSelection(job)
     const { root, workDir } = await inspectDestination(job.config.root)
     await requireSpace(workDir, job.manifest)
-    return [...(await resolveOwners(job)).listWarnings(root), ...(await describeUnrestoredOwners(job))]
+    return [...(await resolveOwners(job)).listWarnings(root).map(formatWarning), ...(await describeUnrestoredOwners(job))]
   },
 
   async diff(job) {

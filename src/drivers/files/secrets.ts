@@ -106,6 +106,7 @@ const INCLUDE_SECRETS_HINT =
   'To back them up encrypted, add them to secrets.allow of the source. To silence this warning, add them to exclude'
 
 export const secretContentReason = (rule: string): OmissionReason => ({
+  id: 'secret-content',
   cause: 'secret',
   reason: `contains a secret: ${rule}`,
   next: INCLUDE_SECRETS_HINT,
@@ -117,6 +118,6 @@ export const secretContentReason = (rule: string): OmissionReason => ({
  */
 export function secretNameReason({ secrets }: { secrets: { exclude: string[] } }): OmissionReason {
   return secrets.exclude.join('\0') === SECRET_NAMES.join('\0')
-    ? { cause: 'secret', reason: 'the name suggests a secret', next: INCLUDE_SECRETS_HINT }
+    ? { id: 'secret-name', cause: 'secret', reason: 'the name suggests a secret', next: INCLUDE_SECRETS_HINT }
     : excludedBy('secrets.exclude')
 }

@@ -57,7 +57,8 @@ export function createFileSelection({ include, exclude, secrets, maxAge, minAge 
     include: include && compilePatterns(include),
     findExclusion(path, type) {
       if (excluded.match(path) !== undefined) return excludedBy('exclude')
-      if (INTERNAL_DIR.test(path)) return { cause: 'unsupported', reason: 'files that an earlier restore left behind' }
+      if (INTERNAL_DIR.test(path))
+        return { id: 'restore-leftover', cause: 'unsupported', reason: 'files that an earlier restore left behind' }
       // Secret names do not apply to directories, such as a virtual environment called `.env`. The files inside are checked by their own
       // names.
       if (type === 'folder' || secretNames.match(path) === undefined || isAllowed(path)) return undefined
@@ -156,7 +157,7 @@ export async function* walkTree(root: string, selection: FileSelection, report =
       else omit(VANISHED)
       // Any other directory is yielded only if it has a selected file.
       if (opened && isIncluded && !age) yield* takeUnyieldedFolders(frames)
-    } else if (type === undefined) omit({ cause: 'unsupported', reason: 'sockets and devices hold no data' })
+    } else if (type === undefined) omit({ id: 'special-files', cause: 'unsupported', reason: 'sockets and devices hold no data' })
     else {
       const file = statFile(root, path)
       if (!file) omit(VANISHED)

@@ -4,6 +4,7 @@ import { chmod, chown, copyFile, link, lstat, mkdir, readlink, rename, rm, rmdir
 import { basename } from 'node:path'
 import { errors, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { renameDurably } from '../../filesystem/durable-files.ts'
 import { ifMissing, pathExists } from '../../filesystem/missing-files.ts'
 import type { InPlaceCommitResult } from '../../driver-kit/driver.ts'
@@ -126,7 +127,13 @@ async function checkResult({ signal }: SwapJob, comparison: TreeComparison): Pro
   const advice = `Stop the program that writes to ${root}, add it to applications in holdfast.yaml, and restore again`
   return {
     notes,
-    warnings: count > 0 ? [`after the restore, these files differ from the backup: ${formatPathList(paths, count)}. ${advice}`] : undefined,
+    warnings:
+      count > 0
+        ? toWarnings(
+            'restored-differently',
+            `after the restore, these files differ from the backup: ${formatPathList(paths, count)}. ${advice}`,
+          )
+        : undefined,
   }
 }
 

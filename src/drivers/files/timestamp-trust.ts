@@ -7,6 +7,7 @@
  */
 import { hash } from 'node:crypto'
 import { crc32 } from 'node:zlib'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import type { BackupJob } from '../../driver-kit/job.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { identifyFileSystems } from './mounts.ts'
@@ -41,7 +42,7 @@ export interface TimestampTrust {
    */
   recordRead(entry: TreeEntry, identity: string, isStored: boolean): boolean
   /** Call after the last path. A full backup stores its fingerprints in the chunk index. */
-  finish(): { state: TrustState; warnings: string[] }
+  finish(): { state: TrustState; warnings: Warning[] }
 }
 
 /** Returns 52 bits of a digest as a number, so that a million files need only 8 MB. */
@@ -128,7 +129,10 @@ function compareFingerprints(
         `these files differ from the full backup ${state.base}, although their timestamps are unchanged: ${formatPathList(missed.paths, missed.count)}. ` +
         'Earlier recovery points may have outdated contents for them, and this one for files that it did not read. ' +
         `Back up again: deltas now read every file until the next full backup. If this happens again, set sources.${source}.trustTimestamps to false`
-      return { state: { ...state, deltas: deltas + 1, hasMissedChange }, warnings: wereTrusted && missed.count > 0 ? [warning] : [] }
+      return {
+        state: { ...state, deltas: deltas + 1, hasMissedChange },
+        warnings: wereTrusted && missed.count > 0 ? toWarnings('left-out', warning) : [],
+      }
     },
   }
 }

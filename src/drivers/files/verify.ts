@@ -22,15 +22,15 @@ const NOT_RECORDED = 'recorded in the manifest'
 
 export async function verify(job: FilesVerifyJob): Promise<VerificationCheck[]> {
   const digest = getRecordedIndexDigest(job.manifest) ?? NOT_RECORDED
-  const index = await runCheck(job, 'index', digest, () => digestIndex(readIndexFile(job.dir)))
+  const index = await runCheck(job, 'index', 'index', digest, () => digestIndex(readIndexFile(job.dir)))
   const checks = [index]
   try {
     if (index.ok) checks.push(...(await checkTree(job)))
   } catch (error) {
     if (job.signal.aborted) throw error
-    checks.push(equalCheck('tree', 'readable', messageOf(error)))
+    checks.push(equalCheck('tree-readable', 'tree', 'readable', messageOf(error)))
   }
-  for (const check of job.checks) checks.push(await runUserCheck(job, check))
+  for (const check of job.checks) checks.push({ ...(await runUserCheck(job, check)), object: check.name })
   return checks
 }
 
@@ -42,7 +42,7 @@ async function checkTree(job: FilesVerifyJob): Promise<VerificationCheck[]> {
   const format = ({ files, folders, links, others, bytes }: Record<string, unknown>) =>
     `${files} files, ${folders} folders, ${links} links, ${others} others, ${bytes} bytes`
   const recorded = job.manifest.inventory?.['tree']
-  return [equalCheck('counts', recorded ? format(recorded) : NOT_RECORDED, format(counts)), ...checks]
+  return [equalCheck('counts', 'counts', recorded ? format(recorded) : NOT_RECORDED, format(counts)), ...checks]
 }
 
 const PROGRESS_ENTRIES = 2000
@@ -97,7 +97,7 @@ export async function compareTrees(
     }
   }
   const checks = [missing, added, ...properties].map(({ name, count, paths }) =>
-    equalCheck(name, '0 differ', count === 0 ? '0 differ' : `${count} differ: ${formatPathList(paths, count)}`),
+    equalCheck('tree-entries', name, '0 differ', count === 0 ? '0 differ' : `${count} differ: ${formatPathList(paths, count)}`),
   )
   return { checks, counts }
 }
@@ -113,7 +113,7 @@ async function runUserCheck(job: FilesVerifyJob, { name, path, exists, run: argv
   const tree = job.instance.connection
   signal.throwIfAborted()
   if (Array.isArray(argv))
-    return runCheck(job, name, 'exits with 0', async () => {
+    return runCheck(job, 'user-check', name, 'exits with 0', async () => {
       const [program = '', ...args] = argv.map(String)
       await run({ program, args, cwd: await realpath(tree) }, { signal, timeoutMs: USER_CHECK_TIMEOUT_MS, maxOutputBytes: 64 * 1024 })
       return 'exits with 0'
@@ -121,5 +121,5 @@ async function runUserCheck(job: FilesVerifyJob, { name, path, exists, run: argv
   const describe = (isPresent: boolean) => `${path} ${isPresent ? 'exists' : 'is missing'}`
   const fullPath = resolve(tree, String(path).replace(/^\/+/, ''))
   const actual = isWithin(fullPath, tree) ? describe(await pathExists(fullPath)) : `${path} is outside the restored folder`
-  return equalCheck(name, describe(exists === true), actual)
+  return equalCheck('user-check', name, describe(exists === true), actual)
 }

@@ -5,6 +5,7 @@ import { createOmissions, excludedBy, type OmissionCollector, VANISHED } from '.
 import type { Artifact, Inventory } from '../../core/records.ts'
 import type { BackupJob } from '../../driver-kit/job.ts'
 import type { BackupOutput } from '../../core/driver-results.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { sumFacts } from '../../driver-kit/manifest.ts'
 import { type ConsumersRecord, STREAM_PARTS, streamFolderName, type StreamRecord } from './artifacts.ts'
 import {
@@ -44,6 +45,7 @@ const MAX_LISTED_DELETES = 100_000
 const MAX_LISTED_SUBJECTS = 1_000_000
 
 const OFFLINE_REASON = {
+  id: 'offline-streams',
   cause: 'unavailable',
   reason: 'offline in the NATS cluster',
   next: 'start the missing servers. If they are lost, restore the stream in place from an earlier recovery point with --part',
@@ -80,7 +82,7 @@ export function backup(job: NatsBackupJob): Promise<BackupOutput> {
       counts: { messages: sumFacts(inventory, 'stream ', 'messages') },
       sizeBytes: artifacts.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0),
       fileCount: artifacts.length,
-      warnings: streams.flatMap(({ warning }) => warning ?? []),
+      warnings: streams.flatMap(({ warning }) => toWarnings('source-changed', warning)),
       omissions: omissions.list(),
     }
   })
@@ -91,7 +93,7 @@ async function backUpOrOmitStream(job: NatsBackupJob, js: JetStream, name: strin
   const before = await findStream(js, name)
   if (before && !canSnapshot(js, before)) {
     const reason = `NATS ${getSnapshotVersion(js, before)} cannot snapshot in-memory streams`
-    omissions.add({ cause: 'unavailable', reason, next: MEMORY_STREAMS_ADVICE }, [name])
+    omissions.add({ id: 'memory-streams', cause: 'unavailable', reason, next: MEMORY_STREAMS_ADVICE }, [name])
     return undefined
   }
   try {

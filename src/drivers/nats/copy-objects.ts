@@ -12,6 +12,7 @@ import { METADATA_SUBJECTS, parseMetadata, readChunks } from './object-store.ts'
 const MAX_ATTEMPTS = 20
 
 export const UNSTABLE_OBJECT: OmissionReason = {
+  id: 'unstable-objects',
   cause: 'unavailable',
   reason: 'objects that were replaced during every attempt to read them',
   next: 'Back up again while they change less often',

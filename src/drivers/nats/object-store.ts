@@ -65,6 +65,7 @@ async function forEachObject(
 }
 
 export const INCOMPLETE_OBJECT: OmissionReason = {
+  id: 'incomplete-objects',
   cause: 'unavailable',
   reason: 'the data of objects that lack chunks on the live server',
   next: 'Upload these objects again, or delete them',
@@ -108,7 +109,7 @@ export async function checkObjects(
   const [failed] = unreadable.list()
   const expected = `${count} readable objects`
   const actual = failed ? `${failed.count} of ${count} objects have missing or wrong data: ${omittedNames(failed)}` : expected
-  return { name: `objects ${stream}`, ok: !failed, expected, actual }
+  return { id: 'objects', object: stream, name: `objects ${stream}`, ok: !failed, expected, actual }
 }
 
 async function isReadable(job: DriverContext, js: JetStream, stream: string, object: ObjectMetadata): Promise<boolean> {

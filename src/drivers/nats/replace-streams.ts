@@ -59,7 +59,7 @@ export async function replaceStreams(
   const names = [...stored.keys()]
   // Restore origins first, so that each follower finds its origin already restored.
   const streams = sortOriginsFirst([...stored.values()].map(({ config }) => config)).flatMap(({ name }) => stored.get(name) ?? [])
-  const omitted = omissionWarnings(manifest.omissions).map((line) => `from the backup: ${line}`)
+  const omitted = omissionWarnings(manifest.omissions).map(({ message }) => `from the backup: ${message}`)
   const result = { database: names.join(', '), notes: [...describeSideEffects(streams), ...omitted] }
 
   let journal = await readJournal(js, job)

@@ -26,7 +26,9 @@ import { ensureScratch, withScratch } from './scratch.ts'
 type MessageCheck = NatsSourceConfig['verify']['checks'][number] & { name: string }
 
 export async function verify(job: Omit<VerifyJob<NatsSourceConfig>, 'instance'>): Promise<VerificationCheck[]> {
-  const engine = await runCheck(job, 'engine', 'answers', () => ensureScratch(job, job.config.programs.server).then(() => 'answers'))
+  const engine = await runCheck(job, 'engine', 'engine', 'answers', () =>
+    ensureScratch(job, job.config.programs.server).then(() => 'answers'),
+  )
   if (!engine.ok) return [engine]
   const restored = JSON.parse(await readFile(restoredStreamsPath(job.dir), 'utf8')) as RestoredStream[]
   return withScratch(job, async (js) => {
@@ -39,8 +41,14 @@ export async function verify(job: Omit<VerifyJob<NatsSourceConfig>, 'instance'>)
     }
     const expected = new Set(restored.map(({ name }) => name))
     const others = (await listStreams(js)).map((info) => info.config.name).filter((name) => !expected.has(name))
-    checks.push({ name: 'no other streams', ok: others.length === 0, expected: 'none', actual: others.join(', ') || 'none' })
-    for (const check of job.checks) checks.push(await runUserCheck(job, js, check as MessageCheck))
+    checks.push({
+      id: 'no-other-streams',
+      name: 'no other streams',
+      ok: others.length === 0,
+      expected: 'none',
+      actual: others.join(', ') || 'none',
+    })
+    for (const check of job.checks) checks.push({ ...(await runUserCheck(job, js, check as MessageCheck)), object: check.name })
     return checks
   })
 }
@@ -53,11 +61,12 @@ async function runUserCheck({ signal }: DriverContext, js: JetStream, check: Mes
     let count = 0
     for await (const [, messages] of listSubjects(js, stream, subject)) count += messages
     if (contains === undefined || count === 0)
-      return { name, ok: count >= atLeast && contains === undefined, expected, actual: `${count} messages` }
+      return { id: 'user-check', name, ok: count >= atLeast && contains === undefined, expected, actual: `${count} messages` }
     const newest = await findMessage(js, stream, { last_by_subj: subject })
     // The result is stored without encryption, so it does not quote the message.
     const isFound = Buffer.from(newest?.data ?? '', 'base64').includes(contains)
     return {
+      id: 'user-check',
       name,
       ok: count >= atLeast && isFound,
       expected,
@@ -65,7 +74,7 @@ async function runUserCheck({ signal }: DriverContext, js: JetStream, check: Mes
     }
   } catch (error) {
     if (signal.aborted || !(error instanceof HoldfastError)) throw error
-    return { name, ok: false, expected, actual: error.message }
+    return { id: 'user-check', name, ok: false, expected, actual: error.message }
   }
 }
 
@@ -82,7 +91,8 @@ export async function compareStream(
 ): Promise<VerificationCheck[]> {
   const { inventory = {} } = job.manifest
   const facts = inventory[`stream ${name}`] ?? {}
-  if (!(await findStream(js, name))) return [equalCheck(`stream ${name}`, `${facts['messages']} messages`, 'missing')]
+  if (!(await findStream(js, name)))
+    return [{ ...equalCheck('stream', `stream ${name}`, `${facts['messages']} messages`, 'missing'), object: name }]
   const { config, state } = await streamInfo(js, name, { deleted_details: facts['deletedDigest'] !== undefined })
   const exceptions = changed.length > 0 ? `, apart from ${changed.join(', ')}` : ''
   const checks = [
@@ -90,7 +100,10 @@ export async function compareStream(
     config['allow_msg_schedules']
       ? rangeCheck(`last sequence of ${name}`, state.last_seq, facts['lastSeq'], Number.POSITIVE_INFINITY)
       : await checkStreamState(js, name, facts, state, config.mirror !== undefined, subjects),
-    equalCheck(`config ${name}`, `${facts['config']}${exceptions}`, `${configDigest(config)}${exceptions}`),
+    {
+      ...equalCheck('stream-config', `config ${name}`, `${facts['config']}${exceptions}`, `${configDigest(config)}${exceptions}`),
+      object: name,
+    },
   ]
 
   const prefix = `consumer ${name}/`
@@ -107,7 +120,7 @@ export async function compareStream(
   const range = { ...state, first_seq: Number(facts['firstSeq']), last_seq: Number(facts['lastSeq']) }
   const { messages, digest } = await digestStreamContent(job, js, name, range, compared)
   const expected = `${facts['contentMessages']} messages, digest ${facts['content']}`
-  return [...checks, equalCheck(`content ${name}`, expected, `${messages} messages, digest ${digest}`)]
+  return [...checks, { ...equalCheck('contents', `content ${name}`, expected, `${messages} messages, digest ${digest}`), object: name }]
 }
 
 /**
@@ -127,12 +140,12 @@ async function checkStreamState(js: JetStream, name: string, facts: Facts, state
   const recorded = Object.entries(exact).filter(([fact]) => !isMirror && facts[fact] !== undefined)
   const missing = new Set(required)
   if (required) for await (const [subject] of listSubjects(js, name, '>')) missing.delete(subject)
-  return combineChecks(`stream ${name}`, [
+  return combineChecks('stream', name, `stream ${name}`, [
     rangeCheck('messages', state.messages, facts['messagesAtLeast'] ?? facts['messages'], upperBound('messages')),
     rangeCheck('first', getFirstSequence(state), facts['firstSeq'], facts['firstSeqUpTo'] ?? facts['firstSeq']),
     rangeCheck('last', state.last_seq, facts['lastSeq'], upperBound('lastSeq')),
-    ...recorded.map(([fact, actual]) => equalCheck(fact, String(facts[fact]), actual)),
-    ...(required ? [equalCheck('missing subjects', 0, missing.size)] : []),
+    ...recorded.map(([fact, actual]) => equalCheck('fact', fact, String(facts[fact]), actual)),
+    ...(required ? [equalCheck('fact', 'missing subjects', 0, missing.size)] : []),
   ])
 }
 
@@ -144,25 +157,37 @@ function checkConsumer(
   state: StreamState,
 ): VerificationCheck {
   const { ackFloor, delivered, ackFloorUpTo = ackFloor, deliveredUpTo = delivered, config } = facts
-  if (!consumer) return equalCheck(name, `acknowledged to ${ackFloor}, delivered to ${delivered}, config ${config}`, 'missing')
+  if (!consumer)
+    return {
+      ...equalCheck('consumer', name, `acknowledged to ${ackFloor}, delivered to ${delivered}, config ${config}`, 'missing'),
+      object: name,
+    }
   // A recreated consumer is at its start position. A cluster reports no ack floor for it until the first acknowledgement.
   const isRecreated = recreated.includes(consumer.name)
   // A restore moves a consumer past the deleted messages at the start of the stream, which skips nothing.
   const orStreamStart = (position?: string | number) => Math.max(Number(position), state.first_seq - 1)
-  const check = combineChecks(name, [
+  const check = combineChecks('consumer', name, name, [
     rangeCheck('acknowledged to', consumer.ack_floor.stream_seq, isRecreated ? 0 : ackFloor, orStreamStart(ackFloorUpTo)),
     rangeCheck('delivered to', consumer.delivered.stream_seq, isRecreated ? ackFloor : delivered, orStreamStart(deliveredUpTo)),
-    equalCheck('config', String(config), consumerDigest(consumer.config)),
+    equalCheck('fact', 'config', String(config), consumerDigest(consumer.config)),
   ])
   return isRecreated ? { ...check, actual: `${check.actual}, recreated because the snapshot lacks this consumer` } : check
 }
 
 function rangeCheck(name: string, actual: number, least?: string | number, most?: string | number): VerificationCheck {
   const range = most === Number.POSITIVE_INFINITY ? `${least} or more` : `${least} to ${most}`
-  return { name, ok: actual >= Number(least) && actual <= Number(most), expected: least === most ? `${least}` : range, actual: `${actual}` }
+  return {
+    id: 'fact',
+    name,
+    ok: actual >= Number(least) && actual <= Number(most),
+    expected: least === most ? `${least}` : range,
+    actual: `${actual}`,
+  }
 }
 
-const combineChecks = (name: string, parts: VerificationCheck[]): VerificationCheck => ({
+const combineChecks = (id: string, object: string, name: string, parts: VerificationCheck[]): VerificationCheck => ({
+  id,
+  object,
   name,
   ok: parts.every(({ ok }) => ok),
   expected: parts.map((part) => `${part.name} ${part.expected}`).join(', '),

@@ -8,6 +8,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { DatabaseContent } from '../../core/records.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { type Client, closeSession, connect, queryRow, queryValue, withClient } from '../../postgres/client.ts'
 import { measureContent, mergeSequenceReadings, readSequences } from '../../postgres/content-digests.ts'
 import { listRelations } from '../../postgres/table-selection.ts'
@@ -60,13 +61,13 @@ export async function markBackupEnd(job: PhysicalBackupJob, archive: WalArchive,
   const barrier = config.barrier ? await createRestorePointWithBarrier({ ...job, binDir: config.binDir }, name) : {}
   const position = barrier.position ?? (await withClient(connection, {}, (client) => createPlainRestorePoint(client, name)))
   await switchWalAndAwaitArchive(job, archive)
-  const warnings = [
+  const messages = [
     position.restorePoint === undefined &&
       'the role may not call pg_create_restore_point, so a verification cannot test the archive after the backup',
     barrier.failureReason &&
       `Cannot lock the tables for "barrier: true", so a verification cannot compare the contents: ${barrier.failureReason}`,
-  ]
-  return { position: { ...position, nextXid }, content: barrier.content, warnings: warnings.filter((text) => typeof text === 'string') }
+  ].filter((text) => typeof text === 'string')
+  return { position: { ...position, nextXid }, content: barrier.content, warnings: toWarnings('not-checked', ...messages) }
 }
 
 /**

@@ -4,6 +4,7 @@ import { messageOf } from '../../core/errors.ts'
 import { isInHistory } from '../../core/forked-history.ts'
 import type { TimelinePosition, TimelineSighting } from '../../core/records.ts'
 import { parseSegmentTimeline, type WalArchiveListing } from '../../core/wal-lsns.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import type { WalArchive } from './engine.ts'
 import type { PhysicalBackup } from './pitr-bases.ts'
 
@@ -21,7 +22,7 @@ export async function describeHistory(archive: WalArchive, { reference, consiste
     position.forks ??= listing.histories[position.timeline]
     return { position, rival: findRivalTimeline(listing, position), warnings: [] }
   } catch (error) {
-    return { position, warnings: [`Cannot check the WAL archive for a later timeline: ${messageOf(error)}`] }
+    return { position, warnings: toWarnings('not-checked', `Cannot check the WAL archive for a later timeline: ${messageOf(error)}`) }
   }
 }
 

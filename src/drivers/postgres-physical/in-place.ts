@@ -10,6 +10,7 @@ import { errors, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { parseLsn } from '../../core/wal-lsns.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { queryValue } from '../../postgres/client.ts'
 import { editConfigFile, reloadConfigFiles } from '../../postgres/config-files.ts'
 import { estimateLoss } from '../../postgres/estimate-loss.ts'
@@ -169,7 +170,12 @@ async function stage(engine: PhysicalEngine, job: InPlaceJob) {
     const stoppedAt = { lsn: restored.stoppedAt.lsn, timeline: restored.stoppedAt.timeline }
     return { path, target, stoppedAt, links, holdsSubscriptions, notes: [...fileNotes, ...notes], warnings }
   })
-  return { database: cluster.dataDir, bytes: job.manifest.sizeBytes, staged, warnings: warnings.length > 0 ? warnings : undefined }
+  return {
+    database: cluster.dataDir,
+    bytes: job.manifest.sizeBytes,
+    staged,
+    warnings: warnings.length > 0 ? toWarnings('not-checked', ...warnings) : undefined,
+  }
 }
 
 async function requireVerified(job: InPlaceJob, instance: RestoredInstance): Promise<void> {
@@ -203,9 +209,12 @@ async function commit(
     }
   })
   const recovery = started && (await finishRecovery(job, openPresentArchive(engine, job), { ...staged, keptAs }, started))
-  const warnings = recovery?.warnings ?? [
-    `start the server on ${dataDir}: it finishes its recovery, and then accepts writes. Holdfast has not seen it reach ${staged.target.description}`,
-  ]
+  const warnings =
+    recovery?.warnings ??
+    toWarnings(
+      'not-checked',
+      `start the server on ${dataDir}: it finishes its recovery, and then accepts writes. Holdfast has not seen it reach ${staged.target.description}`,
+    )
   const subscriptionNote =
     staged.holdsSubscriptions &&
     (started && 'lsn' in started
@@ -254,7 +263,7 @@ async function finishRecovery(job: InPlaceJob, archive: WalArchive, swapped: Swa
 
   const branch = await readBranchPoint(dataDir, await findLiveBinDir(cluster), osUser)
   const shortfall = checkBranchPoint(dataDir, swapped, branch)
-  const warnings = [...shortfall, ...(await checkRecoveredServer(job, archive, started))]
+  const warnings = [...toWarnings('wal-missing', ...shortfall), ...(await checkRecoveredServer(job, archive, started))]
   return { branch, isAtTarget: shortfall.length === 0, warnings }
 }
 
@@ -286,26 +295,28 @@ function checkBranchPoint(dataDir: string, { target, stoppedAt, keptAs }: Swappe
 }
 
 /** Makes a recovered server ready for clients, and returns warnings. */
-async function checkRecoveredServer(job: InPlaceJob, archive: WalArchive, started: ServerStartResult): Promise<string[]> {
+async function checkRecoveredServer(job: InPlaceJob, archive: WalArchive, started: ServerStartResult): Promise<Warning[]> {
   const { dataDir } = getLiveCluster(job)
   // Replay creates new tablespaces inside the data directory. They stay there unless the replaced cluster had a location for them.
   const tablespaces = (await readdir(join(dataDir, 'pg_tblspc'), { withFileTypes: true }))
     .filter((entry) => entry.isDirectory())
     .map(
-      ({ name: oid }) =>
-        `the tablespace ${oid}, which was created after the backup, is now inside the data directory, which pgBackRest does not support: create a new tablespace, move the tables there, and drop the old tablespace`,
+      ({ name: oid }): Warning => ({
+        id: 'restored-differently',
+        message: `the tablespace ${oid}, which was created after the backup, is now inside the data directory, which pgBackRest does not support: create a new tablespace, move the tables there, and drop the old tablespace`,
+      }),
     )
   if ('unconfirmed' in started) {
     const warning = `the server on ${dataDir} has finished its recovery, but Holdfast cannot tell whether it accepts writes and archives`
-    return [`${warning}: ${started.unconfirmed}`, ...tablespaces]
+    return [{ id: 'not-checked', message: `${warning}: ${started.unconfirmed}` }, ...tablespaces]
   }
   const lifted = await liftStandbyNames(job)
   const contents = await listRestoreWarnings(job.connection)
-  const warnings: string[] = []
+  const warnings: Warning[] = []
   // Without a working archiver, the new writes are not recoverable.
   await switchWalAndAwaitArchive(job, archive).catch((error: unknown) => {
     if (job.signal.aborted) throw error
-    warnings.push(`WAL archiving does not work: ${messageOf(error)}`)
+    warnings.push({ id: 'wal-missing', message: `WAL archiving does not work: ${messageOf(error)}` })
   })
   return [...lifted, ...warnings, ...contents, ...tablespaces]
 }
@@ -314,7 +325,7 @@ async function checkRecoveredServer(job: InPlaceJob, archive: WalArchive, starte
  * Lifts `synchronous_standby_names`, because the old standbys cannot follow the restored server and every commit would hang. Returns a
  * warning, except in a failover group, where the rebuild of the standby restores the setting.
  */
-async function liftStandbyNames(job: InPlaceJob): Promise<string[]> {
+async function liftStandbyNames(job: InPlaceJob): Promise<Warning[]> {
   const { dataDir, osUser } = getLiveCluster(job)
   const names = await queryValue(job.connection, 'show synchronous_standby_names')
   if (names === '') return []
@@ -322,7 +333,7 @@ async function liftStandbyNames(job: InPlaceJob): Promise<string[]> {
   await reloadConfigFiles(dataDir)
   if (job.config.group !== undefined) return []
   const fix = `when they stream again, run: alter system set synchronous_standby_names = '${names.replaceAll("'", "''")}'; select pg_reload_conf()`
-  return [`synchronous_standby_names is lifted, so commits do not wait for standbys; ${fix}`]
+  return toWarnings('settings', `synchronous_standby_names is lifted, so commits do not wait for standbys; ${fix}`)
 }
 
 /**

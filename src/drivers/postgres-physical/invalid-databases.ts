@@ -1,5 +1,6 @@
 /** Reports databases that an unfinished DROP DATABASE has made invalid (`datconnlimit = -2`). They accept no connections. */
 import type { VerificationCheck } from '../../core/records.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { type Client, queryRows } from '../../postgres/client.ts'
 
 /** `isBeingDropped` is true if replay has stopped while the transaction that deletes the row was running. */
@@ -18,10 +19,17 @@ export async function checkInvalidDatabases(target: Client | string, hasTarget: 
   return databases.map(({ name, isBeingDropped }) => {
     const ok = !(hasTarget && isBeingDropped)
     const actual = `the database ${name} is invalid, because DROP DATABASE had begun: recover to an earlier time to get it back, or run: drop database ${name}`
-    return { name: `database ${name}${ok ? ' (informational)' : ''}`, ok, expected: 'a valid database', actual }
+    return {
+      id: 'invalid-database',
+      object: name,
+      name: `database ${name}${ok ? ' (informational)' : ''}`,
+      ok,
+      expected: 'a valid database',
+      actual,
+    }
   })
 }
 
 /** Returns one warning per invalid database of a restored cluster. */
-export const listInvalidDatabaseWarnings = async (target: Client | string): Promise<string[]> =>
-  (await checkInvalidDatabases(target, false)).map(({ actual }) => actual)
+export const listInvalidDatabaseWarnings = async (target: Client | string): Promise<Warning[]> =>
+  (await checkInvalidDatabases(target, false)).map(({ actual }) => ({ id: 'source-damaged', message: actual }))

@@ -6,6 +6,7 @@ import { omittedNames } from '../../core/omissions.ts'
 import { choosePitrBase, describeTarget, parseRecoveryTarget, toWalTarget } from '../../core/pitr-plan.ts'
 import type { Manifest, Omission } from '../../core/records.ts'
 import { newestSegment, parseLsn, segmentName, segmentNumberBefore, timelineAt, type WalArchiveListing } from '../../core/wal-lsns.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { formatConnection, withClient } from '../../postgres/client.ts'
 import {
   giveToPostgres,
@@ -91,7 +92,7 @@ export async function restore(engine: PhysicalEngine, job: PhysicalRestoreJob): 
 }
 
 /** Returns the warnings about a restored cluster: changed collations and invalid databases. */
-export const listRestoreWarnings = (connection: string): Promise<string[]> =>
+export const listRestoreWarnings = (connection: string): Promise<Warning[]> =>
   withClient(connection, {}, async (client) => [...(await listCollationWarnings(client)), ...(await listInvalidDatabaseWarnings(client))])
 
 /** Returns a note that names the unlogged tables, which are the only omissions of a physical backup. Empty if there are none. */

@@ -38,6 +38,7 @@ export async function verify(job: PhysicalVerifyJob): Promise<VerificationCheck[
   const collations = await withClient(connection, {}, checkCollations)
   // Changed collation versions are only a note, because the backup itself is intact. pg_amcheck checks the indexes.
   const collationNote = {
+    id: 'collations',
     name: `${collations.name} (informational)`,
     ok: true,
     expected: 'the versions that the indexes were built with',
@@ -68,6 +69,7 @@ export async function verify(job: PhysicalVerifyJob): Promise<VerificationCheck[
 }
 
 const MAPS_NOT_CHECKED = {
+  id: 'visibility-maps',
   name: 'visibility maps (informational)',
   ok: true,
   expected: 'no stale map',
@@ -102,18 +104,21 @@ async function checkReplayPosition({ manifest, instance }: PhysicalVerifyJob): P
   )
   const lsn = server.lsn ?? stop?.lsn ?? 'unknown'
   const reason = stop?.reason ?? 'unknown'
-  const system = equalCheck('database system', consistency.systemId ?? 'unknown', server.system)
+  const system = equalCheck('system-id', 'database system', consistency.systemId ?? 'unknown', server.system)
   // The restore has already checked a point-in-time target. The recorded position applies only to a restore without a target.
   if (instance.kind === 'new-instance')
-    return [system, { name: 'replay stopped', ok: stop !== undefined, expected: 'at the target', actual: `${reason}, ${lsn}` }]
+    return [
+      system,
+      { id: 'replay-stopped', name: 'replay stopped', ok: stop !== undefined, expected: 'at the target', actual: `${reason}, ${lsn}` },
+    ]
   if (consistency.restorePoint) {
     const expected = `at restore point "${consistency.restorePoint}"`
-    const position = equalCheck('position', consistency.lsn ?? 'not recorded', lsn)
-    return [system, { name: 'restore point', ok: reason.startsWith(expected), expected, actual: reason }, position]
+    const position = equalCheck('position', 'position', consistency.lsn ?? 'not recorded', lsn)
+    return [system, { id: 'restore-point', name: 'restore point', ok: reason.startsWith(expected), expected, actual: reason }, position]
   }
   const end = getPhysicalBackup(manifest).lsnStop ?? consistency.lsn ?? '0/0'
   const ok = lsn !== 'unknown' && parseLsn(lsn) >= parseLsn(end)
-  return [system, { name: 'position', ok, expected: `${end}, the end of the backup, or later`, actual: lsn }]
+  return [system, { id: 'position', name: 'position', ok, expected: `${end}, the end of the backup, or later`, actual: lsn }]
 }
 
 async function checkContents(job: PhysicalVerifyJob, binDir: string): Promise<VerificationCheck[]> {
@@ -161,10 +166,10 @@ async function checkPageChecksums({ dir, instance, signal, onProgress }: Physica
   const command = { program: join(binDir, 'pg_checksums'), args: ['--check', '-D', dataDir], env: { LC_ALL: 'C' } }
   const result = await run(await sandboxPostgres(command, { ...mounts, dir: dataDir }), { accept: [0, 1], signal })
   await startInstance({ dataDir, binDir, mounts, signal })
-  return [toProgramCheck('page checksums', 'no bad page', result)]
+  return [toProgramCheck('page-checksums', 'page checksums', 'no bad page', result)]
 }
 
-function toProgramCheck(name: string, expected: string, { exitCode, stdout, stderr }: RunResult): VerificationCheck {
+function toProgramCheck(id: string, name: string, expected: string, { exitCode, stdout, stderr }: RunResult): VerificationCheck {
   const ok = exitCode === 0
-  return { name, ok, expected, actual: ok ? expected : `${stdout}${stderr}`.trim().split('\n').slice(0, 5).join(' ') }
+  return { id, name, ok, expected, actual: ok ? expected : `${stdout}${stderr}`.trim().split('\n').slice(0, 5).join(' ') }
 }

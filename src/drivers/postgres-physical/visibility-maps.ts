@@ -31,7 +31,7 @@ const MAX_TABLES_NAMED = 10
 /** Compares the visibility maps with their tables, in every database of a promoted instance. Needs a superuser. */
 export function checkVisibilityMaps(connection: string, context: DriverContext): Promise<VerificationCheck> {
   const { signal, onProgress } = context
-  return runCheck(context, 'visibility maps', 'no stale map', async () => {
+  return runCheck(context, 'visibility-maps', 'visibility maps', 'no stale map', async () => {
     const stale: string[] = []
     const databases = await queryColumn(connection, 'select datname from pg_database where datallowconn and datconnlimit <> -2 order by 1')
     for (const database of databases) {

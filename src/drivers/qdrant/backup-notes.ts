@@ -6,6 +6,7 @@
  */
 import type { OmissionReason } from '../../core/omissions.ts'
 import { parsePointId } from '../../core/ids.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { getHttpStatus, ignoreNotFound, type QdrantServer } from './client.ts'
 import {
   type CollectionAlias,
@@ -56,7 +57,7 @@ type BackupNote =
   | SnapshotNote
   | CollectionNote
   | { kind: 'aliases'; aliases: CollectionAlias[] }
-  | { kind: 'warning'; text: string }
+  | { kind: 'warning'; warning: Warning }
   | { kind: 'omission'; reason: OmissionReason; names: string[] }
 type StoredNote = BackupNote & { attempt: number }
 

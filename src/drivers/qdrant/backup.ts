@@ -5,6 +5,7 @@ import { createOmissions, type OmissionCollector, type OmissionReason, VANISHED 
 import type { Artifact, Inventory } from '../../core/records.ts'
 import type { BackupJob } from '../../driver-kit/job.ts'
 import type { BackupOutput } from '../../core/driver-results.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { sumFacts } from '../../driver-kit/manifest.ts'
 import { type CollectionNote, readNotes, type SnapshotNote } from './backup-notes.ts'
 import { getHttpStatus, openNodes, type QdrantNodes } from './client.ts'
@@ -32,7 +33,7 @@ interface Upload extends BackupJob<QdrantSourceConfig> {
   nodes: QdrantNodes
   artifacts: Artifact[]
   inventory: Inventory
-  warnings: string[]
+  warnings: Warning[]
   omissions: OmissionCollector
 }
 
@@ -48,7 +49,7 @@ export async function backup(job: BackupJob<QdrantSourceConfig>): Promise<Backup
   const notes = allNotes.filter(({ attempt }) => attempt === handle['attempt'])
   const omissions = createOmissions()
   for (const note of notes) if (note.kind === 'omission') omissions.add(note.reason, note.names)
-  const warnings = notes.filter((note) => note.kind === 'warning').map(({ text }) => text)
+  const warnings = notes.filter((note) => note.kind === 'warning').map(({ warning }) => warning)
   const snapshots = notes.filter((note) => note.kind === 'snapshot').filter(({ created }) => created)
   // The notes arrive in the order of their random IDs.
   snapshots.sort((a, b) => (a.shard ?? 0) - (b.shard ?? 0))
@@ -117,7 +118,10 @@ async function storeCollection(upload: Upload, note: CollectionNote, snapshots: 
   const hasChanged = note.isBusy ?? (sample.length < note.sample.length || (before && canonicalJson(before) !== canonicalJson(after)))
   const isBusy = hasChanged || vanished.length > 0
   const range = { 'points from': vanished.length > 0 ? 0 : note.from, 'points to': note.to }
-  if (isBusy || !before) upload.warnings.push(describeLimitedVerification(upload.config, collection, isBusy, exported !== undefined))
+  if (isBusy || !before) {
+    const message = describeLimitedVerification(upload.config, collection, isBusy, exported !== undefined)
+    upload.warnings.push({ id: isBusy ? 'source-changed' : 'not-checked', message })
+  }
   upload.inventory[collectionInventoryKey(collection)] = { ...(isBusy ? range : (before ?? { points: note.from })), sampled: sample.length }
   upload.omissions.add(
     VANISHED,
@@ -153,6 +157,7 @@ async function storeSnapshot({ nodes, sink, onProgress }: Upload, note: Snapshot
 }
 
 const STILL_QUEUED: OmissionReason = {
+  id: 'queued-updates',
   cause: 'unavailable',
   reason: 'Qdrant acknowledged them but did not apply them in time, so only the snapshots have them',
   next: 'Back up again when the update queue is shorter, or raise timeouts.request',
@@ -185,7 +190,7 @@ async function scanPoints(
       return { content: digest.content(), exported }
     } catch (error) {
       if (!optional || upload.signal.aborted || getHttpStatus(error) === 404) throw error
-      upload.omissions.add({ cause: 'unavailable', reason: messageOf(error) }, [`the export of ${collection}`])
+      upload.omissions.add({ id: 'export-failed', cause: 'unavailable', reason: messageOf(error) }, [`the export of ${collection}`])
     }
   }
   return { content: note.isBusy === undefined && note.content ? await digestPoints(reader.scroll(batchSize, onPoints)) : undefined }
@@ -201,10 +206,15 @@ async function countDeferredPoints({ nodes }: Upload, { collection, settings }: 
 function addExportOmissions(omissions: OmissionCollector, { collection, settings }: CollectionNote, deferred: number): void {
   const reason = 'deferred by prevent_unoptimized, so only the snapshots have them'
   const next = 'Back up again after Qdrant has indexed them'
-  if (deferred > 0) omissions.add({ cause: 'unavailable', reason, next }, [`${deferred} points in the export of ${collection}`])
+  if (deferred > 0)
+    omissions.add({ id: 'deferred-points', cause: 'unavailable', reason, next }, [`${deferred} points in the export of ${collection}`])
   const quantized = Object.entries(getDenseVectors(settings.config.params)).filter(([, { datatype }]) => datatype === 'turbo4')
   omissions.add(
-    { cause: 'unsupported', reason: 'Qdrant quantizes turbo4 vectors again when an export is loaded, so only the snapshots are exact' },
+    {
+      id: 'quantized-vectors',
+      cause: 'unsupported',
+      reason: 'Qdrant quantizes turbo4 vectors again when an export is loaded, so only the snapshots are exact',
+    },
     quantized.map(([name]) => `exact values of ${name || 'the vector'} in the export of ${collection}`),
   )
 }

@@ -36,9 +36,9 @@ export const isDataError = (error: unknown): boolean =>
   !/timed out|timeout error|no space left|not enough.*space|max collections|quota/i.test(messageOf(error))
 
 /** Runs one comparison. A read error that indicates damage fails the check, so that the other checks still run. */
-async function check(name: string, read: () => Promise<Outcome>): Promise<VerificationCheck> {
+async function check(id: string, object: string, name: string, read: () => Promise<Outcome>): Promise<VerificationCheck> {
   const outcome = await read().catch((error: unknown) => toUnreadable(error))
-  return { name, ok: outcome.expected === outcome.actual, ...outcome }
+  return { id, object, name, ok: outcome.expected === outcome.actual, ...outcome }
 }
 
 function toUnreadable(error: unknown): Outcome {
@@ -50,15 +50,15 @@ function toUnreadable(error: unknown): Outcome {
 export async function compareCollection(job: CompareJob, copy: CollectionCopy, origin: CopyOrigin): Promise<VerificationCheck[]> {
   const { nodes, collection } = copy
   const checks = await withoutLimits(copy, () => comparePoints(job, copy, origin)).catch((error: unknown) => [
-    { name: collectionInventoryKey(collection), ok: false, ...toUnreadable(error) },
+    { id: 'point-count', object: collection, name: collectionInventoryKey(collection), ok: false, ...toUnreadable(error) },
   ])
-  const settings = await check(`settings of ${collection}`, async () => {
+  const settings = await check('settings', collection, `settings of ${collection}`, async () => {
     // The server fills unset settings with its own defaults.
     const isDefault = ({ path, expected }: SettingDifference) => expected === null && !/^(payload_schema|shards)\./.test(path)
     const differences = (await listSettingDifferences(job.manifest, copy)).filter((difference) => !isDefault(difference))
     return { expected: 'as recorded', actual: formatDifferences(differences) || 'as recorded' }
   })
-  const state = await check(`state of ${collection}`, async () => {
+  const state = await check('state', collection, `state of ${collection}`, async () => {
     const infos = await Promise.all(copy.names.map((name) => getCollectionInfo(nodes[0], name)))
     const broken = infos.find(({ status, optimizer_status }) => status === 'red' || typeof optimizer_status !== 'string')
     const { status, optimizer_status: optimizer = 'ok' } = broken ?? infos[0] ?? {}
@@ -94,7 +94,7 @@ export async function comparePoints(job: CompareJob, copy: CollectionCopy, { isE
   const facts = getExpectedFacts(job.manifest, collection, isExport)
   const isBusy = facts['points'] === undefined
   const reader = await openCopyReader(copy)
-  const counted = await check(collectionInventoryKey(collection), async () => {
+  const counted = await check('point-count', collection, collectionInventoryKey(collection), async () => {
     const count = await reader.count()
     if (!isBusy) return { expected: `points ${facts['points']}`, actual: `points ${count}` }
     const minimum = Math.floor(Number(facts['points from']) / 2)
@@ -110,7 +110,7 @@ export async function comparePoints(job: CompareJob, copy: CollectionCopy, { isE
     const actual = [`${equal} points equal`, ...mismatches.slice(0, MAX_MISMATCHES)].join('; ')
     return { ok: equal >= minimum, expected: `${isBusy ? `at least ${minimum} of ` : ''}${points.length} points equal`, actual }
   }
-  if (points.length > 0) checks.push(await check(`sample of ${collection}`, compareSample))
+  if (points.length > 0) checks.push(await check('sample', collection, `sample of ${collection}`, compareSample))
   const compareContent = async (): Promise<Outcome> => {
     const onPoints = (parts: number) => job.onProgress({ phase: `compare ${collection}`, parts })
     const content = await digestPoints(reader.scroll(job.config.export.batchSize, onPoints))
@@ -121,6 +121,6 @@ export async function comparePoints(job: CompareJob, copy: CollectionCopy, { isE
     return { expected: describe(facts), actual: describe(content) }
   }
   if (job.depth === 'full' && (isBusy || facts['payloads'] !== undefined))
-    checks.push(await check(`content of ${collection}`, compareContent))
+    checks.push(await check('contents', collection, `content of ${collection}`, compareContent))
   return checks
 }

@@ -3,6 +3,7 @@ import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { createSilentContext } from '../../core/progress.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { openJournal } from '../../filesystem/durable-files.ts'
 import type { InPlace, InPlaceCommitResult, LiveTarget } from '../../driver-kit/driver.ts'
 import { ignoreNotFound, openNodes, type QdrantJob, type QdrantNodes, type QdrantServer } from './client.ts'
@@ -96,7 +97,7 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
     await job.requireConfirmed(isSameServer(target.fingerprint, job.confirm) ? { ...target, fingerprint: job.confirm } : target)
     const nodes = await openNodes(job)
     const [first] = nodes
-    const warnings: string[] = []
+    const warnings: Warning[] = []
     for (const planned of plan.filter(({ staging, final }) => staging !== final)) {
       const copy = await planCopy(nodes, planned.collection, planned.final, await readRecordedCollection(job, planned.collection))
       await overwriteCollection(job, copy, planned.staging)
@@ -114,7 +115,8 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
     )
     const selected = selectCollections(job.config, finalNames, await listUserAliases(first))
     for (const name of finalNames)
-      if (!selected.includes(name)) warnings.push(`${name} will not be backed up: add it to collections.include`)
+      if (!selected.includes(name))
+        warnings.push({ id: 'settings', message: `${name} will not be backed up: add it to collections.include` })
     return {
       database: finalNames.join(', '),
       ...(await describeOldData(first, plan)),
@@ -267,21 +269,28 @@ async function restoreLiftedLimits(job: QdrantRestoreJob): Promise<void> {
 }
 
 /** Compares a live collection after its restore. Differences are returned as warnings, because the data is already replaced. */
-async function verifyCommittedCollection(job: QdrantRestoreJob, copy: CollectionCopy): Promise<string[]> {
+async function verifyCommittedCollection(job: QdrantRestoreJob, copy: CollectionCopy): Promise<Warning[]> {
   const { collection, name } = copy
   const isExport = isExportRestore(job)
   const differences = formatDifferences(await listSettingDifferences(job.manifest, copy))
   const cause = isExport ? '. --mode upsert keeps the settings of an existing collection' : ''
-  const warnings = differences ? [`the settings of ${name} differ from the recovery point: ${differences}${cause}`] : []
+  const warnings = differences
+    ? toWarnings('settings', `the settings of ${name} differ from the recovery point: ${differences}${cause}`)
+    : []
   if (isExport) {
     const written = Number(getExpectedFacts(job.manifest, collection, true)['points'])
     const count = await (await openCopyReader(copy)).count()
-    return count >= written ? warnings : [...warnings, `${name} has ${count} points after ${written} were written`]
+    return count >= written
+      ? warnings
+      : [...warnings, { id: 'not-restored', message: `${name} has ${count} points after ${written} were written` }]
   }
   const checks = await comparePoints({ ...job, depth: 'restore' }, copy, { isExport, sample: await readStoredSample(job, collection) })
   for (const { name: check, ok, expected, actual } of checks)
     if (!ok)
-      warnings.push(`${check} after the restore: expected ${expected}, found ${actual}. The staged copy of the same snapshot matched`)
+      warnings.push({
+        id: 'restored-differently',
+        message: `${check} after the restore: expected ${expected}, found ${actual}. The staged copy of the same snapshot matched`,
+      })
   return warnings
 }
 

@@ -144,7 +144,7 @@ export async function loadFromExport(job: QdrantRestoreJob, copy: CollectionCopy
   await applySettings(copy)
   const expected = formatContent(job.manifest.inventory?.[exportInventoryKey(copy.collection)] ?? {})
   const actual = [formatContent(digest.content()), ...mismatches.slice(0, MAX_MISMATCHES)].join('; ')
-  return equalCheck(`points of ${copy.collection}`, expected, actual)
+  return { ...equalCheck('loaded-points', `points of ${copy.collection}`, expected, actual), object: copy.collection }
 }
 
 /**

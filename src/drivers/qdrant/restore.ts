@@ -145,7 +145,10 @@ async function tryExport(job: QdrantRestoreJob, record: ScratchRecord, copy: Col
     return messageOf(error)
   })
   for (const name of copy.names) await removeTemporaryCollection(copy.nodes[0], name)
-  return equalCheck(`export of ${copy.collection}`, 'restored and equal', problems || 'restored and equal')
+  return {
+    ...equalCheck('export', `export of ${copy.collection}`, 'restored and equal', problems || 'restored and equal'),
+    object: copy.collection,
+  }
 }
 
 /**

@@ -49,7 +49,7 @@ export async function createSnapshots(job: QdrantJob, { id, attempt }: BackupReq
   await writeNote({ kind: 'aliases', aliases: selectedAliases })
   const excluded = all.filter((name) => !selected.includes(name) && !isTemporaryName(name))
   if (excluded.length > 0) await writeNote({ kind: 'omission', reason: excludedBy('collections'), names: excluded })
-  for (const text of problems) await writeNote({ kind: 'warning', text })
+  for (const message of problems) await writeNote({ kind: 'warning', warning: { id: 'leftover', message } })
   const run: SnapshotRun = { ...job, nodes, writeNote, counters: await readWriteCounters(nodes) }
   for (const collection of selected) {
     const note = await snapshotCollection(run, collection).catch(async (error: unknown) => {

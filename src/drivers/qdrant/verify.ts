@@ -14,13 +14,18 @@ import { getBackupVersion } from './version-compatibility.ts'
 
 export async function verify(job: VerifyJob<QdrantSourceConfig>): Promise<VerificationCheck[]> {
   const record = await openScratchRecord(job.dir).read()
-  if (!record) return [equalCheck('engine', 'a restored recovery point', `${job.dir} has no record of a restore`)]
+  if (!record) return [equalCheck('engine', 'engine', 'a restored recovery point', `${job.dir} has no record of a restore`)]
   const server = await openRecordedServer(job, record)
   const expected = `a running server, for snapshots from version ${getBackupVersion(job.manifest)}`
-  const checks: VerificationCheck[] = [{ name: 'engine', ok: true, expected, actual: `running version ${await getServerVersion(server)}` }]
+  const checks: VerificationCheck[] = [
+    { id: 'engine', name: 'engine', ok: true, expected, actual: `running version ${await getServerVersion(server)}` },
+  ]
   const copies = new Map<string, CollectionCopy>()
   for (const [collection, name] of Object.entries(record.collections)) {
-    checks.push(equalCheck(`load of ${collection}`, 'recovered', record.damaged[collection] ?? 'recovered'))
+    checks.push({
+      ...equalCheck('load', `load of ${collection}`, 'recovered', record.damaged[collection] ?? 'recovered'),
+      object: collection,
+    })
     if (record.damaged[collection] !== undefined) continue
     const read = (role: 'config' | 'sample') => readFile(storedPartPath(job.dir, collection, role), 'utf8')
     const copy = await planCopy([server], collection, name, parseJson(await read('config')) as RecordedCollection)
@@ -28,7 +33,7 @@ export async function verify(job: VerifyJob<QdrantSourceConfig>): Promise<Verifi
     checks.push(...(await compareCollection(job, copy, { isExport: record.isExport, sample: await read('sample') })))
   }
   checks.push(...record.exportChecks)
-  for (const check of job.checks) checks.push(await runUserCheck(job, copies, check))
+  for (const check of job.checks) checks.push({ ...(await runUserCheck(job, copies, check)), object: check.name })
   return checks
 }
 
@@ -46,7 +51,7 @@ function runUserCheck(job: { signal: AbortSignal }, copies: Map<string, Collecti
   const range = `${atLeast} ${atMost === undefined ? 'points or more' : `to ${atMost} points`}`
   const expected = point === undefined ? range : canonicalJson(payload)
   const copy = copies.get(collection)
-  if (!copy) return runCheck(job, check.name, expected, () => `no collection ${collection} was restored`)
+  if (!copy) return runCheck(job, 'user-check', check.name, expected, () => `no collection ${collection} was restored`)
   const read = async () => {
     const reader = await openCopyReader(copy)
     if (point === undefined) {
@@ -60,5 +65,5 @@ function runUserCheck(job: { signal: AbortSignal }, copies: Map<string, Collecti
     return payloads[0] ? canonicalJson(payloads[0]) : `no point ${point}`
   }
   // Strict mode may forbid a filter on a field without an index.
-  return runCheck(job, check.name, expected, () => withoutLimits(copy, read))
+  return runCheck(job, 'user-check', check.name, expected, () => withoutLimits(copy, read))
 }

@@ -5,6 +5,7 @@ import type { Artifact } from '../../core/records.ts'
 import { startChain } from '../../process/pipeline.ts'
 import type { BackupJob } from '../../driver-kit/job.ts'
 import type { BackupOutput } from '../../core/driver-results.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { CLUSTER_PART, configPart, diffListings, digestFiles, FILES_PART, listNodeFiles, STATE_PART, sumFileBytes } from './artifacts.ts'
 import { buildNodeCommand, clusterInfoSchema, listNodes, type RaftNode, sh } from './client.ts'
 import type { RaftClusterConfig } from './config.ts'
@@ -43,8 +44,9 @@ export async function backup(job: RaftBackupJob): Promise<BackupOutput> {
   const metadata = [await storeJson(FILES_PART, 'index', files), await storeJson(CLUSTER_PART, 'metadata', cluster)]
   const configs = await storeConfigs(job)
   const { archive, warning } = await getArchiveForBackup(node)
-  const warnings = warning === undefined ? [] : [warning]
-  if (staged.pause?.byOthers) warnings.unshift('writes were paused outside Holdfast before the backup, and are still paused')
+  const warnings = toWarnings('wal-missing', warning)
+  if (staged.pause?.byOthers)
+    warnings.unshift({ id: 'check-failed', message: 'writes were paused outside Holdfast before the backup, and are still paused' })
   // Hash the snapshot with paths relative to the node's snapshot directory, because `pruneSnapshots` must compute the same digest.
   const snapshotFiles = files.flatMap(({ name, ...file }) =>
     name.startsWith('snapshots/') ? { ...file, name: name.slice('snapshots/'.length) } : [],
@@ -99,7 +101,7 @@ async function storeConfigs(job: RaftBackupJob) {
       artifacts.push(await storeTar(job, node, node.configDir, { part: configPart(node.name), role: 'config', required: false }))
     } catch (error) {
       if (job.signal.aborted) throw error
-      omissions.add({ cause: 'unavailable', reason: messageOf(error) }, [`the configuration of ${node.name}`])
+      omissions.add({ id: 'node-config', cause: 'unavailable', reason: messageOf(error) }, [`the configuration of ${node.name}`])
     }
   }
   return { artifacts, omissions: omissions.list() }

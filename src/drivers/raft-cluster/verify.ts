@@ -27,18 +27,24 @@ export async function verify(job: VerifyJob<RaftClusterConfig>): Promise<Verific
   const { count, bytes, sha256 } = job.manifest.inventory?.['files'] ?? {}
   const verifying = run(toCommand(buildOfflineCommand(config, dataDir, 'verify-checksums')), { signal, timeoutMs: LOCAL_IO_MS })
   const checks = [
-    equalCheck('files', `${count} files, ${bytes} bytes`, `${files.length} files, ${sumFileBytes(files)} bytes`),
-    equalCheck('checksum', String(sha256), digestFiles(files)),
-    equalCheck('verify-checksums', EXITS_WITH_ZERO, await verifying.then(() => EXITS_WITH_ZERO, describeFailure)),
+    equalCheck('files', 'files', `${count} files, ${bytes} bytes`, `${files.length} files, ${sumFileBytes(files)} bytes`),
+    equalCheck('checksum', 'checksum', String(sha256), digestFiles(files)),
+    equalCheck('engine-checksums', 'verify-checksums', EXITS_WITH_ZERO, await verifying.then(() => EXITS_WITH_ZERO, describeFailure)),
   ]
-  const failUserChecks = (reason: string) => job.checks.map(({ name }) => equalCheck(name, 'a result', `not run: ${reason}`))
-  if (!config.scratch) return [...checks, equalCheck('node', FILES_ONLY, FILES_ONLY), ...failUserChecks(FILES_ONLY)]
+  const failUserChecks = (reason: string) =>
+    job.checks.map(({ name }) => ({ ...equalCheck('user-check', name, 'a result', `not run: ${reason}`), object: name }))
+  if (!config.scratch) return [...checks, equalCheck('server-starts', 'node', FILES_ONLY, FILES_ONLY), ...failUserChecks(FILES_ONLY)]
 
   const node = await startScratchNode(job, config.scratch.start).catch(describeFailure)
-  if (typeof node === 'string') return [...checks, equalCheck('node', NODE_STARTS, node), ...failUserChecks(node)]
-  checks.push(equalCheck('node', NODE_STARTS, NODE_STARTS), await checkEntryCount(job, node))
+  if (typeof node === 'string') return [...checks, equalCheck('server-starts', 'node', NODE_STARTS, node), ...failUserChecks(node)]
+  checks.push(equalCheck('server-starts', 'node', NODE_STARTS, NODE_STARTS), await checkEntryCount(job, node))
   for (const { name, query, equals } of job.checks)
-    checks.push(await runCheck(job, name, String(equals), async () => (await runAdminCommand(node, 'query', String(query))).trim()))
+    checks.push({
+      ...(await runCheck(job, 'user-check', name, String(equals), async () =>
+        (await runAdminCommand(node, 'query', String(query))).trim(),
+      )),
+      object: name,
+    })
   return checks
 }
 
@@ -51,7 +57,7 @@ async function checkEntryCount(job: VerifyJob<RaftClusterConfig>, node: RaftNode
   const isReplayed = job.instance.kind === 'new-instance'
   const max = isReplayed ? Infinity : Number(getInventoryValue(job.manifest, 'snapshot', 'entries at most'))
   const expected = isReplayed ? `at least ${min}` : min === max ? min : `${min} to ${max}`
-  const check = await runCheck(job, 'total_entries', expected, async () => {
+  const check = await runCheck(job, 'entry-count', 'total_entries', expected, async () => {
     const output = await runAdminCommand(node, 'stats')
     const entries = /^total_entries[\s:=]+(\d+)\s*$/m.exec(output)?.[1]
     if (entries === undefined) throw errors.sourceUnfit(`stats printed no total_entries: ${output.slice(0, 300)}`)

@@ -7,6 +7,7 @@ import { errors, hasErrorCode, type HoldfastError, messageOf } from '../../core/
 import { compareEntryRanges, ENTRY_RANGE_PATTERN, type EntryGap, type EntrySegment, parseEntryRange } from '../../core/wal-entry-ranges.ts'
 import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { parseJsonObject } from '../../network/http.ts'
 import { copyLargeFile } from '../../concurrency/watchdog.ts'
 import { readWalWithFallback } from '../../repository/try-repositories.ts'
@@ -357,7 +358,7 @@ export async function replayWal(
   const hasPassedTarget = stopped_before !== undefined
   if (!hasPassedTarget && to.time !== undefined) requireCompleteUntil(plan, to.time, job.manifest)
   const replicaNotes = describeReplicaWal(plan)
-  const warnings = [...(hasPassedTarget ? [] : replicaNotes), ...archive.warnings]
+  const warnings = toWarnings('replica-used', ...(hasPassedTarget ? [] : replicaNotes), ...archive.warnings)
   return {
     stoppedAt: { paused: false, time: typeof time === 'string' ? time : undefined },
     notes: hasPassedTarget && replicaNotes.length > 0 ? replicaNotes : undefined,

@@ -14,6 +14,7 @@ import { copyLargeFile, readChunks } from '../../concurrency/watchdog.ts'
 import type { Snapshots } from '../../driver-kit/capabilities.ts'
 import type { BackupJob, SnapshotHandle } from '../../driver-kit/job.ts'
 import type { BackupOutput } from '../../core/driver-results.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { sumFacts } from '../../driver-kit/manifest.ts'
 import { removeServerDir, withServerDir } from '../../driver-kit/scratch-server.ts'
 import { ACL_PART, dumpUsers } from './acl.ts'
@@ -101,7 +102,7 @@ async function backUpInDirectory(job: RedisBackupJob, dir: string): Promise<Back
     counts: { keys: rdb.keys, ...(inventory && { 'graph nodes': sumFacts(inventory, 'graph ', 'nodes') }) },
     sizeBytes: rdb.bytes,
     fileCount: artifacts.length,
-    warnings: rdb.checksum === 'off' ? ['the server writes RDB files without a checksum (rdbchecksum no)'] : [],
+    warnings: rdb.checksum === 'off' ? toWarnings('settings', 'the server writes RDB files without a checksum (rdbchecksum no)') : [],
     omissions: omissions.list(),
   }
 }
@@ -124,10 +125,14 @@ async function readLastMasterContact(live: RedisClient): Promise<number | undefi
 /** Records the data of the live server that a recovery point lacks, or holds only in a form that is not compared. */
 async function recordOmissions({ config }: RedisBackupJob, live: RedisClient, omissions: OmissionCollector): Promise<void> {
   const scripts = Number((await readInfo(live, 'memory'))['number_of_cached_scripts'] ?? 0)
-  omissions.add({ cause: 'unsupported', reason: 'cached Lua scripts are not saved, and clients must load them again' }, [], scripts)
+  omissions.add(
+    { id: 'lua-scripts', cause: 'unsupported', reason: 'cached Lua scripts are not saved, and clients must load them again' },
+    [],
+    scripts,
+  )
   const modules = Object.keys(await listModules(live))
   const settings = modules.map((name) => `the settings of the module ${name}`)
-  omissions.add({ cause: 'unsupported', reason: 'an RDB file has only the data that a module saves' }, settings)
+  omissions.add({ id: 'module-data', cause: 'unsupported', reason: 'an RDB file has only the data that a module saves' }, settings)
   if (modules.includes(GRAPH_MODULE) && !(config.load && config.graphs.export))
     omissions.add(excludedBy(config.load ? 'graphs.export' : 'load'), ['the exports of graphs'])
 }
@@ -153,7 +158,7 @@ async function storeGraphs(job: RedisBackupJob, dir: string, inventory: Inventor
   await withScratch(dir, async (client) => {
     const expiring = job.config.modules.length > 0 ? await listExpiringGraphs(client) : []
     omissions.add(
-      { cause: 'unsupported', reason: 'a graph with an expiry time is only in the RDB file' },
+      { id: 'expiring-graph', cause: 'unsupported', reason: 'a graph with an expiry time is only in the RDB file' },
       expiring.map((graph) => `the export of ${graphInventoryKey(graph)}`),
     )
     for (const graph of listGraphs(inventory)) {
@@ -163,7 +168,9 @@ async function storeGraphs(job: RedisBackupJob, dir: string, inventory: Inventor
         artifacts.push(await job.sink.storeChunked({ part: graphPart(graph), role: 'graph', required, stream }))
       } catch (error) {
         if (required || job.signal.aborted) throw error
-        omissions.add({ cause: 'unavailable', reason: messageOf(error) }, [`the export of ${graphInventoryKey(graph)}`])
+        omissions.add({ id: 'export-failed', cause: 'unavailable', reason: messageOf(error) }, [
+          `the export of ${graphInventoryKey(graph)}`,
+        ])
       }
     }
   })

@@ -7,6 +7,7 @@
 import { randomBytes } from 'node:crypto'
 import { tmpdir } from 'node:os'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { until } from '../../concurrency/wait.ts'
 import type { ConfirmedJob, InPlaceCommitResult, StageResult } from '../../driver-kit/driver.ts'
 import { requireChecksPassed } from '../../driver-kit/checks.ts'
@@ -286,7 +287,7 @@ async function awaitSynced({ dir, signal, onProgress }: RedisRestoreJob, live: R
 }
 
 /** Verifies the live server, makes it accept writes again, and returns warnings. */
-async function verifyAndPromote(job: RedisRestoreJob, live: RedisClient, address: string): Promise<string[]> {
+async function verifyAndPromote(job: RedisRestoreJob, live: RedisClient, address: string): Promise<Warning[]> {
   const skipReason = await verifyLiveServer(job, live)
   job.onProgress({ phase: 'promote' })
   await stopReplication(live)
@@ -296,9 +297,11 @@ async function verifyAndPromote(job: RedisRestoreJob, live: RedisClient, address
       next: 'find the client that changes its replication, such as Sentinel, then run REPLICAOF NO ONE on it',
     })
   const refusal = await getWriteRefusal(live)
-  const warnings = refusal === undefined ? [] : [describeRefusal(address, refusal)]
+  const warnings = refusal === undefined ? [] : toWarnings('restored-differently', describeRefusal(address, refusal))
   const state = `${address} holds recovery point ${job.manifest.id}${refusal === undefined ? ' and accepts writes' : ''}`
-  return skipReason === undefined ? warnings : [...warnings, `${state}, but could not be compared with it: ${skipReason}`]
+  return skipReason === undefined
+    ? warnings
+    : [...warnings, { id: 'not-checked', message: `${state}, but could not be compared with it: ${skipReason}` }]
 }
 
 /**

@@ -19,7 +19,7 @@ type RedisVerifyJob = Omit<VerifyJob<RedisSourceConfig>, 'instance'>
 export async function verify(job: RedisVerifyJob): Promise<VerificationCheck[]> {
   const { dir, manifest, depth } = job
   const loads = `loads the RDB file of ${manifest.versions['redis'] ?? manifest.versions['valkey'] ?? 'the source'}`
-  const engine = await runCheck(job, 'engine', loads, () => ensureScratch(job).then(() => loads))
+  const engine = await runCheck(job, 'engine', 'engine', loads, () => ensureScratch(job).then(() => loads))
   const checks = depth === 'full' ? [engine, await checkRdbFile(job)] : [engine]
   if (!engine.ok) return checks
 
@@ -27,16 +27,17 @@ export async function verify(job: RedisVerifyJob): Promise<VerificationCheck[]> 
     if (job.signal.aborted) throw error
     return messageOf(error)
   })
-  if (typeof actual === 'string') return [...checks, { name: 'contents', ok: false, expected: 'readable', actual }]
+  if (typeof actual === 'string') return [...checks, { id: 'contents', name: 'contents', ok: false, expected: 'readable', actual }]
   checks.push(...(await compareWithManifest(job, actual)))
   if (depth === 'full') checks.push(...(await verifyGraphExports(job)))
   for (const check of job.checks) {
     const expected = 'cypher' in check ? 'true' : String(check['equals'])
-    checks.push(
-      await runCheck(job, check.name, expected, () =>
+    checks.push({
+      ...(await runCheck(job, 'user-check', check.name, expected, () =>
         withScratch(dir, (client) => runUserQuery(client, check)).then((reply) => redactReply(check, expected, reply)),
-      ),
-    )
+      )),
+      object: check.name,
+    })
   }
   return checks
 }

@@ -15,6 +15,7 @@ import { mapOrdered, runAllOrStop } from '../../concurrency/parallel.ts'
 import { readChunks } from '../../concurrency/watchdog.ts'
 import type { BackupJob } from '../../driver-kit/job.ts'
 import type { BackupOutput } from '../../core/driver-results.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { sumFacts } from '../../driver-kit/manifest.ts'
 import type { Checkpoint } from './checkpoint.ts'
 import type { RocksdbSourceConfig } from './config.ts'
@@ -54,8 +55,8 @@ export async function backup(job: RocksdbBackupJob): Promise<BackupOutput> {
     fileCount: files.length,
     warnings: [
       ...warnings,
-      ...(isUncompared && job.config.openCheck === 'ldb' ? [UNCOMPARED_WARNING] : []),
-      ...(unloggedWrites ? [describeUnloggedWrites(unloggedWrites)] : []),
+      ...(isUncompared && job.config.openCheck === 'ldb' ? toWarnings('not-checked', UNCOMPARED_WARNING) : []),
+      ...(unloggedWrites ? toWarnings('left-out', describeUnloggedWrites(unloggedWrites)) : []),
     ],
     omissions: omissions.list(),
   }
@@ -139,6 +140,8 @@ async function inspectColumnFamilies(job: RocksdbBackupJob, folder: string, mayB
     return { families, emptyFamilies }
   } catch (error) {
     if (!mayBeCorrupt || !hasErrorCode(error, 'INTEGRITY')) throw error
-    return { warnings: [`Cannot open the store, so its files were copied without a checkpoint: ${error.message}`] }
+    return {
+      warnings: toWarnings('source-damaged', `Cannot open the store, so its files were copied without a checkpoint: ${error.message}`),
+    }
   }
 }

@@ -8,6 +8,7 @@ import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { z } from 'zod'
 import { errors, HoldfastError, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { IMPORTED_TAG, POINT_KINDS, type PointKind } from '../../core/ids.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { readChunks } from '../../concurrency/watchdog.ts'
 import { isSystemCallError, requireAbsolutePaths, statImportPath } from '../../driver-kit/import-files.ts'
 import type { ImportableBackup, Importer, ImportScanResult } from '../../driver-kit/capabilities.ts'
@@ -85,7 +86,7 @@ async function inspectBackup(job: RocksdbJob, folder: string): Promise<Importabl
     tags: [...new Set([IMPORTED_TAG, ...(tags ?? [])])],
     schemaVersion: schema_version ?? undefined,
     sizeBytes: sumFileSizes(files),
-    warnings: compareWithMetadata(metadata, files, concatenated),
+    warnings: toWarnings('import-uncertain', ...compareWithMetadata(metadata, files, concatenated)),
   }
 }
 

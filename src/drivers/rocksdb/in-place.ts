@@ -4,6 +4,7 @@ import { dirname } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { run } from '../../process/run.ts'
 import { ifMissing } from '../../filesystem/missing-files.ts'
 import type { InPlace } from '../../driver-kit/driver.ts'
@@ -82,8 +83,9 @@ export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
       ...(keptAs ? [] : await checkOwner(job.manifest, path)),
       ...(service || !canStart ? [] : [`you can now start the program that uses ${path}`]),
     ]
-    if (!canStart) return { database: path, keptAs, notes, warnings: [describeUnknownWalDir(job)] }
-    const warnings = problem === undefined ? undefined : [`${path} was restored, but its application failed to start: ${problem}`]
+    if (!canStart) return { database: path, keptAs, notes, warnings: toWarnings('settings', describeUnknownWalDir(job)) }
+    const warnings =
+      problem === undefined ? undefined : toWarnings('step-failed', `${path} was restored, but its application failed to start: ${problem}`)
     return { database: path, keptAs, notes, warnings }
   },
 
@@ -147,8 +149,8 @@ async function requireVerified(job: InPlaceJob, folder: string): Promise<void> {
   const { source, id } = job.manifest
   const failed = (await checkStore({ ...job, depth: 'full' }, folder)).filter(({ ok }) => !ok)
   if (failed.length === 0) return
-  const descriptions = failed.map(({ name, expected, actual }) =>
-    name === 'checksum'
+  const descriptions = failed.map(({ id: checkId, name, expected, actual }) =>
+    checkId === 'checksum'
       ? `Checksum mismatch for backup ${id}: expected ${expected}, got ${actual}`
       : `${name}: expected ${expected}, found ${actual}`,
   )

@@ -22,6 +22,7 @@ export const describeUnloggedWrites = (sign: UnloggedWritesSign): string =>
 
 /** A column family may be empty for good reason, so this omission does not degrade the backup. */
 export const EMPTY_FAMILY: OmissionReason = {
+  id: 'unlogged-writes',
   cause: 'unsupported',
   reason: 'any writes with disableWAL to column families that are empty in the checkpoint',
   next: ADVICE,

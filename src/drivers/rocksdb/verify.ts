@@ -35,7 +35,8 @@ export async function verify(job: VerifyJob<RocksdbSourceConfig>): Promise<Verif
 
 /** Runs the built-in checks, without the user-defined ones. A staged store must pass these before it replaces the live store. */
 export async function checkStore(job: StoreCheckJob, folder: string): Promise<VerificationCheck[]> {
-  if (!(await statIfExists(folder))) return [{ name: 'folder', ok: false, expected: folder, actual: missingDirectoryError(folder).message }]
+  if (!(await statIfExists(folder)))
+    return [{ id: 'folder', name: 'folder', ok: false, expected: folder, actual: missingDirectoryError(folder).message }]
   return (await runAllOrStop([() => checkFiles(job, folder), () => checkOpens(job, folder)], async () => {})).flat()
 }
 
@@ -52,10 +53,10 @@ async function checkFiles({ manifest, depth, signal, onProgress }: StoreCheckJob
     }
   const differences = listFileDifferences(manifest, files).slice(0, MAX_LISTED_FILES)
   const expected = `${manifest.fileCount} files, ${manifest.sizeBytes} bytes, as in the backup`
-  const listing = equalCheck('files', expected, differences.join('; ') || expected)
+  const listing = equalCheck('files', 'files', expected, differences.join('; ') || expected)
   if (depth === 'restore') return [listing]
   const checksum = String(manifest.inventory?.['folder']?.['checksum'] ?? 'not recorded')
-  return [listing, equalCheck('checksum', checksum, computeDirectoryDigest(files))]
+  return [listing, equalCheck('checksum', 'checksum', checksum, computeDirectoryDigest(files))]
 }
 
 function listFileDifferences({ artifacts }: Manifest, files: readonly RocksdbFile[]): string[] {
@@ -78,11 +79,11 @@ async function checkOpens(job: StoreCheckJob, folder: string): Promise<Verificat
   const expected = describe([...new Set([...recorded, ...columnFamilies])])
   try {
     const families = await listColumnFamilies(job, folder)
-    const checks = [equalCheck('opens read-only', expected, describe(families))]
+    const checks = [equalCheck('store-opens', 'opens read-only', expected, describe(families))]
     for (const family of families) checks.push(...(await checkColumnFamily(job, folder, family)))
     return checks
   } catch (error) {
-    return [equalCheck('opens read-only', expected, describeCorruption(error))]
+    return [equalCheck('store-opens', 'opens read-only', expected, describeCorruption(error))]
   }
 }
 
@@ -94,8 +95,15 @@ async function checkColumnFamily(job: StoreCheckJob, folder: string, family: str
   const estimate = await estimateKeyCount(job, folder, family).then(describe, describeCorruption)
   const actual = problem ?? `${keys} keys read`
   return [
-    equalCheck(name, describe(job.manifest.inventory?.[name]?.['estimated keys']), estimate),
-    { name: `all of ${family}`, ok: problem === undefined, expected: 'every key and value can be read', actual },
+    { ...equalCheck('key-estimate', name, describe(job.manifest.inventory?.[name]?.['estimated keys']), estimate), object: family },
+    {
+      id: 'keys-readable',
+      object: family,
+      name: `all of ${family}`,
+      ok: problem === undefined,
+      expected: 'every key and value can be read',
+      actual,
+    },
   ]
 }
 
@@ -105,10 +113,17 @@ async function runUserCheck(job: RocksdbJob, folder: string, check: UserDefinedC
   const expected = String(check['equals'])
   try {
     const value = await getValueHex(job, folder, String(check['columnFamily'] ?? 'default'), toHex(String(check['get'])))
-    return { name, ok: value === toHex(expected), expected, actual: value === undefined ? 'no such key' : formatValue(value, expected) }
+    return {
+      id: 'user-check',
+      object: name,
+      name,
+      ok: value === toHex(expected),
+      expected,
+      actual: value === undefined ? 'no such key' : formatValue(value, expected),
+    }
   } catch (error) {
     if (job.signal.aborted) throw error
-    return { name, ok: false, expected, actual: messageOf(error) }
+    return { id: 'user-check', object: name, name, ok: false, expected, actual: messageOf(error) }
   }
 }
 
@@ -125,10 +140,17 @@ async function runCheckCommand({ signal }: RocksdbJob, folder: string, name: str
   try {
     await cloneStoreFiles(folder, cloneDir)
     const { durationMs } = await run({ program, args }, { signal, timeoutMs: CHECK_TIMEOUT_MS })
-    return { name, ok: true, expected, actual: `exit code 0 after ${(durationMs / 1000).toFixed(1)} s` }
+    return { id: 'user-check', object: name, name, ok: true, expected, actual: `exit code 0 after ${(durationMs / 1000).toFixed(1)} s` }
   } catch (error) {
     if (signal.aborted) throw error
-    return { name, ok: false, expected, actual: `${describeCommand({ program, args })}: ${messageOf(error)}` }
+    return {
+      id: 'user-check',
+      object: name,
+      name,
+      ok: false,
+      expected,
+      actual: `${describeCommand({ program, args })}: ${messageOf(error)}`,
+    }
   } finally {
     await rm(cloneDir, { recursive: true, force: true })
   }

@@ -71,7 +71,10 @@ export const driver: Driver<SqliteConfig> = {
     const { checks: results, limitation } = await verifyCopy(job, path, job.depth)
     for (const { name, sql, expect } of job.checks.map((check) => sqlCheckSchema.parse(check))) {
       // The leading space prevents sqlite3 from parsing the text as an option or a dot-command. -safe denies access to other files.
-      results.push(await runCheck(job, name, expect, () => runSqlite(job, path, [` ${sql}`], { flags: ['-safe'] })))
+      results.push({
+        ...(await runCheck(job, 'user-check', name, expect, () => runSqlite(job, path, [` ${sql}`], { flags: ['-safe'] }))),
+        object: name,
+      })
     }
     if (limitation && results.every(({ ok }) => ok))
       throw errors.notVerifiable(`Cannot verify ${job.source}: ${limitation}`, {

@@ -4,6 +4,7 @@ import { chmod, chown, mkdir } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { basename, dirname, join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { run } from '../../process/run.ts'
 import { copyLargeFile } from '../../concurrency/watchdog.ts'
 import { renameDurably, writeDurably } from '../../filesystem/durable-files.ts'
@@ -49,7 +50,9 @@ export const inPlace: InPlace<SqliteConfig, { restoreId: string }> = {
     job.onProgress({ phase: 'verify' })
     const { checks, limitation } = await verifyCopy(job, stagedPath, 'full')
     requireChecksPassed(job.manifest, checks)
-    const warnings = limitation ? [`the restored file equals the backup, but its integrity was not checked: ${limitation}`] : undefined
+    const warnings = limitation
+      ? toWarnings('not-checked', `the restored file equals the backup, but its integrity was not checked: ${limitation}`)
+      : undefined
     return { database: job.config.path, bytes: job.manifest.sizeBytes, warnings, staged: { restoreId: randomUUID().slice(0, 8) } }
   },
 
@@ -79,7 +82,9 @@ async function resolveLivePath({ config, signal }: SqliteJob): Promise<string> {
 async function applyStagedFile(job: Job, path: string, keptDir: string): Promise<void> {
   const stagedPath = join(job.dir, DATABASE_PART)
   const { contentBlake3 = '' } = requireManifestPart(job.manifest, DATABASE_PART)
-  requireChecksPassed(job.manifest, [await runCheck(job, 'staged file', contentBlake3, () => digestOfFile(stagedPath, job.signal))])
+  requireChecksPassed(job.manifest, [
+    await runCheck(job, 'checksum', 'staged file', contentBlake3, () => digestOfFile(stagedPath, job.signal)),
+  ])
   const file = await statDatabase(path)
   const isTransactional = file !== undefined && file.size > 0 && (await canRestoreInTransaction(job, stagedPath))
   if (!isTransactional) await requireNotOpen(path, file)

@@ -41,7 +41,7 @@ export async function runSqlite(
   } catch (cause) {
     if (!hasErrorCode(cause, 'PROCESS_FAILED') || !cause.details['stderr']) throw cause
     const stderr = String(cause.details['stderr'])
-    const message = formatSqliteError(path, stderr)
+    const message = `sqlite3 failed on ${path}: ${stderr}`
     if (!isStrict && SCHEMA_ERROR.test(stderr)) {
       // The setting also hides other damage, so it is only a fallback. Unlike the pragma, it works in defensive mode, and prints one line.
       const output = await runSqlite(job, path, ['.dbconfig writable_schema on', ...commands], { ...options, isStrict: true })
@@ -55,5 +55,8 @@ export async function runSqlite(
   }
 }
 
-/** Formats the message of an error that sqlite3 has reported for a database. */
-export const formatSqliteError = (path: string, stderr: string): string => `sqlite3 failed on ${path}: ${stderr}`
+/** Returns the error output of sqlite3 that caused an error of `runSqlite`. Returns undefined for other errors, such as a timeout. */
+export function getSqliteStderr(error: unknown): string | undefined {
+  const cause = error instanceof Error ? error.cause : undefined
+  return hasErrorCode(cause, 'PROCESS_FAILED') && cause.details['stderr'] ? String(cause.details['stderr']) : undefined
+}

@@ -5,7 +5,7 @@ import type { Inventory, Manifest, VerificationCheck } from '../../core/records.
 import { compareInventories, runCheck } from '../../driver-kit/checks.ts'
 import { digestOfFile } from '../../filesystem/digest.ts'
 import { requireManifestPart } from '../../driver-kit/manifest.ts'
-import { formatSqliteError, runSqlite, SCHEMA_ERROR, type SqliteJob } from './sqlite3.ts'
+import { getSqliteStderr, runSqlite, SCHEMA_ERROR, type SqliteJob } from './sqlite3.ts'
 
 /** The name of the only artifact of a recovery point, and of the restored file. */
 export const DATABASE_PART = 'database.sqlite'
@@ -44,9 +44,15 @@ type CopyJob = SqliteJob & { manifest: Manifest }
  * @returns The `checks`. If the worker's SQLite is unable to check the integrity, they lack that check, and `limitation` says why.
  */
 export async function verifyCopy(job: CopyJob, path: string, depth: string): Promise<{ checks: VerificationCheck[]; limitation?: string }> {
-  const checkIntegrity = () => runSqlite(job, path, ['PRAGMA integrity_check(10)'], { isStrict: true })
-  const integrity = await runCheck(job, 'integrity_check', 'ok', checkIntegrity)
-  const limitation = integrity.ok ? undefined : await findLimitation(job, path, integrity.actual)
+  // integrity_check lists problems as its result, but some of them make sqlite3 fail instead.
+  let stderr: string | undefined
+  const checkIntegrity = () =>
+    runSqlite(job, path, ['PRAGMA integrity_check(10)'], { isStrict: true }).catch((error: unknown) => {
+      stderr = getSqliteStderr(error)
+      throw error
+    })
+  const integrity = await runCheck(job, 'integrity', 'integrity_check', 'ok', checkIntegrity)
+  const limitation = integrity.ok ? undefined : await findLimitation(job, path, stderr ?? integrity.actual)
   const checks = limitation ? [] : [integrity]
   const { file: _file, ...schemaObjects } = job.manifest.inventory ?? {}
   try {
@@ -55,10 +61,10 @@ export async function verifyCopy(job: CopyJob, path: string, depth: string): Pro
     checks.push(...compareInventories(schemaObjects, objects, !wasCounted || (limitation && !isCounted) ? ['rows'] : []))
   } catch (error) {
     if (job.signal.aborted) throw error
-    checks.push({ name: 'schema', ok: false, expected: 'readable', actual: messageOf(error) })
+    checks.push({ id: 'schema', name: 'schema', ok: false, expected: 'readable', actual: messageOf(error) })
   }
   const { contentBlake3 = '' } = requireManifestPart(job.manifest, DATABASE_PART)
-  if (depth === 'full') checks.push(await runCheck(job, 'file digest', contentBlake3, () => digestOfFile(path, job.signal)))
+  if (depth === 'full') checks.push(await runCheck(job, 'checksum', 'file digest', contentBlake3, () => digestOfFile(path, job.signal)))
   return { checks, limitation }
 }
 
@@ -76,11 +82,11 @@ const EXPRESSION_ERROR = /(?:Error: stepping,|Runtime error[^:\n]*:) (?!.*\(\d+\
 
 /** Returns the reason if the worker's SQLite can explain the `problems` that integrity_check reported. Returns undefined for damage. */
 async function findLimitation(job: CopyJob, path: string, problems: string): Promise<string | undefined> {
-  const query = async (sql: string) => (await runCheck(job, '', '', () => runSqlite(job, path, [sql]))).actual
+  const query = async (sql: string) => (await runCheck(job, 'query', sql, '', () => runSqlite(job, path, [sql]))).actual
   // quick_check computes no index entries. It reports the pages of a table that it cannot parse as never used.
   if (/disk image is malformed|^(?!.*never used).*\bpage \d/im.test(await query('PRAGMA quick_check'))) return undefined
   const version = await query('SELECT sqlite_version()')
-  const reason = problems.replace(formatSqliteError(path, ''), '').replaceAll('\n', '; ')
+  const reason = problems.replaceAll('\n', '; ')
   if (MISSING_FEATURE.test(problems)) return `the worker's SQLite ${version} lacks a feature that the database uses: ${reason}`
   if (SCHEMA_ERROR.test(problems) && !/invalid rootpage/.test(problems))
     return `the worker's SQLite ${version} cannot parse the schema, which needs a newer version or is damaged: ${reason}`

@@ -47,7 +47,11 @@ export function backup(job: TemporalBackupJob): Promise<BackupOutput> {
     const { reused, stored, vanished, ...coverage } = await exportRuns(job, session)
     const inventory: Inventory = settings.inventory
     const omissions = createOmissions()
-    omissions.add({ cause: 'vanished', reason: 'runs that the namespace retention policy deleted during the backup' }, [], vanished)
+    omissions.add(
+      { id: 'expired-runs', cause: 'vanished', reason: 'runs that the namespace retention policy deleted during the backup' },
+      [],
+      vanished,
+    )
     for (const { state, name, groups } of RUN_CATEGORIES) {
       if (job.config.histories[state]) inventory[name] = sumBundles(coverage.bundles, groups)
       else omissions.add(excludedBy('histories'), [name])

@@ -22,7 +22,7 @@ export async function runReplayCheck(
   { workflowsPath, sample = 20, types }: { workflowsPath: string; sample?: number; types?: string[] },
 ): Promise<VerificationCheck> {
   const histories = await sampleHistories(job, sample, types)
-  if (histories.length === 0) return equalCheck(name, 'histories to replay', 'the recovery point has none')
+  if (histories.length === 0) return equalCheck('user-check', name, 'histories to replay', 'the recovery point has none')
   job.onProgress({ phase: 'replay' })
   const request: ReplayRequest = { workflowsPath, resultsFile: join(job.dir, 'replay.ndjson'), histories }
   await writeFile(request.resultsFile, '')
@@ -32,7 +32,7 @@ export async function runReplayCheck(
   const results = parseJsonLines<ReplayResult>(await readFile(request.resultsFile, 'utf8'))
   const failures = results.filter(({ error }) => error !== undefined).map((result) => `${result.run}: ${result.error}`)
   const describe = (count: number) => `${count} histories replay with ${workflowsPath}`
-  return equalCheck(name, describe(histories.length), failures.slice(0, 3).join('; ') || describe(results.length))
+  return equalCheck('user-check', name, describe(histories.length), failures.slice(0, 3).join('; ') || describe(results.length))
 }
 
 /** Selects up to `sample` histories round-robin across workflow types, newest first. */

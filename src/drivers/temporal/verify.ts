@@ -28,6 +28,7 @@ import { ensureScratch, withScratch } from './scratch.ts'
 
 /** An entry for the verification report, which says that the histories were checked for structure but not replayed. It always passes. */
 const REPLAY_NOT_CONFIGURED: VerificationCheck = {
+  id: 'replayability',
   name: 'replayability',
   ok: true,
   expected: 'histories are complete; not replayed',
@@ -35,7 +36,7 @@ const REPLAY_NOT_CONFIGURED: VerificationCheck = {
 }
 
 export async function verify(job: TemporalVerifyJob): Promise<VerificationCheck[]> {
-  const engine = await runCheck(job, 'engine', 'responds', () => ensureScratch(job).then(() => 'responds'))
+  const engine = await runCheck(job, 'engine', 'engine', 'responds', () => ensureScratch(job).then(() => 'responds'))
   if (!engine.ok) return [engine]
   const { inventory = {} } = job.manifest
   const contents = JSON.parse(await readFile(contentsPath(job.dir), 'utf8')) as NamespaceContents
@@ -49,7 +50,7 @@ export async function verify(job: TemporalVerifyJob): Promise<VerificationCheck[
     ]
     if (contents.schedules) checks.push(...(await checkSchedules(job, session, contents.schedules)))
     if (contents.hasHistories) checks.push(...(await checkBundles(job)))
-    for (const check of job.checks) checks.push(await runUserCheck(job, session, check))
+    for (const check of job.checks) checks.push({ ...(await runUserCheck(job, session, check)), object: check.name })
     if (job.depth === 'full' && contents.hasHistories && !job.checks.some((check) => 'replay' in check)) checks.push(REPLAY_NOT_CONFIGURED)
     return checks
   })
@@ -68,9 +69,9 @@ async function checkSchedules({ manifest }: TemporalVerifyJob, session: Namespac
   const summary = summarizeSchedules(stored.map(hashSchedule), stored.filter(isPaused).length)
   return [
     compareFacts('stored schedules', manifest.inventory?.['schedules'], summary),
-    equalCheck('schedules', unchanged, differing.length === 0 ? unchanged : `missing or changed: ${formatIds(differing)}`),
-    equalCheck('unpaused schedules', 'none', formatIds(running)),
-    equalCheck('unexpected schedules', 'none', formatIds(extra)),
+    equalCheck('schedules', 'schedules', unchanged, differing.length === 0 ? unchanged : `missing or changed: ${formatIds(differing)}`),
+    equalCheck('unpaused-schedules', 'unpaused schedules', 'none', formatIds(running)),
+    equalCheck('unexpected-schedules', 'unexpected schedules', 'none', formatIds(extra)),
   ]
 }
 
@@ -87,17 +88,17 @@ async function runUserCheck(job: TemporalVerifyJob, session: NamespaceSession, g
     if ('replay' in check) return await runReplayCheck(job, name, check.replay)
     if ('schedule' in check) {
       const expected = `the schedule ${check.schedule}`
-      return equalCheck(name, expected, (await findSchedule(session, check.schedule)) ? expected : 'missing')
+      return equalCheck('user-check', name, expected, (await findSchedule(session, check.schedule)) ? expected : 'missing')
     }
     const { runs, status, atLeast = 1 } = check
     let count = 0
     for await (const { line } of readIndexLines(job.manifest, job.dir))
       if (line.type === runs && (status === undefined || line.status === status)) count += 1
     const expected = `at least ${atLeast} runs of ${runs}${status ? `, ${status}` : ''}`
-    return { name, ok: count >= atLeast, expected, actual: `${count} runs` }
+    return { id: 'user-check', name, ok: count >= atLeast, expected, actual: `${count} runs` }
   } catch (error) {
     if (job.signal.aborted) throw error
-    return { name, ok: false, expected: 'a result', actual: messageOf(error) }
+    return { id: 'user-check', name, ok: false, expected: 'a result', actual: messageOf(error) }
   }
 }
 
@@ -126,7 +127,7 @@ async function checkBundles(job: TemporalVerifyJob): Promise<VerificationCheck[]
     }
     const intact = depth === 'full' ? 'every history decodes, is complete and matches its digest' : 'every bundle exists'
     checks.push(compareFacts(name, expected, sumBundles(actual, groups)))
-    checks.push(equalCheck(`histories of ${name}`, intact, problems.slice(0, 5).join('; ') || intact))
+    checks.push({ ...equalCheck('histories', `histories of ${name}`, intact, problems.slice(0, 5).join('; ') || intact), object: name })
   }
   return checks
 }

@@ -5,6 +5,7 @@ import { errors, hasErrorCode } from '../../core/errors.ts'
 import type { Inventory } from '../../core/records.ts'
 import type { BackupJob } from '../../driver-kit/job.ts'
 import type { BackupOutput } from '../../core/driver-results.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { sumFacts } from '../../driver-kit/manifest.ts'
 import { adviseOnSeal, openVault, toNamespacePrefix, type VaultClient } from './client.ts'
 import type { VaultSourceConfig } from './config.ts'
@@ -28,10 +29,16 @@ export async function backup(job: BackupJob<VaultSourceConfig>): Promise<BackupO
   const changed = names.filter((name) => !isDeepStrictEqual(before.inventory[name], after.inventory[name]))
   const unchanged = Object.fromEntries(Object.entries(before.inventory).filter(([name]) => !changed.includes(name)))
   const hidden = [...new Set([...before.hidden, ...after.hidden])]
-  const warnings: string[] = []
-  if (hidden.length > 0) warnings.push(`the token may not list ${hidden.join(', ')}, so a verification does not compare them`)
-  if (snapshot.index < indexBefore) warnings.push(`the snapshot has index ${snapshot.index}, but the server was already at ${indexBefore}`)
-  if (changed.length > 0) warnings.push(`verification skips these entries, which changed during the backup: ${changed.join(', ')}`)
+  const warnings: Warning[] = []
+  if (hidden.length > 0)
+    warnings.push({ id: 'not-checked', message: `the token may not list ${hidden.join(', ')}, so a verification does not compare them` })
+  if (snapshot.index < indexBefore)
+    warnings.push({ id: 'left-out', message: `the snapshot has index ${snapshot.index}, but the server was already at ${indexBefore}` })
+  if (changed.length > 0)
+    warnings.push({
+      id: 'source-changed',
+      message: `verification skips these entries, which changed during the backup: ${changed.join(', ')}`,
+    })
   return {
     artifacts: [artifact],
     inventory: {

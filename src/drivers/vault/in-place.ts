@@ -4,6 +4,7 @@ import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
+import { formatWarning, toWarnings, type Warning } from '../../core/warnings.ts'
 import { becomesTrue } from '../../concurrency/wait.ts'
 import { pathExists } from '../../filesystem/missing-files.ts'
 import type { ConfirmedJob, InPlaceCommitResult, LiveTarget } from '../../driver-kit/driver.ts'
@@ -180,13 +181,16 @@ async function restoreSameCluster(job: CommitJob, vault: VaultClient): Promise<I
   if (upload.path === FORCE_SNAPSHOT_PATH)
     notes.unshift(`when the server starts again, unseal it with ${keys}: the newer keys are no longer valid`)
   // Do not throw here. A retry would repeat the restore and discard the writes made since.
-  const warnings = await listDifferences(job, vault).catch((error: unknown) => [
-    `the server could not be compared with recovery point ${manifest.id}: ${messageOf(error)}`,
-  ])
+  const warnings = await listDifferences(job, vault).catch((error: unknown) =>
+    toWarnings('not-checked', `the server could not be compared with recovery point ${manifest.id}: ${messageOf(error)}`),
+  )
   // If the marker confirmed the restore, differences are later writes of clients. Otherwise they fail the restore.
-  if (!isConfirmed && warnings.length > 0) throw unconfirmedRestoreError(vault, warnings.join('; '))
+  if (!isConfirmed && warnings.length > 0) throw unconfirmedRestoreError(vault, warnings.map(formatWarning).join('; '))
   if (!isConfirmed)
-    warnings.push('the token has no cubbyhole, so only the names of mounts and keys confirm the restore: check the value of a secret')
+    warnings.push({
+      id: 'not-checked',
+      message: 'the token has no cubbyhole, so only the names of mounts and keys confirm the restore: check the value of a secret',
+    })
   return { database: recordedClusterId(manifest), notes, warnings: warnings.length > 0 ? warnings : undefined }
 }
 
@@ -243,13 +247,13 @@ async function findAppliedUpload(job: CommitJob, vault: VaultClient): Promise<Sn
   throw unconfirmedRestoreError(vault, 'an attempt was interrupted during the upload, and the token has changed or has no cubbyhole')
 }
 
-async function listDifferences(job: CommitJob, vault: VaultClient): Promise<string[]> {
+async function listDifferences(job: CommitJob, vault: VaultClient): Promise<Warning[]> {
   const failed = (await compareInventory({ ...job, depth: 'full' }, vault)).filter(({ ok }) => !ok)
   const differences = failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
   const { raft_applied_index: index = 0 } = await vault.readLeaderStatus()
   const snapshotIndex = Number(job.manifest.inventory?.['snapshot']?.['index'] ?? 0)
   if (index < snapshotIndex) differences.push(`the server is at index ${index}, but the snapshot has index ${snapshotIndex}`)
-  return differences
+  return toWarnings('restored-differently', ...differences)
 }
 
 /**

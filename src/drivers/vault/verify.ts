@@ -16,7 +16,7 @@ export async function verify(job: VerifyJob<VaultSourceConfig>): Promise<Verific
   const { scratch } = job.config
   const format = (info: object) => JSON.stringify(Object.entries(info).sort(([a], [b]) => (a < b ? -1 : 1)))
   const recorded = format(job.manifest.inventory?.['snapshot'] ?? {})
-  const archive = await runCheck(job, 'archive', recorded, () => validateSnapshotFile(snapshotFilePath(job.dir)).then(format))
+  const archive = await runCheck(job, 'archive', 'archive', recorded, () => validateSnapshotFile(snapshotFilePath(job.dir)).then(format))
   const journal = await openScratchJournal(job.dir).read()
   if (!scratch || !journal) {
     if (!archive.ok) return [archive]
@@ -33,11 +33,11 @@ export async function verify(job: VerifyJob<VaultSourceConfig>): Promise<Verific
   })
   // The server is sealed even if the job is cancelled meanwhile.
   const seal = () => sealScratch({ ...job, ...createSilentContext() }, scratch).then(() => 'sealed')
-  return [archive, ...contents, await runCheck(job, 'scratch sealed again', 'sealed', seal)]
+  return [archive, ...contents, await runCheck(job, 'sealed-again', 'scratch sealed again', 'sealed', seal)]
 }
 
 function serverCheck(ok: boolean, actual: string): VerificationCheck {
-  return { name: 'restored on a server', ok, expected: 'unseals with the keys of the source', actual }
+  return { id: 'server-unseals', name: 'restored on a server', ok, expected: 'unseals with the keys of the source', actual }
 }
 
 async function checkRestoredServer(job: VerifyJob<VaultSourceConfig>, vault: VaultClient): Promise<VerificationCheck[]> {
@@ -49,7 +49,7 @@ async function checkRestoredServer(job: VerifyJob<VaultSourceConfig>, vault: Vau
     // Only the existence of the path is checked. The secret's value is never recorded.
     const probe = async () =>
       describe((await vault.request('GET', encodePath(toNamespacePrefix(job.config.namespace) + read), { accept: [404] })).status !== 404)
-    checks.push(await runCheck(job, name, describe(exists !== false), probe))
+    checks.push({ ...(await runCheck(job, 'user-check', name, describe(exists !== false), probe)), object: name })
   }
   return checks
 }

@@ -50,7 +50,7 @@ export async function awaitPrimary(connection: string, { timeoutMs, signal }: { 
 
 /** Returns the readiness check for a group's `clientConnection`, which may be a secret reference. */
 export async function checkClientConnection(reference: string, signal: AbortSignal) {
-  const check = { name: 'clients reach the primary', blocking: false }
+  const check = { id: 'client-connection', name: 'clients reach the primary', blocking: false }
   try {
     const { role } = await requirePrimary(await resolveSecret(reference), signal)
     return { ...check, ok: true, detail: `clientConnection logs in as ${role}` }

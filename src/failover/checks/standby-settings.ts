@@ -51,19 +51,19 @@ export function checkStandbySettings(group: string, from: string, to: string, fa
   const primary = facts[from]?.settings
   const standby = facts[to]?.settings
   if (!standby?.actual) return []
-  const name = 'standby settings'
+  const check = { id: 'standby-settings', name: 'standby settings' }
   const primaryValues = primary?.actual ?? primary?.recorded
   const onStandby = findLowSettings(standby.actual, primaryValues, standby.recorded)
   if (onStandby.length > 0) {
     const rebuild = facts[from]?.role === 'primary' ? `. Or run: holdfast standby rebuild ${group}` : ''
     const detail = `${describeLowSettings(to, onStandby)} to replay the WAL of ${from}. ${describeFix(to, onStandby)}${rebuild}`
-    return [{ name, ok: false, blocking: true, detail }]
+    return [{ ...check, ok: false, blocking: true, detail }]
   }
   const onPrimary = primaryValues ? findLowSettings(primaryValues, standby.actual) : []
   if (onPrimary.length === 0)
-    return [{ name, ok: true, blocking: true, detail: `max_connections and related limits of ${to} are high enough` }]
+    return [{ ...check, ok: true, blocking: true, detail: `max_connections and related limits of ${to} are high enough` }]
   const detail = `${describeLowSettings(from, onPrimary)} to become a standby of ${to}. Holdfast raises the value when ${from} rejoins. ${describeFix(from, onPrimary)}`
-  return [{ name, ok: true, blocking: false, isAdvice: true, detail }]
+  return [{ ...check, ok: true, blocking: false, isAdvice: true, detail }]
 }
 
 /** Returns the next step for a standby whose replay is paused. Must run on the standby's host. */

@@ -35,7 +35,7 @@ export async function checkReplicationClients(primary: Site, standby: Site): Pro
   const detail =
     `the switch disconnects ${clients.map(describeClient).join(', ')} from ${primary.name}. ` +
     `Clients must reconnect to ${standby.name}, and a base backup must be started again`
-  return [{ name: 'replication clients', ok: true, blocking: false, isAdvice: true, detail }]
+  return [{ id: 'replication-clients', name: 'replication clients', ok: true, blocking: false, isAdvice: true, detail }]
 }
 
 /**

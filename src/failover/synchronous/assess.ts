@@ -45,19 +45,22 @@ export function checkSynchronous(input: SynchronousInput): FailoverPlan['checks'
   const primary = facts[from]?.synchronous
   const standby = facts[to]?.synchronous
   if (!primary?.names && !standby?.names) return []
-  const check = (name: string, problem: string | undefined, fine: string, blocking = false) => [
-    { name, ok: problem === undefined, blocking, detail: problem ?? fine },
+  const check = (id: string, name: string, problem: string | undefined, fine: string, blocking = false) => [
+    { id, name, ok: problem === undefined, blocking, detail: problem ?? fine },
   ]
-  const now = primary ? check('synchronous replication', findPresentProblem(input, primary), describePresent(input, primary)) : []
+  const now = primary
+    ? check('synchronous', 'synchronous replication', findPresentProblem(input, primary), describePresent(input, primary))
+    : []
   if (!standby) return now
+  const id = 'synchronous-after-switch'
   const name = 'synchronous replication after a switch'
   if (!standby.names) {
     const problem = `${to} has no synchronous_standby_names, so a switch would end synchronous replication. Set it on ${to} to list ${from}`
-    return [...now, ...check(name, problem, '')]
+    return [...now, ...check(id, name, problem, '')]
   }
   const fine = `${to} has ${quoteSetting(standby.names)}`
   // An unplanned failover lifts the setting, so its clients do not hang.
-  return [...now, ...check(name, findProblemAfterSwitch(input, standby), fine, mode === 'planned')]
+  return [...now, ...check(id, name, findProblemAfterSwitch(input, standby), fine, mode === 'planned')]
 }
 
 function findPresentProblem({ group, from, to }: SynchronousInput, { names, isLifted, standbys }: SynchronousState): string | undefined {

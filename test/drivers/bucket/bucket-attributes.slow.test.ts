@@ -116,7 +116,12 @@ it.each(['rejects', 'ignores'])('restores the data, and names the objects, if th
     return Reflect.apply(send, this, args)
   })
   const { warnings, notes } = await restore(driver, manifest)
-  expect(warnings).toEqual([expect.stringMatching(`^2 objects lack the server-side encryption .*: ${prefix}large, ${prefix}small\\.`)])
+  expect(warnings).toEqual([
+    {
+      id: 'restored-differently',
+      message: expect.stringMatching(`^2 objects lack the server-side encryption .*: ${prefix}large, ${prefix}small\\.`),
+    },
+  ])
   expect(notes).toContainEqual(expect.stringMatching('^2 objects lack the storage class'))
   expect((await read(`${prefix}large`)).equals(LARGE)).toBe(true)
 })
@@ -128,6 +133,6 @@ it('names the objects that have lost their legal hold', async () => {
   const manifest = await takePoint(driver, repository, nextRequest())
   await put('held', 'overwritten', { Bucket: 'locked' })
   expect((await restore(driver, manifest)).warnings).toEqual([
-    expect.stringMatching('^1 objects lack the retention or legal hold .*: held\\.'),
+    { id: 'restored-differently', message: expect.stringMatching('^1 objects lack the retention or legal hold .*: held\\.') },
   ])
 })

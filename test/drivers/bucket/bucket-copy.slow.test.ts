@@ -97,7 +97,7 @@ describe.each(COPY_METHODS)('a bucket %s', (_, keys, digested) => {
     await putObject(shop.client, 'of-somebody-else', { body: 'x' }, DR)
     await putObject(shop.client, 'copies/of-somebody-else', { body: 'x' }, DR)
     const second = await incremental(driver, first)
-    expect(second.warnings).toEqual([expect.stringContaining('1 objects that do not come from this source')])
+    expect(second.warnings).toEqual([{ id: 'leftover', message: expect.stringContaining('1 objects that do not come from this source') }])
     expect(await versionsOf('copies/')).toMatchObject({ versions: all + 3, markers: 1 })
     expect(await listKeys(shop.client, DR)).toEqual(expect.arrayContaining(['copies/of-somebody-else', 'of-somebody-else']))
     await remove('copies/of-somebody-else', undefined, DR)

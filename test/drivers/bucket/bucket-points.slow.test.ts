@@ -73,7 +73,7 @@ it('an incremental backup reports objects that change or vanish after the listin
   }
   const { result: second } = await recordDownloads(() => incremental(full), beforeRequest)
   expect(second.omissions).toMatchObject([{ cause: 'vanished', names: ['photos/3/0003.jpg'] }])
-  expect(second.warnings).toEqual([expect.stringContaining('1 objects changed during the backup')])
+  expect(second.warnings).toEqual([{ id: 'source-changed', message: expect.stringContaining('1 objects changed during the backup') }])
   await bench.expectVerified(driver, second, [{ name: 'readme', key: 'readme.txt', text: 'overwritten' }])
 })
 

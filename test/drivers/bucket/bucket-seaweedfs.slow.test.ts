@@ -12,6 +12,7 @@ import { until } from '../../../src/concurrency/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
 import { bindInPlace } from '../../support/bound-in-place.ts'
 import { driverOn } from '../../support/bucket.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 describe.skipIf(!lookUpProgram('weed'))('a SeaweedFS bucket', () => {
   let server: S3Server
@@ -77,6 +78,6 @@ describe.skipIf(!lookUpProgram('weed'))('a SeaweedFS bucket', () => {
     const { target } = await driver.restore(contextFor(), manifest, source, { dir: join(dir, bucket) })
     expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
     const forgotten = expect.stringContaining('left 2 objects out of its listing, like "q"')
-    expect(manifest.warnings).toEqual(bucket === 'plain' ? [forgotten] : [])
+    expect(warningsOf(manifest)).toEqual(bucket === 'plain' ? [forgotten] : [])
   })
 })

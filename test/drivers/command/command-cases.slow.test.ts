@@ -107,7 +107,7 @@ describe('the backup command', () => {
 
   it('causes a warning if it prints nothing', async () => {
     const manifest = await take(driverOf({ backup: ['true'], counts: undefined }))
-    expect(manifest.warnings).toEqual(['the backup command printed nothing'])
+    expect(manifest.warnings).toEqual([{ id: 'source-empty', message: 'the backup command printed nothing' }])
   })
 
   it('receives the source, recovery point ID and target in environment variables', async () => {
@@ -174,7 +174,9 @@ describe('counts', () => {
     const counts = (value: string) =>
       driverOf({ counts: sh(value), backup: sh(`echo 9 > ${counter}; echo data`), restore: sh('cat >/dev/null'), verify: ['true'] })
     const manifest = await take(counts(`echo rows $(cat ${counter}); echo fixed 1`))
-    expect(manifest.warnings).toEqual(['these counts changed during the backup, and are compared as a range: rows'])
+    expect(manifest.warnings).toEqual([
+      { id: 'source-changed', message: 'these counts changed during the backup, and are compared as a range: rows' },
+    ])
     for (const [rows, ok] of [
       [4, false],
       [5, true],
@@ -206,10 +208,10 @@ describe('counts', () => {
 
 it('parses TAP output into checks, and adds a failed check if the count differs from the plan', () => {
   expect(parseTapOutput('1..4\nok 1 - a b\nnot ok 2 - c: it is: gone\nok\n# note\nokay\n')).toEqual([
-    { name: 'a b', ok: true, expected: 'ok', actual: 'ok' },
-    { name: 'c', ok: false, expected: 'ok', actual: 'not ok: it is: gone' },
-    { name: 'check 3', ok: true, expected: 'ok', actual: 'ok' },
-    { name: 'plan', ok: false, expected: '4 checks', actual: '3' },
+    { id: 'tap-test', name: 'a b', ok: true, expected: 'ok', actual: 'ok' },
+    { id: 'tap-test', name: 'c', ok: false, expected: 'ok', actual: 'not ok: it is: gone' },
+    { id: 'tap-test', name: 'check 3', ok: true, expected: 'ok', actual: 'ok' },
+    { id: 'tap-plan', name: 'plan', ok: false, expected: '4 checks', actual: '3' },
   ])
 })
 
@@ -312,7 +314,7 @@ describe('a restore in place', () => {
     const differing = driverOf({ verify: ['echo', 'not ok 1 - entries'] })
     const { warnings } = await live(differing).commit(request(), confirm, undefined)
     expect(await ledgerContents(root)).toBe(written)
-    expect(warnings).toEqual([expect.stringContaining('an interrupted attempt restored the data')])
+    expect(warnings).toEqual([{ id: 'restored-differently', message: expect.stringContaining('an interrupted attempt restored the data') }])
     await live().rollback(request())
   })
 

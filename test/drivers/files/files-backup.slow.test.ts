@@ -65,7 +65,7 @@ describe('a restored tree', () => {
 
   it('is empty if the source folder was empty, and the backup has a warning', async () => {
     const manifest = await take()
-    expect(manifest.warnings).toEqual(['there was no file to back up'])
+    expect(manifest.warnings).toEqual([{ id: 'source-empty', message: 'there was no file to back up' }])
     expect(await describeTree(await restored(manifest))).toBe(await describeTree(root))
   })
 })
@@ -110,7 +110,9 @@ describe('file selection', () => {
   })
 
   it('warns about an include pattern that matches nothing', async () => {
-    expect((await take({ include: ['app.yml', 'apq.yml'] })).warnings).toEqual(['no file matches these include patterns: apq.yml'])
+    expect((await take({ include: ['app.yml', 'apq.yml'] })).warnings).toEqual([
+      { id: 'left-out', message: 'no file matches these include patterns: apq.yml' },
+    ])
   })
 
   it('selects files by maxAge and minAge, with only their parent folders', async () => {
@@ -211,7 +213,9 @@ describe('a tree that changes while it is read', () => {
   ])('warns about a file that became %s, and indexes the stored size', async (_, act, size) => {
     await large('lar\nge', 40 * MB)
     const manifest = await take({}, meanwhile(5 * MB, act))
-    expect(manifest.warnings).toEqual(['these files changed while they were read, and may be inconsistent: "lar\\nge"'])
+    expect(manifest.warnings).toEqual([
+      { id: 'source-changed', message: 'these files changed while they were read, and may be inconsistent: "lar\\nge"' },
+    ])
     const [, stored] = await indexOf(manifest)
     expect(stored?.size).toBe(size)
   })

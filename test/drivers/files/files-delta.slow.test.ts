@@ -145,7 +145,7 @@ describe('unchanged timestamps', () => {
     const full = await takeOutdated()
     const { manifest: first } = await take(full, {}, '', full)
     await expectSameTree(first)
-    expect(first.warnings).toEqual([expect.stringContaining('although their timestamps are unchanged: slow.')])
+    expect(first.warnings).toEqual([{ id: 'left-out', message: expect.stringContaining('although their timestamps are unchanged: slow.') }])
 
     const { manifest: second } = await take(full, {}, '', first)
     await expectSameTree(second)
@@ -175,7 +175,7 @@ describe('unchanged timestamps', () => {
     expect(read).not.toContain(sampledThird)
     const { manifest: third } = await take(full, {}, '', second)
     await expectSameTree(third)
-    expect(third.warnings).toEqual([expect.stringContaining(sampledThird)])
+    expect(third.warnings).toEqual([{ id: 'left-out', message: expect.stringContaining(sampledThird) }])
   })
 
   it('are confirmed by the first delta, which stores nothing again', async () => {

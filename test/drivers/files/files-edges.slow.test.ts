@@ -63,7 +63,7 @@ describe('a restore in place, file by file', () => {
       return false
     })
     const { warnings } = await live().commit({ ...requestFor(manifest), context }, confirm, staged)
-    expect(warnings).toEqual([expect.stringContaining('these files differ from the backup: a.')])
+    expect(warnings).toEqual([{ id: 'restored-differently', message: expect.stringContaining('these files differ from the backup: a.') }])
   })
 
   it('links a missing name to its intact file, and fills a folder that has only unselected files', async () => {

@@ -9,6 +9,7 @@ import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from
 import { filesSource } from '../../../src/drivers/files/config.ts'
 import { driver as filesDriver } from '../../../src/drivers/files/driver.ts'
 import { run } from '../../../src/process/run.ts'
+import { warningsOf } from '../../support/warnings.ts'
 import { contextFor, nextRequest, openRepository, openTestSource, type Repository, takePoint } from '../../conformance/driver.ts'
 
 let dir: string
@@ -112,7 +113,7 @@ describe('with git.commit', () => {
     await put('notes.txt', '-----BEGIN RSA PRIVATE KEY-----')
     await put('fine')
     const manifest = await take({ exclude: ['cache'], git: { commit: true } })
-    expect(manifest.warnings).toContain('not committed to git because of a possible secret: notes.txt')
+    expect(warningsOf(manifest)).toContain('not committed to git because of a possible secret: notes.txt')
     expect(await git('ls-files')).toBe(['config/.gitignore', 'config/app.yml', 'config/fine'].join('\n'))
   })
 
@@ -120,7 +121,7 @@ describe('with git.commit', () => {
     await git('remote', 'add', 'origin', join(dir, 'nowhere'))
     await put('app.yml', 'two')
     const manifest = await take({ git: { commit: true, push: 'origin' } })
-    expect(manifest.warnings).toEqual([expect.stringMatching(/^Cannot push the commit to origin: /)])
+    expect(manifest.warnings).toEqual([{ id: 'step-failed', message: expect.stringMatching(/^Cannot push the commit to origin: /) }])
     expect(manifest.inventory?.['git']).toMatchObject({ changed: 0 })
   })
 

@@ -66,7 +66,7 @@ it('the request for confirmation names the omissions', async () => {
 it('bounds and escapes the names, and keeps the counts exact', () => {
   const omissions = createOmissions()
   for (let index = 0; index < 10_000; index++) omissions.add(excludedBy(`setting${index % 100}`), [`a\n${'b'.repeat(1000)}`])
-  omissions.add({ cause: 'vanished', reason: 'late' }, ['last'])
+  omissions.add({ id: 'late', cause: 'vanished', reason: 'late' }, ['last'])
   const list = omissions.list()
   expect(list.reduce((sum, { count }) => sum + count, 0)).toBe(10_001)
   expect(list[0]).toMatchObject({ cause: 'vanished', names: ['last'] })

@@ -25,6 +25,7 @@ import {
   useFolder,
 } from '../../support/files/in-place.ts'
 import { setAttribute } from '../../support/files/tree.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 useFolder()
 
@@ -97,7 +98,7 @@ describe.runIf(process.getuid?.() === 0)('the owners of files', () => {
   it.each([1, UNUSED_ID])('get an unused ID if their name is missing, and the warnings repair that (old ID %i)', async (id) => {
     const manifest = await takeAs(id, 'holdfast-missing')
     const into = join(dir, 'into')
-    const { warnings = [] } = await restore(manifest, { into })
+    const warnings = warningsOf(await restore(manifest, { into }))
     const { uid, gid } = await lstat(into)
     await expect(shell(`getent passwd ${uid} || getent group ${gid}`)).rejects.toThrow()
     expect(warnings).toEqual(['user', 'group'].map((kind) => expect.stringContaining(`the ${kind} holdfast-missing does not exist`)))
@@ -111,7 +112,7 @@ describe.runIf(process.getuid?.() === 0)('the owners of files', () => {
     expect((await restore(await takeAs(UNUSED_ID, null))).warnings).toEqual([])
     const { target, warnings } = await restore(await takeAs(1, null))
     expect(await listOwners(target.connection)).toEqual(all('1:1'))
-    expect(warnings?.[0]).toMatch(/user ID 1 had no name.*belongs to daemon.*chown -Rh --from=1 /)
+    expect(warnings?.[0]?.message).toMatch(/user ID 1 had no name.*belongs to daemon.*chown -Rh --from=1 /)
   })
 
   /** Returns a function that runs a script on a machine where daemon and bin have swapped their IDs, and sys is missing. */

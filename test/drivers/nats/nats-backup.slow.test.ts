@@ -110,7 +110,7 @@ describe('a stream that changes during the backup', () => {
   it('is verified only by a count range, with a warning, if it exceeds digestUpTo', async () => {
     const manifest = await take({ 'BUSY/snapshot': disturb }, nats.driver({ digestUpTo: '1kB' }))
     expect(manifest.inventory?.['stream BUSY']).not.toHaveProperty('content')
-    expect(manifest.warnings).toEqual([expect.stringMatching(/BUSY: up to \d+ messages were deleted/)])
+    expect(manifest.warnings).toEqual([{ id: 'source-changed', message: expect.stringMatching(/BUSY: up to \d+ messages were deleted/) }])
     expect(failures(await restoreAndVerify(manifest))).toEqual([])
     const purge = (dir: string) => withScratch({ dir }, (js) => js.request('STREAM.PURGE.BUSY', {}))
     expect(failures(await restoreAndVerify(manifest, purge)).map(({ name }) => name)).toEqual(['stream BUSY'])

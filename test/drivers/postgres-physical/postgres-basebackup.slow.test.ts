@@ -16,6 +16,7 @@ import { type BasebackupSource, createBasebackupSource } from '../../support/bas
 import { commandOf } from '../../support/format.ts'
 import { withClient } from '../../support/session.ts'
 import { bindInPlace } from '../../support/bound-in-place.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 type InstanceCallback<T> = (copy: RestoreOutput, rows: (sql: string) => Promise<Record<string, unknown>[]>) => Promise<T>
 
@@ -206,7 +207,7 @@ describe('a promoted server whose timeline history is missing from the archive',
 
   it('takes a full backup and warns if its version does not support incremental backups', async () => {
     const second = await source.take('incremental', full)
-    expect(second.warnings.join()).toMatch(/^a full backup was taken instead of incremental: /)
+    expect(warningsOf(second).join()).toMatch(/^a full backup was taken instead of incremental: /)
     expect(second.artifacts.filter(({ role }) => role === 'files')).toHaveLength(1)
     expect(failures(await restoreAndVerify(source, second))).toEqual([])
   })

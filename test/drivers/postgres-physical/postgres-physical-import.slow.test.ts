@@ -12,6 +12,7 @@ import { run } from '../../../src/process/run.ts'
 import type { RunCompletion } from '../../../src/contract/updates-and-signals.ts'
 import { catalogOn } from '../../support/catalog.ts'
 import { createPhysicalSource, withRestoredInstance, type PhysicalSource, quiet, STANZA } from '../../support/physical.ts'
+import { warningsOf } from '../../support/warnings.ts'
 import { awaitFailureDetails, sourceFakes } from '../../support/workflows/source.ts'
 import { openStage, type Stage } from '../../support/workflows/stage.ts'
 
@@ -95,7 +96,7 @@ test('imports each backup by reference, with its original time and its parent', 
   expect(incremental).toMatchObject({ kind: 'incremental', parents: [full?.id], reference: { label: before[1], dependsOn: [before[0]] } })
   // Only the passphrase is stored, because the stanza cannot be read without it.
   expect(full?.artifacts.map(({ part }) => part)).toEqual(['passphrase'])
-  expect(full?.warnings.join()).toMatch(/cannot compare them/)
+  expect(warningsOf(full ?? {}).join()).toMatch(/cannot compare them/)
   expect(await labels()).toEqual(before)
 })
 

@@ -16,6 +16,7 @@ import { run } from '../../../src/process/run.ts'
 import { until } from '../../../src/concurrency/wait.ts'
 import { openPhysicalSource, createPhysicalSource, type PhysicalSource, quiet } from '../../support/physical.ts'
 import { callService, pgService } from '../../support/pg-service.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 let source: PhysicalSource
 let manifest: Manifest
@@ -205,7 +206,7 @@ describe('restoring a cluster in place', () => {
     await callService(service().stop)
     const { staged } = await own.stage(manifest)
     const { warnings, notes: said } = await own.commit(manifest, await own.fingerprint(), staged)
-    expect(warnings?.join()).toContain('start the server on')
+    expect(warningsOf({ warnings }).join()).toContain('start the server on')
     expect(said?.join()).toContain('once the server accepts writes: rm -r')
     await callService(service().start)
     // pg_ctl start returns before recovery has finished.
@@ -217,7 +218,7 @@ describe('restoring a cluster in place', () => {
     const blind = liveOf({}, source.cluster.connection('gone'))
     const { staged } = await live.stage(manifest)
     const done = await blind.commit(manifest, await blind.fingerprint(), staged)
-    expect(done.warnings?.join()).toContain('database "gone" does not exist')
+    expect(warningsOf(done).join()).toContain('database "gone" does not exist')
     expect(await notes()).toEqual(['before'])
     expect(await readFile(join(dataDir, 'postgresql.auto.conf'), 'utf8')).not.toMatch(/recovery|restore_command/)
   })

@@ -7,6 +7,7 @@ import type { PointKind } from '../../../src/core/ids.ts'
 import { openStanza } from '../../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
 import { createPhysicalSource, type PhysicalSource, quiet, STANZA } from '../../support/physical.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 let source: PhysicalSource
 beforeAll(async () => {
@@ -39,7 +40,7 @@ test('the next backup deletes an abandoned sole full backup and does not build o
 
   const next = await capture('second', 'incremental', [])
   expect(next.reference?.type).toBe('full')
-  expect(next.warnings.join()).toContain(left)
+  expect(warningsOf(next).join()).toContain(left)
   expect(await labels()).toEqual([next.reference?.label])
 })
 
@@ -66,7 +67,10 @@ test('builds incremental and differential backups on known backups, and takes a 
   // The fourth backup belongs to no recovery point. An incremental backup would build on it, but a differential would not.
   expect((await capture('fifth', 'differential', [base])).reference).toMatchObject({ type: 'differential', dependsOn: [base] })
   const sixth = await capture('sixth', 'incremental', [base])
-  expect(sixth).toMatchObject({ reference: { type: 'full', dependsOn: [] }, warnings: [expect.stringContaining(await labelOf('fifth'))] })
+  expect(sixth).toMatchObject({
+    reference: { type: 'full', dependsOn: [] },
+    warnings: [{ id: 'base-unusable', message: expect.stringContaining(await labelOf('fifth')) }],
+  })
 })
 
 test('takes a full backup instead of an incremental if the newest full backup was discarded', async () => {
@@ -75,6 +79,6 @@ test('takes a full backup instead of an incremental if the newest full backup wa
   await source.driver.externalRepository.discard(quiet(), 'seventh', known)
   expect(await capture('eighth', 'incremental', known)).toMatchObject({
     reference: { type: 'full' },
-    warnings: [expect.stringContaining('a full backup was taken instead of incremental')],
+    warnings: [{ id: 'base-unusable', message: expect.stringContaining('a full backup was taken instead of incremental') }],
   })
 })

@@ -10,6 +10,7 @@ import type { DriverRestoreOptions } from '../../../src/driver-kit/job.ts'
 import { bindInPlace } from '../../support/bound-in-place.ts'
 import { callService, pgService } from '../../support/pg-service.ts'
 import { createPhysicalSource, openPhysicalSource, type PhysicalSource } from '../../support/physical.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 let source: PhysicalSource
 let manifest: Manifest
@@ -94,7 +95,7 @@ describe('the end of a recovery in place', { timeout: 60_000 }, () => {
     await source.cluster.query('insert into invoices values (3)')
     await source.driver.pointInTime.switchWal()
     const { notes, warnings } = await restore(openWithInterference('true', '-c recovery_target=immediate'), { endOfLog: true })
-    expect(warnings?.join()).toContain('before the end of the archive')
+    expect(warningsOf({ warnings }).join()).toContain('before the end of the archive')
     expect(notes?.join()).not.toContain('continues from')
     await callService(service().stop)
     await callService(service().start)

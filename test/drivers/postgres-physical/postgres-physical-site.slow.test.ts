@@ -220,7 +220,12 @@ it('restores to a time after CREATE TABLESPACE, for a tablespace that still exis
   expect(await value('select (select count(*) from in_kept)::int + (select count(*) from in_dropped)::int')).toBe(200)
   expect(await value(`select pg_tablespace_location(oid) from pg_tablespace where spcname = 'kept'`)).toBe(kept)
   const oid = await value(`select oid from pg_tablespace where spcname = 'dropped'`)
-  expect(warnings).toEqual([expect.stringContaining(`the tablespace ${oid}, which was created after the backup, is now inside`)])
+  expect(warnings).toEqual([
+    {
+      id: 'restored-differently',
+      message: expect.stringContaining(`the tablespace ${oid}, which was created after the backup, is now inside`),
+    },
+  ])
   await source.cluster.query('drop table in_kept, in_dropped')
   for (const name of ['kept', 'dropped']) await source.cluster.query(`drop tablespace ${name}`)
 })

@@ -108,7 +108,7 @@ describe.each(['pgbackrest', 'basebackup'] as const)('%s', (engine) => {
     await source.driver.pointInTime.switchWal()
     await recover({ time, timeline: 2 }, async ({ target, stoppedAt, warnings }) => {
       expect([stoppedAt?.timeline, await queryValue(target.connection, 'select last_value::int from public.tickets')]).toEqual([2, 1])
-      expect(warnings).toEqual([expect.stringMatching(/victim is invalid/)])
+      expect(warnings).toEqual([{ id: 'source-damaged', message: expect.stringMatching(/victim is invalid/) }])
     })
   })
 

@@ -13,6 +13,7 @@ import { run } from '../../../src/process/run.ts'
 import { until } from '../../../src/concurrency/wait.ts'
 import type { PhysicalSource } from '../../support/physical.ts'
 import { backrestPids, createPhysicalSource, pauseArchiver, quiet, STANZA, withRestoredInstance } from '../../support/physical.ts'
+import { warningsOf } from '../../support/warnings.ts'
 import { withClient } from '../../../src/postgres/client.ts'
 import { readArchiveHealth } from '../../../src/drivers/postgres-physical/archiver-health.ts'
 
@@ -49,7 +50,7 @@ async function untilBackupIsUnderWay(): Promise<void> {
 describe('backup', () => {
   test('the first incremental backup falls back to a full backup with a warning; later backups build on it', async () => {
     expect(first.reference?.type).toBe('full')
-    expect(first.warnings.join()).toMatch(/full backup was taken instead of incremental/)
+    expect(warningsOf(first).join()).toMatch(/full backup was taken instead of incremental/)
     const incremental = await source.take('second', 'incremental')
     points.set('second', incremental)
     expect(incremental.reference).toMatchObject({ type: 'incremental', dependsOn: [first.reference?.label] })
@@ -208,7 +209,7 @@ describe('verification', () => {
     const holder = await connect(source.cluster.connection())
     await holder.query(`begin; insert into orders (note) values ('open')`)
     const manifest = await source.take('blocked', 'incremental').finally(() => holder.end())
-    expect(manifest.warnings.join()).toMatch(/Cannot lock the tables for "barrier/)
+    expect(warningsOf(manifest).join()).toMatch(/Cannot lock the tables for "barrier/)
     expect(manifest.content).toBeUndefined()
     await withRestoredInstance(source, manifest, {}, async ({ target }) => {
       const checks = await source.driver.verify(quiet(), manifest, target, { depth: 'restore', checks: [] })

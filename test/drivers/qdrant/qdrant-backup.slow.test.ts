@@ -96,7 +96,7 @@ describe('a collection that changes during the backup', () => {
     const made = await snapshot(request)
     await stage.client.upsert('docs', { wait: true, points: [{ id: 3, vector: {}, payload: { n: 'another' } }] })
     const manifest = await capture(request, made)
-    expect(manifest.warnings).toEqual([expect.stringContaining('docs changed during the backup')])
+    expect(manifest.warnings).toEqual([{ id: 'source-changed', message: expect.stringContaining('docs changed during the backup') }])
     expect(failures(await stage.verification(manifest))).toEqual([])
   })
 
@@ -122,7 +122,7 @@ describe('a collection that changes during the backup', () => {
   ])('passes verification if a client %s around its snapshot', async (_, change) => {
     const manifest = await backUpDuring(change)
     expect(failures(await stage.verification(manifest))).toEqual([])
-    expect(manifest.warnings).toEqual([expect.stringContaining('images changed during the backup')])
+    expect(manifest.warnings).toEqual([{ id: 'source-changed', message: expect.stringContaining('images changed during the backup') }])
   })
 
   it('still fails verification if most of its restored points are missing or different', async () => {
@@ -188,7 +188,7 @@ it('a collection deleted before its snapshot is recorded as an omission', async 
 it('a collection larger than digestUpTo is verified by a sample', async () => {
   await stage.configure({ compare: { digestUpTo: 60, sample: 30 } })
   const manifest = await stage.point()
-  expect(manifest.warnings).toEqual([expect.stringContaining('docs has more than 60 points')])
+  expect(manifest.warnings).toEqual([{ id: 'not-checked', message: expect.stringContaining('docs has more than 60 points') }])
   expect(manifest.inventory?.['collection docs']).toMatchObject({ points: 61, sampled: 30 })
   expect(manifest.inventory?.['export of docs']).toMatchObject({ points: 61 })
   expect(failures(await stage.verification(manifest))).toEqual([])

@@ -225,7 +225,7 @@ describe('collections with aliases', () => {
     await alias(LIVE, DOCS)
     await stage.configure({ collections: { include: [DOCS] } })
     const swapped = await restore(await stage.point())
-    expect(swapped.warnings).toEqual([expect.stringMatching(/docs_restored_.* will not be backed up/)])
+    expect(swapped.warnings).toEqual([{ id: 'settings', message: expect.stringMatching(/docs_restored_.* will not be backed up/) }])
     // Including the collection by its alias covers the new collection.
     await stage.configure({ collections: { include: [LIVE] } })
     expect((await restore(await stage.point())).warnings).toBeUndefined()
@@ -248,7 +248,7 @@ describe('a portable export', () => {
     const manifest = await stage.initialPoint()
     await client.updateCollection(DOCS, { hnsw_config: { m: 32 } })
     expect((await restore(manifest, { mode: 'upsert', parts: [DOCS] })).warnings).toEqual([
-      expect.stringContaining('hnsw_config.m is 32 instead of 24. --mode upsert keeps the settings'),
+      { id: 'settings', message: expect.stringContaining('hnsw_config.m is 32 instead of 24. --mode upsert keeps the settings') },
     ])
   })
 

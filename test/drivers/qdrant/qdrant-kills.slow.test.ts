@@ -157,9 +157,12 @@ describe('snapshots of a killed worker', () => {
     await stage.configure({}, proxy.endpoint)
     const { warnings } = await stage.point()
     expect(warnings).toEqual([
-      expect.stringMatching(
-        /Cannot remove a snapshot of \w+: it is on http.* which is no longer a node of the source; delete the snapshot on that node manually/,
-      ),
+      {
+        id: 'leftover',
+        message: expect.stringMatching(
+          /Cannot remove a snapshot of \w+: it is on http.* which is no longer a node of the source; delete the snapshot on that node manually/,
+        ),
+      },
     ])
   })
 })
@@ -197,7 +200,9 @@ describe('restoring Qdrant in place', () => {
     await stage.client.upsert('images', { wait: true, points: [{ id: 700, vector: [1, 2, 3, 4] }] })
     const again = await swap()
     expect((await stage.client.retrieve('images', { ids: [700] })).length).toBe(1)
-    expect(again.warnings).toEqual([expect.stringContaining('collection images after the restore: expected points 20')])
+    expect(again.warnings).toEqual([
+      { id: 'restored-differently', message: expect.stringContaining('collection images after the restore: expected points 20') },
+    ])
     expect(await leftOn(stage.client)).toEqual([])
   })
 
@@ -226,7 +231,9 @@ describe('restoring Qdrant in place', () => {
     await expect(swap()).rejects.toMatchObject({ code: 'CANCELLED', message: 'another attempt has already restored images' })
     stage.artifacts = artifacts
     const { warnings } = await swap()
-    expect(warnings).toEqual([expect.stringContaining('collection images after the restore: expected points 20')])
+    expect(warnings).toEqual([
+      { id: 'restored-differently', message: expect.stringContaining('collection images after the restore: expected points 20') },
+    ])
     expect((await stage.client.retrieve('images', { ids: [800] })).length).toBe(1)
   })
 

@@ -212,7 +212,7 @@ describe('a cold backup', () => {
   it('warns and does not resume writes if they were already paused', async () => {
     await admin('pause-writes')
     const manifest = await takePoint(driver, repository, cold())
-    expect(manifest.warnings).toEqual([expect.stringContaining('writes were paused outside Holdfast')])
+    expect(manifest.warnings).toEqual([{ id: 'check-failed', message: expect.stringContaining('writes were paused outside Holdfast') }])
     expect(await source.paused()).toBe(true)
   })
 })

@@ -174,7 +174,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     const wiring = { source: 'orders', archive: async () => ({ ...shop, replicas: places }) }
     const named = openTestSource(raftDriver, source.config({ wal: { archive: 'shop' } }), wiring)
     const { target, warnings } = await named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { endOfLog: true } })
-    expect(warnings).toEqual([expect.stringMatching(/\.zst\.age has .*; it was read from dr$/)])
+    expect(warnings).toEqual([{ id: 'replica-used', message: expect.stringMatching(/\.zst\.age has .*; it was read from dr$/) }])
     await named.destroy({ dir: target.dir })
     await damage(copy)
     await expect(named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { endOfLog: true } })).rejects.toMatchObject({
@@ -271,7 +271,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     // The replica may end before the original WAL does, so recovery to the latest entry causes a warning.
     const end = await recover({ endOfLog: true })
     expect(end.notes).toBeUndefined()
-    expect(end.warnings).toEqual([expect.stringContaining('read from its replica in dr')])
+    expect(end.warnings).toEqual([{ id: 'replica-used', message: expect.stringContaining('read from its replica in dr') }])
     await driver.destroy({ dir: instanceDir })
     const after = new Date(Date.now() + 600_000).toISOString()
     await expect(recover({ time: after })).rejects.toMatchObject({ code: 'TARGET_NOT_REACHED' })
@@ -304,7 +304,7 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     // used for point-in-time recovery.
     expect((await takePoint(moved, repository, nextRequest())).inventory?.['wal']).toEqual({ archive: next })
     const mixed = await takePoint(driver, repository, nextRequest())
-    expect(mixed.warnings).toEqual([expect.stringContaining('Configure a new archive')])
+    expect(mixed.warnings).toEqual([{ id: 'wal-missing', message: expect.stringContaining('Configure a new archive') }])
     await expect(driver.pointInTime?.plan({ endOfLog: true }, [mixed])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
   })
 })

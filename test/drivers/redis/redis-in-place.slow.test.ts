@@ -174,7 +174,10 @@ describe('restoring Redis in place', () => {
     const without = redisDriver(redisConfig(server.url, scratchDir, { programs: { server: '/bin/false' } }))
     const swapped = await live(without).commit(manifest, await live().fingerprint(), await stage())
     expect(swapped?.warnings).toEqual([
-      expect.stringContaining(`holds recovery point ${manifest.id} and accepts writes, but could not be compared`),
+      {
+        id: 'not-checked',
+        message: expect.stringContaining(`holds recovery point ${manifest.id} and accepts writes, but could not be compared`),
+      },
     ])
     expect(await contentsOf(server.url)).toBe(before)
     expect(await ask(server.url, 'SET', 'open', '1')).toBe('OK')

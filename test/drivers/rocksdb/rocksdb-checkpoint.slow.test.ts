@@ -10,6 +10,7 @@ import { createMemoryStore } from '../../support/memory-store.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository } from '../../conformance/driver.ts'
 import { importWithDriver, findIn } from '../../support/import.ts'
 import { holdOpen, LDB, ldb, makeStore, startWriter, type Store } from '../../support/rocksdb.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 let store: Store
 beforeEach(async () => {
@@ -298,7 +299,7 @@ describe('RocksDB import', () => {
       await writeLegacyBackup('none', { checksum: null })
       await writeLegacyBackup('less', { file_count: 3 })
       const { backups: found } = await findIn(store.driver(), [backups])
-      const warnings = Object.fromEntries(found.map(({ from, warnings: said }) => [from.slice(backups.length + 1), said.join()]))
+      const warnings = Object.fromEntries(found.map((backup) => [backup.from.slice(backups.length + 1), warningsOf(backup).join()]))
       expect(warnings).toEqual({
         'other-way': expect.stringMatching(/could not be checked/),
         none: expect.stringMatching(/no checksum/),

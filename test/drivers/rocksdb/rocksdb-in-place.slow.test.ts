@@ -8,6 +8,7 @@ import { createArtifactSource } from '../../../src/repository/stream/artifact-so
 import { run } from '../../../src/process/run.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
 import { holdOpen, ldb, makeStore, type Store } from '../../support/rocksdb.ts'
+import { warningsOf } from '../../support/warnings.ts'
 
 let repository: Repository
 let store: Store
@@ -305,13 +306,15 @@ describe('a RocksDB restore in place with service commands', () => {
     await lose()
     const { warnings } = await restore({ stop: says('stop'), start: says('start') })
     expect(await said()).toBe('stop')
-    expect(warnings).toEqual([expect.stringMatching(/sets wal_dir.* The service was not started. Start it with: sh -c/)])
+    expect(warnings).toEqual([
+      { id: 'settings', message: expect.stringMatching(/sets wal_dir.* The service was not started. Start it with: sh -c/) },
+    ])
     expect(await store.contents()).toBe(before)
   })
 
   it('warns and does not roll back if the start command fails after the commit', async () => {
     const { warnings } = await restore({ stop: says('stop'), start: says('start', 1) })
-    expect(warnings?.join()).toContain('its application failed to start')
+    expect(warningsOf({ warnings }).join()).toContain('its application failed to start')
     expect(await store.contents()).toBe(before)
   })
 })

@@ -131,7 +131,7 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with 
     const live = bindInPlace(driver(), source, join(dir, 'in-place'))
     const { notes, warnings } = await live.commit(manifest, await live.fingerprint(), (await live.stage(manifest)).staged)
     expect(notes?.join()).not.toContain('you can now start')
-    expect(warnings).toEqual([expect.stringContaining(`move ${path}/*.log into it`)])
+    expect(warnings).toEqual([{ id: 'settings', message: expect.stringContaining(`move ${path}/*.log into it`) }])
   })
 
   /** Keeps a new store open through RocksDB's C API. `writes` has `logged` or `unlogged` for each put; the latter go to the family `cache`. */
@@ -168,7 +168,7 @@ sys.stdin.read()`
   ])('warns about writes that are only in memory: $sign', async ({ sign, writes }) => {
     await openWithWrites(writes)
     const { manifest } = await backUpAndRestore()
-    expect(manifest.warnings).toEqual([expect.stringContaining(sign)])
+    expect(manifest.warnings).toEqual([{ id: 'left-out', message: expect.stringContaining(sign) }])
     expect(manifest.omissions).toMatchObject([{ names: expect.arrayContaining(['cache']) }])
   })
 

@@ -364,7 +364,7 @@ describe('a database that the worker cannot check', () => {
     await querySqlite(path, lenient, 'CREATE TABLE later (a)')
     const request = { context: contextFor(), manifest, artifacts: artifacts(), dir: join(root, 'staging') }
     const { staged, warnings } = (await source.inPlace?.stage(request)) ?? {}
-    expect(warnings).toEqual([expect.stringContaining('integrity was not checked')])
+    expect(warnings).toEqual([{ id: 'not-checked', message: expect.stringContaining('integrity was not checked') }])
     await source.inPlace?.commit(request, await source.inPlace.fingerprint(contextFor()), staged)
     expect(await querySqlite(path, lenient, COUNT, "SELECT name FROM sqlite_schema WHERE name = 'later'")).toBe('2000')
 

@@ -14,6 +14,7 @@ import type { BasebackupConfig } from '../config.ts'
 import type { PhysicalBackupJob } from '../engine.ts'
 import type { BackupManifestSummary } from './manifest-program.ts'
 import { isInHistory } from '../../../core/forked-history.ts'
+import { toWarnings } from '../../../core/warnings.ts'
 
 /** A backup attempt with its scratch directory. */
 export type BasebackupJob = PhysicalBackupJob<BasebackupConfig> & { dir: string }
@@ -58,7 +59,8 @@ export async function backUpClusterFiles(job: BasebackupJob, systemId: string) {
     }
   }
   const full = await runPgBasebackup(job)
-  if (fallback !== undefined) full.warnings.push(`a full backup was taken instead of incremental${fallback}`)
+  if (fallback !== undefined)
+    full.warnings.push({ id: 'base-unusable', message: `a full backup was taken instead of incremental${fallback}` })
   return full
 }
 
@@ -75,7 +77,7 @@ async function runPgBasebackup(job: BasebackupJob, base?: { manifestFile: string
   const summary = await readJson<BackupManifestSummary>(`${file}.json`)
   if (!summary) throw errors.integrity('pg_basebackup succeeded, but its backup has no manifest', { object: part })
   const manifest = await job.sink.storeFile({ part: BACKUP_MANIFEST_ROLE, role: BACKUP_MANIFEST_ROLE, required: false, file })
-  return { inherited: base?.archives ?? [], archive, manifest, summary, warnings }
+  return { inherited: base?.archives ?? [], archive, manifest, summary, warnings: toWarnings('engine-output', ...warnings) }
 }
 
 /**

@@ -26,6 +26,7 @@ import { getPublicRepoOptions } from './config-file.ts'
 import { openStanza, type Stanza } from './stanza.ts'
 import { getRequestedMethod } from '../../../core/ids.ts'
 import { isInHistory } from '../../../core/forked-history.ts'
+import { toWarnings, type Warning } from '../../../core/warnings.ts'
 
 type PgbackrestJob = PhysicalBackupJob<PgbackrestConfig>
 
@@ -42,7 +43,7 @@ export async function backup(job: PgbackrestJob): Promise<BackupOutput> {
   // pgBackRest never expires its last full backup. After this backup, an orphaned full backup may have become removable.
   for (const { label, isOrphan } of (await stanza.info()).backups)
     if (isOrphan && !(await tryExpire(stanza, label)))
-      warnings.push(`the backup ${label} belongs to no recovery point, but pgBackRest still needs it`)
+      warnings.push({ id: 'leftover', message: `the backup ${label} belongs to no recovery point, but pgBackRest still needs it` })
   const mark = await markBackupEnd(job, stanza, isReused || job.request.attempt > 1)
   job.onProgress({ phase: 'describe' })
   const output = await describeBackup(job, stanza, taken, job.sink)
@@ -80,7 +81,8 @@ async function takeOrReuseBackup(job: PgbackrestJob, stanza: Stanza) {
         ? 'because there was no full backup to build on'
         : `which would depend on ${abandoned}, a backup on an abandoned timeline`
       : `which would depend on ${unprotected}, a backup without a recovery point of this source`
-  const warnings = taken.type === requested ? [] : [`a ${taken.type} backup was taken instead of ${requested}, ${reason}`]
+  const warnings =
+    taken.type === requested ? [] : toWarnings('base-unusable', `a ${taken.type} backup was taken instead of ${requested}, ${reason}`)
   return { taken, isReused: earlier !== undefined, warnings }
 }
 
@@ -113,8 +115,8 @@ async function awaitIdle(stanza: Stanza, { signal, onProgress }: DriverContext, 
 }
 
 /** Returns a warning if pgBackRest found pages with a wrong checksum. */
-export const listPageWarnings = ({ pageErrors, label }: StanzaBackup): string[] =>
-  pageErrors ? [`some pages of the database are damaged. To list them: pgbackrest info --set=${label}`] : []
+export const listPageWarnings = ({ pageErrors, label }: StanzaBackup): Warning[] =>
+  pageErrors ? toWarnings('source-damaged', `some pages of the database are damaged. To list them: pgbackrest info --set=${label}`) : []
 
 /**
  * Returns the manifest fields for a pgBackRest backup. Also stores the passphrase of an encrypted repository, so that a new host can

@@ -153,7 +153,13 @@ async function checkBackupListed(stanza: Stanza, manifest: Manifest): Promise<Ve
   const readDigest = () =>
     stanza.manifestDigest(label).catch((error) => (hasErrorCode(error, 'NOT_FOUND') ? 'absent' : Promise.reject(error)))
   return [
-    ...[label, ...dependsOn].map((name) => equalCheck(`backup ${name}`, 'listed', listed.includes(name) ? 'listed' : 'absent')),
-    equalCheck(`engine manifest ${label}`, manifestDigest, listed.includes(label) ? await readDigest() : 'absent'),
+    ...[label, ...dependsOn].map((name) => ({
+      ...equalCheck('backup-listed', `backup ${name}`, 'listed', listed.includes(name) ? 'listed' : 'absent'),
+      object: name,
+    })),
+    {
+      ...equalCheck('engine-manifest', `engine manifest ${label}`, manifestDigest, listed.includes(label) ? await readDigest() : 'absent'),
+      object: label,
+    },
   ]
 }

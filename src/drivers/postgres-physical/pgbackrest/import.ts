@@ -83,7 +83,7 @@ const toImportableBackup = (backup: StanzaBackup, from: string): ImportableBacku
   tags: [IMPORTED_TAG],
   sizeBytes: backup.sizeBytes,
   warnings: [
-    'the contents of the source were not recorded at that time, so a verification cannot compare them',
+    { id: 'import-uncertain', message: 'the contents of the source were not recorded at that time, so a verification cannot compare them' },
     ...listPageWarnings(backup),
   ],
 })
