@@ -8,6 +8,7 @@ import type { Config } from '../config/schema.ts'
 import { amendError, errors, FALLBACK_ERROR_CODES, type HoldfastError } from '../core/errors.ts'
 import type { PointSummary } from '../core/records.ts'
 import { findArchiveClass } from '../core/storage-classes.ts'
+import { toWarnings, type Warning } from '../core/warnings.ts'
 import type { Catalog } from '../repository/catalog/catalog.ts'
 import type { CatalogListing } from '../repository/catalog/list.ts'
 import { createVerifier } from '../repository/catalog/signing.ts'
@@ -49,7 +50,7 @@ export async function readWithReplicaFallback<T>(
   config: Config,
   query: { source: string; repository?: string },
   read: (from: { catalog: Catalog; repository: string }) => Promise<T>,
-): Promise<{ found: T; repository: string; warnings: string[] }> {
+): Promise<{ found: T; repository: string; warnings: Warning[] }> {
   const { found: result, failures } = await tryRepositories(
     selectRepositories(getSourceConfig(config, query.source), query.source, query.repository),
     async (repository) => ({ found: await read({ catalog: await services.catalog(repository), repository }), repository }),
@@ -57,8 +58,8 @@ export async function readWithReplicaFallback<T>(
     ({ code }) => FALLBACK_ERROR_CODES.includes(code) || code === 'POINT_ARCHIVED',
   )
   if (!result) throw failures[0]?.error
-  const warnings = failures.map(({ repository, error }) => `${repository}: ${error.message}; the replica in ${result.repository} is used`)
-  return { ...result, warnings }
+  const messages = failures.map(({ repository, error }) => `${repository}: ${error.message}; the replica in ${result.repository} is used`)
+  return { ...result, warnings: toWarnings('replica-used', ...messages) }
 }
 
 /** Describes the repository and the storage class in which a recovery point was found. */

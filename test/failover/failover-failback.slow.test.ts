@@ -42,6 +42,7 @@ import {
 import { dropTemplate0, QUIET } from '../support/sites.ts'
 import { setTraps, readTriggeredTraps } from '../support/traps.ts'
 import { writeBehindTheFork } from '../support/lost-writer.ts'
+import { warningsOf } from '../support/warnings.ts'
 
 let pair: Pair
 let east: Side
@@ -118,7 +119,7 @@ test('exports every row committed after the divergence point, and the old primar
     [...written].filter(([id, value]) => there.get(id) === value),
     'not lost at all',
   ).toEqual([])
-  expect(lost.warnings).toEqual([
+  expect(warningsOf(lost)).toEqual([
     expect.stringMatching(/^side: \d+ changed tables were .*rewritten/),
     expect.stringMatching(/^side: .*changed the schema/),
   ])

@@ -8,6 +8,7 @@ import { findDivergence } from '../../src/failover/rebuild/divergence.ts'
 import { exportLostWrites, type LostWrites } from '../../src/failover/lost-writes/export.ts'
 import { lockOut, setTraps } from '../support/traps.ts'
 import { folderSink, catchUp, crash, failOver, holdBack, openSides, type Side } from '../support/failback.ts'
+import { warningsOf } from '../support/warnings.ts'
 
 /** Per case: the setup SQL, the SQL of the lost transaction, and the pattern that the warning must match. */
 const DROPS: Record<string, [before: string, lost: string, told: RegExp]> = {
@@ -75,7 +76,7 @@ async function openSession(database: string): Promise<pg.Client> {
   return client
 }
 
-const warnings = (database: string) => lost.warnings.filter((warning) => warning.startsWith(`${database}:`))
+const warnings = (database: string) => warningsOf(lost).filter((warning) => warning.startsWith(`${database}:`))
 
 test('does not report temporary tables as schema changes, whether they were dropped or left by the crash', () => {
   expect(lost.tables).toContainEqual({ database: 'temporary', name: 'public.t', rows: 1, deletes: 0 })
@@ -98,5 +99,5 @@ test('does not run functions of the database owner as superuser during the expor
 })
 
 test('reports a role change once for the whole cluster', () => {
-  expect(lost.warnings.filter((warning) => warning.includes('pg_authid'))).toHaveLength(1)
+  expect(warningsOf(lost).filter((warning) => warning.includes('pg_authid'))).toHaveLength(1)
 })

@@ -6,7 +6,7 @@ import { omittedNames } from '../../core/omissions.ts'
 import { choosePitrBase, describeTarget, parseRecoveryTarget, toWalTarget } from '../../core/pitr-plan.ts'
 import type { Manifest, Omission } from '../../core/records.ts'
 import { newestSegment, parseLsn, segmentName, segmentNumberBefore, timelineAt, type WalArchiveListing } from '../../core/wal-lsns.ts'
-import type { Warning } from '../../core/warnings.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { formatConnection, withClient } from '../../postgres/client.ts'
 import {
   giveToPostgres,
@@ -78,7 +78,7 @@ export async function restore(engine: PhysicalEngine, job: PhysicalRestoreJob): 
   const stopAt = job.stopAt ?? toWalTarget(job.options)
   if (stopAt) parseRecoveryTarget(stopAt)
   const { target, stoppedAt, setup } = await restoreAndReplay({ ...job, stopAt }, await engine.openBackup(job, stopAt !== undefined))
-  const warnings = [...setup.warnings, ...(await listRestoreWarnings(target.connection))]
+  const warnings = [...toWarnings('settings', ...setup.warnings), ...(await listRestoreWarnings(target.connection))]
   // Asks the instance and not the manifest, because the replay may have created further tables.
   const omissions = await listPhysicalOmissions(target.connection, job.signal)
   const notes = [...describeEmptyTables(omissions), ...(engine.describeRestore?.(job.manifest) ?? []), ...setup.notes]
@@ -93,7 +93,10 @@ export async function restore(engine: PhysicalEngine, job: PhysicalRestoreJob): 
 
 /** Returns the warnings about a restored cluster: changed collations and invalid databases. */
 export const listRestoreWarnings = (connection: string): Promise<Warning[]> =>
-  withClient(connection, {}, async (client) => [...(await listCollationWarnings(client)), ...(await listInvalidDatabaseWarnings(client))])
+  withClient(connection, {}, async (client) => [
+    ...toWarnings('restored-differently', ...(await listCollationWarnings(client))),
+    ...(await listInvalidDatabaseWarnings(client)),
+  ])
 
 /** Returns a note that names the unlogged tables, which are the only omissions of a physical backup. Empty if there are none. */
 export const describeEmptyTables = (omissions: readonly Omission[] = []): string[] =>

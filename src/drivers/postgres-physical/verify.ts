@@ -135,7 +135,7 @@ async function checkContents(job: PhysicalVerifyJob, binDir: string): Promise<Ve
 
 /** Checks that every relation can be opened. This is the fallback for a backup that recorded no table contents to compare with. */
 function checkRelationsOpen(connection: string): Promise<VerificationCheck> {
-  const check = { name: 'relations (no barrier: contents not compared)', expected: 'every relation can be opened' }
+  const check = { id: 'relations', name: 'relations (no barrier: contents not compared)', expected: 'every relation can be opened' }
   const sql = `select count(pg_relation_size(oid))::int as relations from pg_class where relkind in ('r', 'i', 'm', 't')`
   return queryRow<{ relations: number }>(connection, sql).then(
     ({ relations }) => ({ ...check, ok: true, actual: `${relations} relations` }),
@@ -153,7 +153,7 @@ async function runAmcheck(
   const env = await withClient(connection, {}, (client) => longRunningEnvironment(client, connection, { writes: true }))
   const args = ['--all', '--install-missing', '--heapallindexed', '--jobs=2']
   const result = await run({ program: join(binDir, 'pg_amcheck'), args, env }, { accept: [0, 1, 2], signal: job.signal })
-  const check = toProgramCheck('amcheck', 'no damage in tables and indexes', result)
+  const check = toProgramCheck('amcheck', 'amcheck', 'no damage in tables and indexes', result)
   return check.ok || collations.ok ? check : { ...check, actual: `${check.actual}. ${collations.detail}` }
 }
 

@@ -8,6 +8,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { parseLsn } from '../../core/wal-lsns.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { formatConnection, queryRows, queryValue, withClient, withDatabase } from '../../postgres/client.ts'
 import { giveToScratchUser, giveTreeToPostgres, ISOLATION_SETTINGS, startInstance, stopInstance } from '../../postgres/isolated-instance.ts'
 import { pathExists } from '../../filesystem/missing-files.ts'
@@ -118,10 +119,10 @@ async function exportAll({ old, sink, onProgress }: LostWritesExportRequest, sca
       const query = { connection, binDir: old.binDir, database, xids, changes, complete, sink }
       await withClient(connection, {}, (client) => exportDatabase({ ...query, client }, loss))
     } else if (selectDatabaseChanges(changes, database.oid).size > 0) {
-      loss.warnings.push(`${database.name}: does not accept connections; its rows are not exported`)
+      loss.warnings.push({ id: 'lost-writes', message: `${database.name}: does not accept connections; its rows are not exported` })
     }
   }
-  loss.warnings.push(...(await checkSharedCatalogs(cluster, changes)))
+  loss.warnings.push(...toWarnings('lost-writes', ...(await checkSharedCatalogs(cluster, changes))))
   return loss
 }
 

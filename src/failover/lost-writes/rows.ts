@@ -3,6 +3,7 @@
  * old primary and never reached the new primary.
  */
 import { join } from 'node:path'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/client.ts'
 import { longRunningEnvironment } from '../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../postgres/sql.ts'
@@ -27,7 +28,7 @@ export interface LostRows {
   /** Keys of the exported files, as returned by the sink. */
   files: string[]
   bytes: number
-  warnings: string[]
+  warnings: Warning[]
 }
 
 interface Relation {
@@ -67,7 +68,7 @@ export async function exportDatabase(query: LossQuery, loss: LostRows): Promise<
   const shouldScanAll = unmatched.length > 0 || !query.complete
   const catalogs = relations.filter(({ schema }) => schema === 'pg_catalog')
   const definitions = await listSchemaChanges(query, selectSchemaCatalogChanges(catalogs, touched))
-  loss.warnings.push(...buildExportWarnings(query, unmatched, definitions))
+  loss.warnings.push(...toWarnings('lost-writes', ...buildExportWarnings(query, unmatched, definitions)))
   for (const relation of relations.filter(({ user, file }) => user && (shouldScanAll || touched.has(file ?? '')))) {
     await exportTable(query, relation, touched.get(relation.file ?? '')?.deletes ?? 0, loss)
   }
