@@ -119,7 +119,7 @@ describe('the completeness of a restore', () => {
   })
 
   it('warns about a failed step of an extension, although the restore is complete', () => {
-    const problem = { kind: 'extension-step-failed', extension: 'age', step: 'afterLoad', error: { message: 'no graph' } } as const
+    const problem = { kind: 'extension-step-failed', extension: 'age', step: 'afterLoad', error: { kind: 'other', message: 'no graph' } } as const
     expect(requireComplete(jobOf(), planOf(), [problem], [])).toEqual([
       { id: 'restored-differently', message: expect.stringContaining('may not work') },
     ])
