@@ -23,6 +23,7 @@ import { instanceDir, withAttemptInstance } from '../restore/instance-dirs.ts'
 import { type InstanceRecord, writeInstanceRecord } from '../restore/instance-records.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
+import { getTraits } from '../../src/drivers/registry.ts'
 
 interface PlanRequest {
   group: string
@@ -169,8 +170,7 @@ function listSkippedParts(group: FailoverGroupConfig): string[] {
 
 async function findServerPrograms(services: Services, manifest: Manifest, source: string, host: string | undefined) {
   const config = getSourceConfigOnHost(services.config, source, host)
-  if (!isCluster(config)) throw errors.configInvalid(`${source} is not a postgres-physical source`, { object: source })
-  return { config, binDir: await resolveServerBinDir({ config, manifest }) }
+  return { config, binDir: await resolveServerBinDir({ config: getTraits(config), manifest }) }
 }
 
 function requirePrograms(host: string | undefined, programsByPackage: Record<string, string[]>): void {

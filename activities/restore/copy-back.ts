@@ -6,7 +6,7 @@ import type { Preview } from '../../src/contract/decisions.ts'
 import type { CopyBackInput } from '../../src/contract/inputs.ts'
 import type { CopyBackResult, LostDependents, RestoredTable } from '../../src/contract/results.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { loadDriver } from '../../src/drivers/registry.ts'
+import { getTraits, loadDriver } from '../../src/drivers/registry.ts'
 import { copyTablesBack, notRestoredError } from '../../src/table-restore/copy-tables.ts'
 import { previewTables, type TablesPreview } from '../../src/table-restore/preview.ts'
 import { listReferencingTables } from '../../src/table-restore/related-tables.ts'
@@ -39,8 +39,8 @@ export function createCopyBackActivities(services: Services) {
     /** Compares the restored tables with the live tables, and describes what a copy-back would change now. */
     previewCopyBack: withContext(async (input: CopyBackInput, { signal }): Promise<Preview> => {
       const { source, instance, credentials, dependents } = input
-      const { config, metadata } = await openInstance(services, source, instance)
-      const restored = { restored: metadata.connection, restoredTables: metadata.restoredTables, binDir: config.binDir }
+      const { binDir, metadata } = await openInstance(services, source, instance)
+      const restored = { restored: metadata.connection, restoredTables: metadata.restoredTables, binDir }
       const live = () => services.liveConnection(source, { credentials })
       const preview = await previewTables({ ...restored, live, dependents, suffix: getTableSuffix(instance), signal }, input.tables)
       const hasNoRows = ({ name }: { name: string }) => !hasRestoredRows(metadata, name)
@@ -51,13 +51,13 @@ export function createCopyBackActivities(services: Services) {
 
     async copyBack({ source, instance, tables, into, dependents, triggers, credentials }: CopyBackInput): Promise<CopyBackResult> {
       return withProgress(async ({ signal, runId, requireCurrent, onProgress }) => {
-        const { dir, config, metadata } = await openInstance(services, source, instance)
+        const { dir, binDir, metadata } = await openInstance(services, source, instance)
         onProgress({ phase: 'copy back' })
         const copied = await copyTablesBack({
           restored: metadata.connection,
           restoredTables: metadata.restoredTables,
           live: () => services.liveConnection(source, { credentials }),
-          binDir: config.binDir,
+          binDir,
           tables,
           into,
           dependents,
@@ -80,12 +80,12 @@ async function openInstance(services: Services, source: string, instance: string
   const config = getSourceConfig(services.config, source)
   await requireNotStopped(dir)
   const metadata = JSON.parse(await readFile(join(dir, METADATA_FILE), 'utf8').catch(() => '{}')) as InstanceMetadata
-  if (!isPostgres(config) || metadata.source !== source)
+  if (metadata.source !== source)
     throw errors.inputInvalid(`Cannot copy back from ${instance}: it is not a restored PostgreSQL database of ${source}`, {
       object: instance,
       next: 'use the command that the restore printed',
     })
-  return { dir, config, metadata }
+  return { dir, binDir: getTraits(config).binDir, metadata }
 }
 
 interface RestoredInstance {

@@ -1,6 +1,5 @@
 /** Rates the repositories of a source, so that a recovery reads from the repository that answers and has the newest data. */
-import { listSourceRepositories } from '../../src/config/lookup.ts'
-import { usesPgbackrest } from '../../src/config/schema.ts'
+import { listManifestRepositories, listSourceRepositories } from '../../src/config/lookup.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { isDamaged } from '../../src/core/verification-failures.ts'
 import { isFallbackPoint } from '../../src/core/replication-policy.ts'
@@ -75,10 +74,10 @@ export function createRepositoryRanker(
   const configured = getSourceConfig(services.config, source)
   const listOwnPoints = () => listPoints(configured.repository)
   const readWal = async (repository: string) => (await services.repositoryDriver(source, host, repository)).pointInTime?.window?.()
-  const hasOwnWal = usesPgbackrest(configured) && host !== undefined
+  const withOwnWal = host === undefined ? [] : listManifestRepositories(configured)
   return async (repository: string): Promise<string> => {
     const isOwn = repository === configured.repository
-    const [points, wal] = await Promise.all([listPoints(repository), hasOwnWal ? readWal(repository) : undefined])
+    const [points, wal] = await Promise.all([listPoints(repository), withOwnWal.includes(repository) ? readWal(repository) : undefined])
     // A segment name begins with its timeline, so the WAL after a failover outranks all WAL of the old primary.
     if (wal && replaysWal) return `${wal.windows.at(-1)?.to.wal ?? ''}${wal.gaps.every(({ expired }) => expired) ? '1' : ''}`
     // The rank of the own repository reports a failure to list it.

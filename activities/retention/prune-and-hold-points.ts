@@ -1,7 +1,7 @@
 /** Activities that plan retention, delete recovery points and host snapshots, and manage holds. */
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { hasManualHold } from '../../src/repository/catalog/annotations.ts'
-import { listReplicatedArchives, listArchiveRetention, listEngineRepositories } from '../../src/config/lookup.ts'
+import { listReplicatedArchives, listArchiveRetention, listManifestRepositories } from '../../src/config/lookup.ts'
 import { findBackupInterval, resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
 import { type Config, usesPgbackrest } from '../../src/config/schema.ts'
 import type { RetentionReport, SnapshotExpiry } from '../../src/contract/results.ts'
@@ -171,9 +171,7 @@ export function createRetentionActivities(services: Services) {
  */
 async function locatePoint(services: Services, { source, id, repository }: DeletionRequest): Promise<string | undefined> {
   if (repository !== undefined) return repository
-  const replicas = listEngineRepositories(getSourceConfig(services.config, source))
-    .slice(1)
-    .map((engine) => engine.repository)
+  const replicas = listManifestRepositories(getSourceConfig(services.config, source)).slice(1)
   const hasPoint = async (name: string) => ((await (await services.catalog(name)).hasManifest(source, id)) ? name : undefined)
   return (await tryRepositories(replicas, hasPoint)).found
 }

@@ -6,8 +6,6 @@ import type { EngineRepository } from '../driver-kit/description.ts'
 import { type Config, type DrillConfig, isPostgres, type PostgresSourceConfig, type SourceConfig } from './schema.ts'
 import { getTraits } from '../drivers/registry.ts'
 
-export { listPgbackrestRepositories } from '../drivers/postgres-physical/pgbackrest/repositories.ts'
-
 /**
  * Returns the entry with this name from a section of the configuration.
  *
@@ -65,6 +63,10 @@ export function listSourceRepositories(source: Pick<SourceConfig, 'repository' |
 
 /** Returns the repositories in which the source's engine keeps its backups, the source's own first. Empty if Holdfast stores them. */
 export const listEngineRepositories = (source: SourceConfig): EngineRepository[] => getTraits(source).engineRepositories ?? []
+
+/** Returns the names of the repositories of {@link listEngineRepositories}. They store only the manifests of the source's backups. */
+export const listManifestRepositories = (source: SourceConfig): string[] =>
+  listEngineRepositories(source).map(({ repository }) => repository)
 
 /**
  * Lists the catalogs that can refer to the backups and WAL of one pgBackRest repository: one for each source that uses the stanza there,

@@ -10,7 +10,7 @@ import { errors, type HoldfastError } from '../core/errors.ts'
 import { DRIVERS, getTraits } from '../drivers/registry.ts'
 import { hideSecret } from '../observability/redaction.ts'
 import { type ConnectionParams, formatConnection, parseConnection, parseKeywordValues } from '../postgres/conninfo.ts'
-import { type Config, isPostgres, type PostgresSourceConfig, type SourceConfig } from './schema.ts'
+import type { Config, SourceConfig } from './schema.ts'
 import { resolveSecret } from '../schema/secrets.ts'
 import { getKind, isCredential } from '../schema/setting-kinds.ts'
 
@@ -43,10 +43,13 @@ export async function applyRestoreLogin<C extends SourceConfig>(
   request: RestoreLoginRequest,
 ): Promise<SourceLogin<C>> {
   const file = request.credentials === undefined ? undefined : resolveCredentialsFile(access.credentialsDir, request)
-  const reference = file ? `\${file:${file}}` : getTraits(config).restoreLogin
+  const { connection, restoreLogin } = getTraits(config)
+  const reference = file ? `\${file:${file}}` : restoreLogin
   if (!reference) return { config, secret: resolveSecret }
   const origin = file ?? `sources.${request.source}.restore.connection`
-  const login = await (isPostgres(config) ? readPostgresLogin(config, reference, origin) : readLoginSettings(config, reference, origin))
+  const login = await (connection === undefined
+    ? readLoginSettings(config, reference, origin)
+    : readPostgresLogin(connection, reference, origin))
   const values = Object.values(login)
   return {
     config: { ...config, ...login },
@@ -65,7 +68,7 @@ function resolveCredentialsFile(folder: string, { source, credentials = '' }: Re
   })
 }
 
-async function readPostgresLogin({ connection }: PostgresSourceConfig, reference: string, origin: string) {
+async function readPostgresLogin(connection: string, reference: string, origin: string) {
   const source = parseConnection(await resolveSecret(connection))
   return { connection: formatConnection(mergePostgresLogin(source, await resolveSecret(reference), origin)) }
 }

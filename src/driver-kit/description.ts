@@ -20,6 +20,8 @@ export interface SourceTraits {
   urls?: readonly string[]
   /** The libpq connection string of the server that has the data. */
   connection?: string
+  /** The configured directory of the PostgreSQL programs. */
+  binDir?: string
   /** The privileged login for restores into the live system. */
   restoreLogin?: string
   /** The failover group whose primary has the data. */

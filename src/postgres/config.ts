@@ -27,6 +27,7 @@ export const postgresSourceFields = {
 /** Returns the traits that all PostgreSQL sources have. */
 export const getPostgresTraits = (source: Omit<z.infer<z.ZodObject<typeof postgresSourceFields>>, 'verify'>): SourceTraits => ({
   connection: source.connection,
+  binDir: source.binDir,
   restoreLogin: source.restore?.connection,
   group: source.group,
   isTemporalDatabase: source.temporalPersistence,

@@ -1,7 +1,7 @@
 /** Describes the current protection of each source, and finds data that no backup contains. */
 import { hostname } from 'node:os'
-import { listSourceRepositories } from '../config/lookup.ts'
-import { type Config, isCluster, isPostgres } from '../config/schema.ts'
+import { listPostgresSources, listSourceRepositories } from '../config/lookup.ts'
+import { type Config, isCluster, type PostgresSourceConfig } from '../config/schema.ts'
 import { resolveSecret } from '../schema/secrets.ts'
 import { messageOf } from '../core/errors.ts'
 import { omittedNames } from '../core/omissions.ts'
@@ -63,22 +63,25 @@ export const readSourceCoverage = (services: CatalogProvider, config: Config): P
  *
  * @returns One sentence per server that has such databases, or that could not be asked. Never throws.
  */
-export async function findDatabasesWithoutSource({ sources }: Config): Promise<string[]> {
+export async function findDatabasesWithoutSource(config: Config): Promise<string[]> {
   const findings: string[] = []
   const describeFailure = (source: string, reason: string) => `The other databases on the server of ${source} were not listed: ${reason}`
-  const located = await mapConcurrently(Object.entries(sources), async ([source, settings]) => {
-    if (!isPostgres(settings)) return []
-    try {
-      const connection = await resolveSecret(settings.connection)
-      const { host, hostaddr = host, port = '5432', user, dbname = user } = resolveParameters(parseConnection(connection))
-      return { source, settings, connection, dbname, address: `${hostaddr}:${port}` }
-    } catch (error) {
-      if (!isCluster(settings)) findings.push(describeFailure(source, messageOf(error)))
+  const locate = async ([source, settings]: [string, PostgresSourceConfig]) => {
+    const connection = await resolveSecret(settings.connection)
+    const { host, hostaddr = host, port = '5432', user, dbname = user } = resolveParameters(parseConnection(connection))
+    return [{ source, settings, connection, dbname, address: `${hostaddr}:${port}` }]
+  }
+  const { physical = [], logical = [] } = Object.groupBy(listPostgresSources(config), ([, settings]) =>
+    isCluster(settings) ? 'physical' : 'logical',
+  )
+  const clusters = (await mapConcurrently(physical, (entry) => locate(entry).catch(() => []))).flat()
+  const dumps = await mapConcurrently(logical, (entry) =>
+    locate(entry).catch((error: unknown) => {
+      findings.push(describeFailure(entry[0], messageOf(error)))
       return []
-    }
-  })
-  const { clusters = [], dumps = [] } = Object.groupBy(located.flat(), ({ settings }) => (isCluster(settings) ? 'clusters' : 'dumps'))
-  for (const members of Map.groupBy(dumps, ({ settings, address }) => `${settings.host}/${address}`).values()) {
+    }),
+  )
+  for (const members of Map.groupBy(dumps.flat(), ({ settings, address }) => `${settings.host}/${address}`).values()) {
     const { source, settings, connection, address } = members[0] as (typeof members)[number]
     // A physical backup contains every database of its server.
     if (clusters.some((other) => other.address === address && [undefined, other.settings.host].includes(settings.host))) continue

@@ -5,7 +5,7 @@
 import { randomUUID } from 'node:crypto'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Client } from '@temporalio/client'
-import { getSourceConfig, listArchiveRepositories, listSourceArchives, listSourceRepositories } from '../config/lookup.ts'
+import { getSourceConfig, listArchiveRepositories, listManifestRepositories, listSourceArchives } from '../config/lookup.ts'
 import { type Config, type SourceConfig, usesPgbackrest } from '../config/schema.ts'
 import { findSourceGroup, listSiteNames } from '../config/sites.ts'
 import { CONTROL_QUEUE, hostQueue } from '../contract/queues-and-roles.ts'
@@ -201,7 +201,8 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
 
   /** Returns the repositories that have the WAL of a source and the way to read them, or undefined if it archives no WAL. */
   const locateWal = (settings: SourceConfig) => {
-    if (usesPgbackrest(settings)) return { all: listSourceRepositories(settings), read: readFromHosts, cacheMs: hostCacheMs }
+    const all = listManifestRepositories(settings)
+    if (all.length > 0) return { all, read: readFromHosts, cacheMs: hostCacheMs }
     const [archive] = listSourceArchives(settings)
     return archive === undefined ? undefined : { all: listArchiveRepositories(config, archive), read: readArchive, cacheMs: WAL_CACHE_MS }
   }

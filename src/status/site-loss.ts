@@ -1,6 +1,6 @@
 /** Answers for each site which sources could be restored without it, and up to when. Uses the contents of the other repositories. */
-import { getHostSite, getSourceConfig, listEngineRepositories, listSourceRepositories } from '../config/lookup.ts'
-import { type Config, usesPgbackrest } from '../config/schema.ts'
+import { getHostSite, getSourceConfig, listManifestRepositories, listSourceRepositories } from '../config/lookup.ts'
+import type { Config } from '../config/schema.ts'
 import { findSourceGroup, listGroupSources, listSiteNames } from '../config/sites.ts'
 import type { ReadinessCheck } from '../contract/failover.ts'
 import type { WalInspections } from '../contract/recovery-windows.ts'
@@ -47,16 +47,18 @@ export function assessSiteLoss(config: Config, source: string, observation: Sour
   const { listing, inspections, unusable, now } = observation
   const settings = getSourceConfig(config, source)
   const all = listSourceRepositories(settings)
+  const manifestsOnly = listManifestRepositories(settings)
   const getSite = (repository: string) => config.repositories[repository]?.site
   const listWindows = (repository: string) => inspections[repository]?.wal?.windows ?? []
   const listPoints = (repository: string) => {
     const points = (listing.byRepository.get(repository) ?? []).filter((point) => point.source === source)
     const failed = findUnclearedFailures(points)
     // The manifest of a pgBackRest backup does not show that the backup still exists.
-    const exists = (point: PointSummary) => !usesPgbackrest(settings) || listWindows(repository).some((window) => contains(window, point))
+    const exists = (point: PointSummary) =>
+      !manifestsOnly.includes(repository) || listWindows(repository).some((window) => contains(window, point))
     return points.filter((point) => !failed.includes(point) && Date.parse(point.createdAt) <= now && exists(point))
   }
-  const uninspected = listEngineRepositories(settings).flatMap(({ repository }) => (inspections[repository]?.wal ? [] : repository))
+  const uninspected = manifestsOnly.filter((repository) => !inspections[repository]?.wal)
   const dataSite = settings.host && !findSourceGroup(config, source) ? getHostSite(config, settings.host) : undefined
 
   const assess = (site: string): SiteLoss => {

@@ -172,24 +172,26 @@ interface TargetRequest {
 }
 
 async function askForTargets({ config, folder, plan, targets, server }: TargetRequest, ask: Ask): Promise<void> {
+  const servers = new Map<string, string>()
   let lastServer: string | undefined
   for (const { name, point } of plan) {
+    if (!point) continue
     const source = getSourceConfig(config, name)
-    if (targets.has(name) || !point) continue
     const askFor = (what: string, suggestion?: string) =>
       ask(`Where should ${name} go? Enter ${what}, "keep" if it is intact, or "skip"`, { suggestion })
-    let target: string | undefined
+    let target = targets.get(name)
     if (isDump(source)) {
-      target = server ?? (await askFor('a server, like host=db user=postgres', lastServer))
-      if (target !== 'keep' && target !== 'skip') lastServer = target
-    } else if (!isFolder(source)) target = await askFor('a new folder', join(folder, 'restored-data', name))
-    else if (source.root !== folder) target = await askFor('an empty folder', source.root)
+      target ??= server ?? (await askFor('a server, like host=db user=postgres', lastServer))
+      if (target !== 'keep' && target !== 'skip') {
+        if (!targets.has(name)) lastServer = target
+        if (target !== undefined) servers.set(name, target)
+      }
+    } else if (!isFolder(source)) target ??= await askFor('a new folder', join(folder, 'restored-data', name))
+    else if (source.root !== folder) target ??= await askFor('an empty folder', source.root)
     if (target !== undefined) targets.set(name, target)
   }
   const withPassword = new Map<string, string>()
-  for (const { name, point } of plan) {
-    const target = targets.get(name)
-    if (!point || !isDump(getSourceConfig(config, name)) || target === undefined || target === 'keep' || target === 'skip') continue
+  for (const [name, target] of servers) {
     if (!withPassword.has(target)) withPassword.set(target, await askForPassword(target, ask))
     targets.set(name, withPassword.get(target) ?? target)
   }

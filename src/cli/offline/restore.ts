@@ -7,8 +7,8 @@ import { pointPrefix, sourcePrefix } from '../../repository/catalog/layout.ts'
 import type { Store } from '../../repository/stores/store.ts'
 import { createVerifier } from '../../repository/catalog/signing.ts'
 import { readKeyFile } from '../../repository/key-files.ts'
-import { getSourceConfig, listPgbackrestRepositories, selectRepositories } from '../../config/lookup.ts'
-import { type Config, type RepositoryConfig, usesPgbackrest } from '../../config/schema.ts'
+import { getSourceConfig, listEngineRepositories, selectRepositories } from '../../config/lookup.ts'
+import type { Config, RepositoryConfig } from '../../config/schema.ts'
 import { readStanzaSettings } from '../../drivers/postgres-physical/pgbackrest/config-file.ts'
 import { requireDefaultPoint } from '../../core/select-point.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
@@ -51,16 +51,14 @@ interface OfflineRequest extends PointRequest {
 export async function readOfflineDefaults(config: Config, name: string, requested?: string | null) {
   const source = requested === null ? undefined : getSourceConfig(config, name)
   const [repository] = source ? selectRepositories(source, name, requested ?? undefined) : []
-  let settings: Record<string, string> = {}
-  if (source && usesPgbackrest(source))
-    for (const found of listPgbackrestRepositories(source))
-      if (found.repository === repository) settings = await readStanzaSettings(found.pgbackrestConfig, source.stanza).catch(() => ({}))
+  const engine = source && listEngineRepositories(source).find((found) => found.repository === repository)
+  const settings = engine ? await readStanzaSettings(engine.pgbackrestConfig, engine.stanza).catch(() => ({})) : {}
   return {
     repository,
     location: repository === undefined ? undefined : config.repositories[repository],
     identityFile: config.encryption.identityFile,
     publicKeys: Object.entries(config.signing.publicKeys).map((pair) => pair.join('=')),
-    engineSettings: Object.fromEntries(Object.entries(settings).filter(([option]) => option.startsWith('repo1-'))),
+    engineSettings: Object.fromEntries(Object.entries<string>(settings).filter(([option]) => option.startsWith('repo1-'))),
   }
 }
 

@@ -102,7 +102,7 @@ export const describeEmptyTables = (omissions: readonly Omission[] = []): string
  * Returns the directory of the PostgreSQL programs for a restored instance.
  * @throws VERSION_UNFIT if no programs of the backup's major version are installed, or if `binDir` has another major version.
  */
-export async function resolveServerBinDir({ config, manifest }: Pick<PhysicalRestoreJob, 'config' | 'manifest'>): Promise<string> {
+export async function resolveServerBinDir({ config, manifest }: { config: { binDir?: string }; manifest: Manifest }): Promise<string> {
   const [{ binDir }, version] = [config, manifest.versions['postgresql']]
   if (binDir === undefined) return findBinDir({ version, server: true })
   if (version === undefined) return binDir

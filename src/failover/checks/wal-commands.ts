@@ -1,6 +1,6 @@
 /** Checks that the `archive_command` and `restore_command` of a site use every pgBackRest repository of the group's source. */
-import { listPgbackrestRepositories } from '../../config/lookup.ts'
-import { type Config, type FailoverGroupConfig, usesPgbackrest } from '../../config/schema.ts'
+import { listEngineRepositories } from '../../config/lookup.ts'
+import type { Config, FailoverGroupConfig } from '../../config/schema.ts'
 import type { HealthCheckResult } from '../../core/driver-results.ts'
 import { checkWalCommand, type StanzaRepositories } from '../../drivers/postgres-physical/pgbackrest/wal-commands.ts'
 import { querySite, type Site } from '../site.ts'
@@ -11,11 +11,12 @@ import { querySite, type Site } from '../site.ts'
  */
 export function findSiteArchive(config: Config, group: FailoverGroupConfig, site: Site): StanzaRepositories | undefined {
   const source = group.source ? config.sources[group.source] : undefined
-  if (!usesPgbackrest(source)) return undefined
+  const [own, ...replicas] = source ? listEngineRepositories(source) : []
+  if (!own) return undefined
   const isRemote = ({ repository }: { repository: string }) => Number(config.repositories[repository]?.site !== site.name)
-  const repositories = listPgbackrestRepositories({ ...source, pgbackrestConfig: site.pgbackrestConfig ?? source.pgbackrestConfig })
+  const repositories = [{ ...own, pgbackrestConfig: site.pgbackrestConfig ?? own.pgbackrestConfig }, ...replicas]
   const configFiles = repositories.sort((a, b) => isRemote(a) - isRemote(b)).map(({ pgbackrestConfig }) => pgbackrestConfig)
-  return { stanza: source.stanza, configFiles }
+  return { stanza: own.stanza, configFiles }
 }
 
 /** Returns one check for each command, or none unless the source has several repositories. Throws if the site does not answer. */
