@@ -28,7 +28,8 @@ export async function requireCurrentAttempt(activity: Context = Context.current(
 }
 
 /** Returns true if the activity has ended with a failure, timeout or cancellation and will not be retried. */
-export async function isActivityAbandoned(activity: Context = Context.current()): Promise<boolean> {
+export async function isActivityAbandoned(): Promise<boolean> {
+  const activity = Context.current()
   const { workflowExecution, activityId } = activity.info
   if (!workflowExecution) return false
   const { workflowId, runId } = workflowExecution

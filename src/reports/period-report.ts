@@ -57,7 +57,7 @@ async function collectEvidence(services: RepositoryOpener, config: Config, perio
 }
 
 const sum = <T>(items: readonly T[], count: (item: T) => number): number => items.reduce((total, item) => total + count(item), 0)
-const formatDate = (at: string | undefined, fallback = 'none'): string => at?.slice(0, 10) ?? fallback
+const formatDate = (at: string | undefined): string => at?.slice(0, 10) ?? 'none'
 const formatMinute = (at: string): string => at.slice(0, 16).replace('T', ' ')
 /** Shows a count of problems, and emphasizes it unless it is zero. */
 const flagCount = (count: number): RichText => (count === 0 ? '0' : { status: String(count), tone: 'bad' })

@@ -71,11 +71,11 @@ export async function revokeToken(file: string, name: string): Promise<void> {
 
 const writeTokens = (file: string, tokens: TokenRecord[]) => writeCredentialFile(file, `${JSON.stringify({ tokens }, null, 2)}\n`)
 
-/** Returns the owner of a token, or undefined if the token is unknown, revoked or expired. `now` is in epoch milliseconds. */
-export function authenticateToken(tokens: readonly TokenRecord[], token: string, now = Date.now()): Principal | undefined {
+/** Returns the owner of a token, or undefined if the token is unknown, revoked or expired. */
+export function authenticateToken(tokens: readonly TokenRecord[], token: string): Principal | undefined {
   // The comparison uses hashes, so its timing reveals nothing about a token.
   const sha256 = hashCredential(token)
   const found = tokens.find((record) => record.sha256 === sha256)
-  if (!found || (found.expiresAt !== undefined && Date.parse(found.expiresAt) <= now)) return undefined
+  if (!found || (found.expiresAt !== undefined && Date.parse(found.expiresAt) <= Date.now())) return undefined
   return { name: found.name, role: found.role, by: 'token', agent: found.agent }
 }

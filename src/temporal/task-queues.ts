@@ -76,9 +76,9 @@ export async function hasOtherDataWorker(client: Client, host: string): Promise<
   return (await listWorkers(client, client.options.namespace, DATA_QUEUE)).some(({ names, isAlive }) => isAlive && !names.includes(host))
 }
 
-/** Counts the workers that polled the queue in the last two minutes. `now` is in epoch milliseconds. */
-export async function countWorkers(client: Client, namespace: string, queue: string, now = Date.now()): Promise<number> {
-  return (await listWorkers(client, namespace, queue, now)).filter(({ isAlive }) => isAlive).length
+/** Counts the workers that polled the queue in the last two minutes. */
+export async function countWorkers(client: Client, namespace: string, queue: string): Promise<number> {
+  return (await listWorkers(client, namespace, queue)).filter(({ isAlive }) => isAlive).length
 }
 
 /** Returns every queue of the configuration with its number of workers. */

@@ -47,22 +47,18 @@ export const probeSite = (group: string, site: string, host: string, probesPeer?
 
 /**
  * Probes all sites in parallel. A site that does not respond in time is returned with `reachable: false`.
- *
- * @param isSufficient - The probes are repeated, up to three times in total, until this function accepts their results. By default, all
- *   sites must respond.
+ * The probes are repeated, up to three times in total, until all sites respond.
  */
-export async function probeAllSites(group: string, sites: SiteHosts, isSufficient = areAllReachable): Promise<Record<string, SiteFacts>> {
+export async function probeAllSites(group: string, sites: SiteHosts): Promise<Record<string, SiteFacts>> {
   for (let round = 1; ; round++) {
     const probes = Object.entries(sites).map(async ([site, host]) => [site, await probeSite(group, site, host)] as const)
     const facts = Object.fromEntries(await Promise.all(probes))
-    if (round === MAX_PROBE_ROUNDS || isSufficient(Object.values(facts))) return facts
+    if (round === MAX_PROBE_ROUNDS || Object.values(facts).every(({ reachable }) => reachable)) return facts
     // If its database port is silent too, the host is cut off, and another round would only wait again.
     const ports = await control.probePorts({ group }, group)
     if (Object.keys(sites).some((site) => !facts[site]?.reachable && ports[site] === 'no answer')) return facts
   }
 }
-
-const areAllReachable = (all: SiteFacts[]): boolean => all.every(({ reachable }) => reachable)
 
 /**
  * Probes the workers and the database ports of all sites at the same time. Once a standby has answered, a site with a silent port gets

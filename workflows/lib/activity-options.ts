@@ -209,8 +209,8 @@ export const dataWorker = (host: string | undefined, work?: OperationKind, overr
 /**
  * Returns the host and the activity proxy for work that needs only a source's repository. Also works while a failover group has no primary.
  */
-export async function findRepositoryWorker(source: string, work: OperationKind, scenario?: string) {
-  const resolved = await control.resolveSource({ source, repositoryOnly: true, scenario })
+export async function findRepositoryWorker(source: string, work: OperationKind) {
+  const resolved = await control.resolveSource({ source, repositoryOnly: true })
   return { ...resolved, worker: dataWorker(resolved.host, work) }
 }
 

@@ -58,7 +58,7 @@ async function restart(site: Site, epoch: number): Promise<void> {
  * @param epoch - The fencing token. It must be higher than the token that the failover used.
  * @throws EPOCH_STALE if a newer workflow run has taken over the site.
  */
-export async function unfenceSite(site: Site, epoch: number, { timeoutMs = 120_000 } = {}): Promise<SiteState> {
+export async function unfenceSite(site: Site, epoch: number): Promise<SiteState> {
   await raiseEpoch(site, epoch)
   const before = await inspectSite(site)
   if (before.role === 'down') {
@@ -73,6 +73,6 @@ export async function unfenceSite(site: Site, epoch: number, { timeoutMs = 120_0
       const state = await inspectSite(site)
       return state.role !== 'down' && state
     },
-    { timeoutMs, everyMs: 100, label: `site ${site.name} to answer`, signal: site.signal },
+    { timeoutMs: 120_000, everyMs: 100, label: `site ${site.name} to answer`, signal: site.signal },
   )
 }

@@ -71,8 +71,8 @@ export const notice = (tone: Tone, title: string | undefined, body: Html): strin
   html`<section class="notice ${tone}">!${title && html`<h2>${title}</h2>`}!${body}</section>`
 
 /** Renders the placeholder for a list without items, for use in a {@link panel}. */
-export const emptyState = (title: string, explanation: Html = '', actions?: Html): string =>
-  html`<div class="empty"><b>${title}</b>!${explanation && html`<p class="quiet">!${explanation}</p>`}!${actionBar(actions)}</div>`
+export const emptyState = (title: string, explanation: Html = ''): string =>
+  html`<div class="empty"><b>${title}</b>!${explanation && html`<p class="quiet">!${explanation}</p>`}</div>`
 
 /** Renders a progress bar. `fraction` is between 0 and 1, or undefined if the total is unknown. */
 export function progressBar(label: string, fraction: number | undefined, detail = ''): string {

@@ -3,9 +3,9 @@ import type { PendingDecision } from '../../contract/decisions.ts'
 import { formatDuration, formatLocalTime, getLocalTimeZone } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 
-/** Returns the facts of a request as labels with their lines of text. `now` is in epoch milliseconds. */
-export function listDecisionFacts({ requestedBy, reason, expiresAt, preview }: PendingDecision, now = Date.now()): [string, string[]][] {
-  const secondsLeft = (Date.parse(expiresAt) - now) / 1000
+/** Returns the facts of a request as labels with their lines of text. */
+export function listDecisionFacts({ requestedBy, reason, expiresAt, preview }: PendingDecision): [string, string[]][] {
+  const secondsLeft = (Date.parse(expiresAt) - Date.now()) / 1000
   const expiry = `${formatLocalTime(expiresAt)} (${getLocalTimeZone()})`
   return [
     ['Requested by', [requestedBy]],
