@@ -88,7 +88,7 @@ async function openArchive(source: RaftSource, name: string, options?: { include
     async times(segment) {
       const { found: record } = await readWalWithFallback(archive, (replica) => findWalRecord(replica, parseWalName(segment.name)))
       const archivedAt = record ? new Date(record.archivedAt) : segment.archivedAt
-      const writtenAt = record?.writtenAt === undefined ? archivedAt : new Date(record.writtenAt)
+      const writtenAt = record ? new Date(record.writtenAt) : archivedAt
       return { archivedAt, completeUntil: new Date(Math.min(writtenAt.getTime(), archivedAt.getTime())) }
     },
     async fetch(segment, into, signal) {

@@ -70,8 +70,8 @@ export const walRecordSchema = z.looseObject({
   archive: z.string(),
   name: z.string(),
   archivedAt: z.iso.datetime({ offset: true }),
-  /** The file's modification time. Everything logged up to that time is in this file or an earlier one. Absent in older records. */
-  writtenAt: z.iso.datetime({ offset: true }).optional(),
+  /** The file's modification time. Everything logged up to that time is in this file or an earlier one. */
+  writtenAt: z.iso.datetime({ offset: true }),
   holdfastVersion: z.string(),
   /**
    * Describes the encrypted object that holds the WAL file. Must include the digest and size of the plaintext, so that a repeated upload of
