@@ -7,7 +7,7 @@ import {
   type NotificationMessage,
   type NotifyState,
 } from '../src/contract/notify.ts'
-import { parseDurationSeconds } from '../src/core/format.ts'
+import { parseDurationMs } from '../src/core/format.ts'
 import { control, controlWith } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { tolerate } from './lib/failure.ts'
@@ -36,8 +36,8 @@ export const notify = defineWorkflow('notify', {
   kind: 'notify',
   isAudited: false,
   async execute({ repeatFor, interval }, run) {
-    const intervalMs = parseDurationSeconds(interval) * 1000
-    const end = Date.now() + parseDurationSeconds(repeatFor) * 1000
+    const intervalMs = parseDurationMs(interval)
+    const end = Date.now() + parseDurationMs(repeatFor)
     let due = Date.now() + intervalMs
     let isRequested = false
     setHandler(defineSignal(CHECK_NOW_SIGNAL), () => {

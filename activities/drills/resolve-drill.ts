@@ -6,7 +6,7 @@ import { canAnnounceDrills, type Config, type DrillConfig, drillSchema } from '.
 import { getTakeoverRunId } from '../../src/contract/drills.ts'
 import type { ParsedInput } from '../../src/contract/inputs.ts'
 import { errors } from '../../src/core/errors.ts'
-import { parseDurationSeconds } from '../../src/core/format.ts'
+import { parseDurationMs } from '../../src/core/format.ts'
 import { findNextDueTime, parseCalendar } from '../../src/core/schedule-calendar.ts'
 import { listRecoveryRecords, readAuditRecords } from '../../src/status/audit-records.ts'
 import { isRunOpen } from '../../src/temporal/runs/control.ts'
@@ -86,7 +86,7 @@ export function createDrillActivities(services: Services) {
 /** A schedule that is triggered by hand is not near a due time. Its drill is due when its notice period has passed. */
 function computeDueTime({ schedule, notice }: DrillConfig, scheduledAt: number): number {
   if (!schedule || notice === undefined) return scheduledAt
-  const afterNotice = scheduledAt + parseDurationSeconds(notice) * 1000
+  const afterNotice = scheduledAt + parseDurationMs(notice)
   const next = findNextDueTime(parseCalendar(schedule.calendar), schedule.timezone, scheduledAt - 1)
   return Math.abs(next - afterNotice) <= MAX_EARLY_START_MS ? next : afterNotice
 }

@@ -10,7 +10,7 @@ import {
   type ReadinessCheck,
   type SiteFacts,
 } from '../../src/contract/failover.ts'
-import { formatDuration, parseDurationSeconds, parseSizeBytes } from '../../src/core/format.ts'
+import { formatDuration, parseDurationMs, parseDurationSeconds, parseSizeBytes } from '../../src/core/format.ts'
 import { messageOf } from '../../src/core/errors.ts'
 import { omittedNames } from '../../src/core/omissions.ts'
 import { type ReplicationLag, measureLag } from '../../src/failover/lag-and-slots.ts'
@@ -130,7 +130,7 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
       lag.text,
       ...listFindings(checks),
     ],
-    approvals: { count: approvals.count, withinMs: parseDurationSeconds(approvals.within) * 1000 },
+    approvals: { count: approvals.count, withinMs: parseDurationMs(approvals.within) },
   }
   return { ...plan, hash: blake3(JSON.stringify(plan)).toString('hex').slice(0, 12) }
 }

@@ -2,7 +2,7 @@
 import type { StepConfig } from '../../src/config/schema.ts'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
 import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
-import { parseDurationSeconds } from '../../src/core/format.ts'
+import { parseDurationMs } from '../../src/core/format.ts'
 import { getStepType, listSteps } from '../../src/failover/steps/registry.ts'
 import type { StepJob, StepType } from '../../src/failover/steps/step-type.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
@@ -29,7 +29,7 @@ export function createPlanStepActivities({ config }: Pick<Services, 'config'>) {
       const group = getFailoverGroup(config, input.group)
       const step = listSteps(group).find((entry) => entry.step.name === name)?.step
       if (!step) throw errors.notFound(`${input.group} has no step "${name}"`, { next: 'give every worker the same holdfast.yaml' })
-      const timeoutMs = limits?.[mode] ?? parseDurationSeconds(step.timeout) * 1000
+      const timeoutMs = limits?.[mode] ?? parseDurationMs(step.timeout)
       const timeout = AbortSignal.timeout(timeoutMs)
       const job = { config, group, from, to, mode, requireCurrent, signal: AbortSignal.any([signal, timeout]) }
       return action(getStepType(step), step, job, input).catch((error: unknown) => {

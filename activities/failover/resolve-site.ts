@@ -2,7 +2,7 @@
 import { dirname } from 'node:path'
 import type { Config, FailoverGroupConfig } from '../../src/config/schema.ts'
 import { resolveSecret } from '../../src/schema/secrets.ts'
-import { parseDurationSeconds } from '../../src/core/format.ts'
+import { parseDurationMs } from '../../src/core/format.ts'
 import { errors } from '../../src/core/errors.ts'
 import { createPgbackrestClient } from '../../src/drivers/postgres-physical/pgbackrest/client.ts'
 import { fetchFromAny, pushToAll, withRestoreCommand } from '../../src/drivers/postgres-physical/pgbackrest/wal-transfer.ts'
@@ -68,7 +68,7 @@ export function getOtherSiteName(group: FailoverGroupConfig, name: string): stri
 /** Returns the milliseconds that a clean shutdown may take before the processes are killed. */
 export function getStopTimeoutMs({ fence }: FailoverGroupConfig): number {
   const stopFence = fence.find((entry) => entry.type === 'stop-instance')
-  return parseDurationSeconds(stopFence?.timeout ?? '10s') * 1000
+  return parseDurationMs(stopFence?.timeout ?? '10s')
 }
 
 /** Identifies a site in the input of an activity. */

@@ -8,7 +8,7 @@ import { basename, join } from 'node:path'
 import { type FailoverGroupConfig, isPostgres } from '../../src/config/schema.ts'
 import { DEFAULT_INSTANCE_EXPIRY } from '../../src/schema/source-common.ts'
 import type { ListedInstance } from '../../src/contract/instances.ts'
-import { parseDurationSeconds } from '../../src/core/format.ts'
+import { parseDurationMs } from '../../src/core/format.ts'
 import { formatConnectCommand } from '../../src/core/shell.ts'
 import type { RestoredInstance } from '../../src/driver-kit/job.ts'
 import { INSTANCE_RECORD_FILE } from '../../src/driver-kit/scratch-dir.ts'
@@ -63,7 +63,7 @@ export function recordUnfinishedInstance({ host, runId }: AttemptContext, source
   return writeInstanceRecord({ ...origin, ...times, instance: basename(dir), dir, connect: '', serverNames: [] })
 }
 
-const addToNow = (duration: string): string => new Date(Date.now() + parseDurationSeconds(duration) * 1000).toISOString()
+const addToNow = (duration: string): string => new Date(Date.now() + parseDurationMs(duration)).toISOString()
 
 /** Replaces the record of an instance atomically. */
 export const writeInstanceRecord = ({ dir, ...record }: InstanceRecord): Promise<void> =>

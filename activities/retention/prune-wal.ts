@@ -12,7 +12,7 @@ import {
 import { findBackupInterval } from '../../src/config/merge-retention-settings.ts'
 import type { ArchiveExpiry } from '../../src/contract/results.ts'
 import { describeGap, findOpenGap } from '../../src/core/backup-gap.ts'
-import { parseDurationSeconds } from '../../src/core/format.ts'
+import { parseDurationMs, parseDurationSeconds } from '../../src/core/format.ts'
 import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { describeVerificationFailure, findUnclearedFailures } from '../../src/core/verification-failures.ts'
 import type { Manifest } from '../../src/core/records.ts'
@@ -240,7 +240,7 @@ async function findPruneBlocker(
 const longestWindow = (windows: readonly string[]): string =>
   windows.reduce((longest, window) => (parseDurationSeconds(window) > parseDurationSeconds(longest) ? window : longest))
 
-const retentionCutoff = (keep: string): Date => new Date(Date.now() - parseDurationSeconds(keep) * 1000)
+const retentionCutoff = (keep: string): Date => new Date(Date.now() - parseDurationMs(keep))
 
 function selectFiles(names: readonly string[], files: readonly ArchivedWalFile[]): ArchivedWalFile[] {
   const byName = new Map(files.map((file) => [file.name, file]))

@@ -3,7 +3,7 @@ import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
 import { DEFAULT_STALL_TIMEOUT } from '../../src/schema/source-common.ts'
 import type { Config } from '../../src/config/schema.ts'
-import { parseDurationSeconds } from '../../src/core/format.ts'
+import { parseDurationMs } from '../../src/core/format.ts'
 import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { Watchdog } from '../../src/concurrency/watchdog.ts'
 import { formatProgress } from '../../src/temporal/runs/describe.ts'
@@ -54,7 +54,7 @@ export async function withWatchdog<T>(
     return errors.stalled(sentences.join('. '), { object: source, cause })
   }
   const watchdog = new Watchdog({
-    timeoutMs: parseDurationSeconds(timeout) * 1000,
+    timeoutMs: parseDurationMs(timeout),
     createError: ({ waitingFor, leftovers }) =>
       stalledError([...(waitingFor.length > 0 ? [`It was waiting for: ${waitingFor.slice(0, 6).join(', ')}`] : []), ...leftovers]),
   })

@@ -1,6 +1,6 @@
 /** Stops and restarts the applications that depend on a source, and checks that each command had its effect. */
 import type { ApplicationConfig, CommandApplicationConfig, KubernetesConfig, SystemdConfig } from '../schema/applications.ts'
-import { parseDurationSeconds } from '../core/format.ts'
+import { parseDurationMs } from '../core/format.ts'
 import { errors } from '../core/errors.ts'
 import { run } from '../process/run.ts'
 import { until } from '../concurrency/wait.ts'
@@ -40,7 +40,7 @@ const noEffectError = (action: 'stop' | 'start', object: string, observed: strin
 
 /** Controls an application through user-defined commands. */
 function commandApplication({ stop, start, running, timeout }: CommandApplicationConfig): Application {
-  const timeoutMs = parseDurationSeconds(timeout) * 1000
+  const timeoutMs = parseDurationMs(timeout)
   const runCommand = async ([program = '', ...args]: string[], signal: AbortSignal, accept = [0]) =>
     run({ program, args }, { signal, timeoutMs, accept })
   const isRunning = async (command: string[], signal: AbortSignal) => (await runCommand(command, signal, ANSWER_EXIT_CODES)).exitCode === 0
@@ -61,7 +61,7 @@ function commandApplication({ stop, start, running, timeout }: CommandApplicatio
 
 /** Stops a Kubernetes workload by scaling it to zero, and starts it by restoring its replica count. */
 function kubernetesApplication({ workload, namespace, context, timeout }: KubernetesConfig): Application {
-  const timeoutMs = parseDurationSeconds(timeout) * 1000
+  const timeoutMs = parseDurationMs(timeout)
   const kubectl = async (signal: AbortSignal, ...args: string[]): Promise<string> => {
     const scope = ['--namespace', namespace, ...(context === undefined ? [] : ['--context', context])]
     return (await run({ program: 'kubectl', args: [...args, ...scope] }, { signal, timeoutMs })).stdout
@@ -106,7 +106,7 @@ const INACTIVE = 3
 const RUNNING_STATES = ['active', 'activating', 'reloading']
 
 function systemdApplication({ unit, timeout }: SystemdConfig): Application {
-  const timeoutMs = parseDurationSeconds(timeout) * 1000
+  const timeoutMs = parseDurationMs(timeout)
   const systemctl = (signal: AbortSignal, args: string[], accept = [0]) =>
     run({ program: 'systemctl', args }, { signal, timeoutMs, accept })
   const state = async (signal: AbortSignal) => (await systemctl(signal, ['is-active', unit], [0, INACTIVE])).stdout.trim()

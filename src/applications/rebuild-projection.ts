@@ -7,7 +7,7 @@
 import { setTimeout as delay } from 'node:timers/promises'
 import type { ProjectionConfig } from '../schema/applications.ts'
 import { errors } from '../core/errors.ts'
-import { parseDurationSeconds } from '../core/format.ts'
+import { parseDurationMs } from '../core/format.ts'
 import { ANSWER_EXIT_CODES } from './application.ts'
 import { requestText } from '../network/http.ts'
 import { run } from '../process/run.ts'
@@ -90,7 +90,7 @@ const TEMPORARY_STATUSES = [408, 429, 502, 503, 504]
  */
 export async function rebuildProjection(rebuild: ProjectionRebuild): Promise<RebuildOutcome> {
   const { name, config } = rebuild
-  const deadline = Date.now() + parseDurationSeconds(config.timeout) * 1000
+  const deadline = Date.now() + parseDurationMs(config.timeout)
   const requests = listRequests(rebuild)
   if (requests.length === 0) return { response: {}, warnings: [`no rebuild of ${name} was requested, because the event log is empty`] }
   let response = {}
@@ -209,7 +209,7 @@ async function awaitEnd(
     const isAdvancing = (reading: Reading, index: number) =>
       isFresh[index] && !hasEnded(reading) && reading.description !== last[index]?.description
     if (readings.some((reading, index) => reading.isRunning || isAdvancing(reading, index))) movedAt = Date.now()
-    if (Date.now() - movedAt > parseDurationSeconds(stallTimeout) * 1000) {
+    if (Date.now() - movedAt > parseDurationMs(stallTimeout)) {
       const stale = readings.filter((_, index) => !isFresh[index])
       const problem = hasStarted ? `made no progress for ${stallTimeout}` : `was not seen to start within ${stallTimeout}`
       throw rebuildError(rebuild, `was accepted, but ${problem}: ${describeReadings(hasStarted ? readings : stale)}`)
@@ -261,7 +261,7 @@ async function readStatus(rebuild: ProjectionRebuild): Promise<Reading[]> {
 async function readCheck({ config: { check, timeout }, signal }: ProjectionRebuild): Promise<Reading[]> {
   if (!check) return []
   const [program = '', ...args] = check
-  const options = { signal, timeoutMs: parseDurationSeconds(timeout) * 1000, accept: ANSWER_EXIT_CODES }
+  const options = { signal, timeoutMs: parseDurationMs(timeout), accept: ANSWER_EXIT_CODES }
   const { exitCode, stdout, stderr } = await run({ program, args }, options)
   const output = `${stdout}${stderr}`.trim().slice(-MAX_QUOTED)
   const description = `the check exits with ${exitCode}${output && `: ${output}`}`

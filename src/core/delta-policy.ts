@@ -1,5 +1,5 @@
 /** Decides from the listing of a source whether a backup is a full backup, or which earlier recovery point it builds on. */
-import { parseDurationSeconds, plural } from './format.ts'
+import { parseDurationMs, plural } from './format.ts'
 import { type PointKind, getRequestedMethod } from './ids.ts'
 import type { PointSummary } from './records.ts'
 import { isFutureDated, newestFirst } from './select-point.ts'
@@ -65,8 +65,7 @@ export function planDelta(all: readonly PointSummary[], settings: DeltaSettings,
   const lost = points[0]?.parents.find((parent) => !all.some(({ id }) => id === parent))
   if (lost) return { warning: `${lost}, the base of ${points[0]?.id}, is missing or not trusted` }
   const fulls = points.filter(({ parents }) => parents.length === 0)
-  const isExpired = ({ createdAt }: PointSummary) =>
-    now - Date.parse(createdAt) >= parseDurationSeconds(settings.fullEvery) * 1000 * INTERVAL_TOLERANCE
+  const isExpired = ({ createdAt }: PointSummary) => now - Date.parse(createdAt) >= parseDurationMs(settings.fullEvery) * INTERVAL_TOLERANCE
   // A full backup without an index also ends the search. Otherwise a damaged base before it would cause a warning in every backup.
   const base = fulls.find((full) => (full.indexKeyId ?? keyId) === keyId && !isExpired(full)) ?? fulls[0]
   if (!base?.indexKeyId) return {}

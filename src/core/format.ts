@@ -14,6 +14,9 @@ export function parseDurationSeconds(duration: string): number {
   return Number(found[1]) * (SECONDS_PER_UNIT[found[2] ?? ''] ?? 1)
 }
 
+/** Like {@link parseDurationSeconds}, but returns milliseconds. */
+export const parseDurationMs = (duration: string): number => parseDurationSeconds(duration) * 1000
+
 // Powers of 1024, as in PostgreSQL, so that `16MB` is the size of a WAL segment.
 const BYTES_PER_UNIT: Record<string, number> = { B: 1, kB: 1024, MB: 1024 ** 2, GB: 1024 ** 3, TB: 1024 ** 4 }
 

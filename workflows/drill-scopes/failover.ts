@@ -4,7 +4,7 @@ import type { CheckOutcome, DrillFindings } from '../../src/contract/drills.ts'
 import type { SwitchReport } from '../../src/contract/failover.ts'
 import type { WorkflowInput } from '../../src/contract/inputs.ts'
 import { preemptSignal } from '../../src/contract/updates-and-signals.ts'
-import { parseDurationSeconds } from '../../src/core/format.ts'
+import { parseDurationMs } from '../../src/core/format.ts'
 import { probeAllSites } from '../failover-steps/probe-and-plan.ts'
 import { control } from '../lib/activity-options.ts'
 import { runChild, startChildRun } from '../lib/define-workflow.ts'
@@ -93,7 +93,7 @@ function runSwitch<T extends 'failover' | 'failback'>(run: Run, type: T, input: 
  * @throws PREEMPTED or BUSY if another run has taken the group.
  */
 async function stayAtOtherSite(run: Run, group: string, stay: string): Promise<boolean> {
-  const ms = parseDurationSeconds(stay) * 1000
+  const ms = parseDurationMs(stay)
   const lock = { resources: [`group/${group}`], operation: 'drill' as const, description: `failover drill of ${group}` }
   run.phase('stay')
   try {

@@ -2,7 +2,7 @@
 import { condition, isCancellation, workflowInfo } from '@temporalio/workflow'
 import type { ResolvedDrill } from '../../activities/drills/resolve-drill.ts'
 import type { CheckOutcome, DrillFindings, TabletopAnswer } from '../../src/contract/drills.ts'
-import { formatDuration, parseDurationSeconds, plural } from '../../src/core/format.ts'
+import { formatDuration, parseDurationMs, plural } from '../../src/core/format.ts'
 import { isSamePerson } from '../../src/core/person-names.ts'
 import type { Announce } from '../drill-steps/announce.ts'
 import { handleDrillUpdate } from '../drill-steps/updates.ts'
@@ -73,7 +73,7 @@ async function askQuestion(run: Run, { questions, announce }: Exercise, number: 
   const summary = `Question ${number} of ${questions.length}, for ${people}: ${ask}`
   await announce({ summary, impact: `This is an exercise. Please answer within ${within}.`, commands: [command] }, channels)
   // A slow delivery must not shorten the time for the answer.
-  deadline = Date.now() + parseDurationSeconds(within) * 1000
+  deadline = Date.now() + parseDurationMs(within)
   await condition(() => result.by !== undefined, Math.max(1, deadline - Date.now()))
   if (result.by === undefined) run.setStep(step, 'failed', `${people} did not answer within ${within}`)
   else run.setStep(step, 'done', `answered by ${result.by}`)

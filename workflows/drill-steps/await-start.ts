@@ -1,7 +1,7 @@
 /** The time before a scheduled drill: sends its notice, waits until it is due, and lets people postpone it. */
 import { condition, workflowInfo } from '@temporalio/workflow'
 import type { DrillConfig } from '../../activities/drills/resolve-drill.ts'
-import { formatList, parseDurationSeconds } from '../../src/core/format.ts'
+import { formatList, parseDurationMs } from '../../src/core/format.ts'
 import { workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
 import type { Announce } from './announce.ts'
@@ -23,7 +23,7 @@ function describeImpact(settings: DrillConfig): string {
  * @throws RECEIVER_UNREACHABLE if no channel accepts the notice, because the drill must not surprise anybody.
  */
 export async function awaitStart(run: Run, settings: DrillConfig, dueAt: string, announce: Announce): Promise<void> {
-  const noticeMs = parseDurationSeconds(settings.notice ?? '0s') * 1000
+  const noticeMs = parseDurationMs(settings.notice ?? '0s')
   const timeZone = settings.schedule?.timezone ?? 'UTC'
   // The Swedish locale writes dates in the ISO 8601 order.
   const formatTime = (at: number) => `${new Date(at).toLocaleString('sv-SE', { timeZone }).slice(0, 16)} (${timeZone})`

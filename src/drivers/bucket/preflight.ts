@@ -1,7 +1,7 @@
 /** Read-only checks before a bucket backup: access, size estimate, versioning, the `copyTo` bucket, and the store's own replication. */
 import { GetBucketReplicationCommand, HeadBucketCommand } from '@aws-sdk/client-s3'
 import { messageOf } from '../../core/errors.ts'
-import { parseDurationSeconds } from '../../core/format.ts'
+import { parseDurationMs } from '../../core/format.ts'
 import type { PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
 import { requiredCheck, warningCheck } from '../../driver-kit/checks.ts'
 import {
@@ -88,7 +88,7 @@ async function checkReplicationLag(
   listed: ListedObject[],
 ): Promise<SourcePreflightCheck> {
   const check = (ok: boolean, detail: string) => warningCheck('replication lag', ok, detail, REPLICATION_HINT)
-  const cutoff = new Date(Date.now() - parseDurationSeconds(within) * 1000).toISOString()
+  const cutoff = new Date(Date.now() - parseDurationMs(within)).toISOString()
   const due = listed.filter(({ modified }) => modified <= cutoff)
   const sample = due.sort((a, b) => (a.modified < b.modified ? 1 : -1)).slice(0, REPLICATION_SAMPLE_SIZE)
   const late: string[] = []

@@ -1,6 +1,6 @@
 /** Runs the commands of a `command` source with its environment and timeout, redacts secrets, and parses their output. */
 import { errors, HoldfastError } from '../../core/errors.ts'
-import { parseDurationSeconds } from '../../core/format.ts'
+import { parseDurationMs } from '../../core/format.ts'
 import type { VerificationCheck } from '../../core/records.ts'
 import { maskSecrets } from '../../observability/redaction.ts'
 import type { Command } from '../../process/command.ts'
@@ -72,7 +72,7 @@ async function prepareCommand(
   for (const [name, value] of Object.entries({ source, ...variables })) env[`HOLDFAST_${name.toUpperCase()}`] = value
   return {
     command: { program, args, env, user: config.osUser },
-    timeoutMs: parseDurationSeconds(config.timeout) * 1000,
+    timeoutMs: parseDurationMs(config.timeout),
     redact: (text: string) => maskSecrets(text, secrets),
   }
 }

@@ -3,7 +3,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { QdrantClient } from '@qdrant/js-client-rest'
 import type { Dispatcher } from 'undici'
 import { errors, HoldfastError } from '../../core/errors.ts'
-import { parseDurationSeconds } from '../../core/format.ts'
+import { parseDurationMs } from '../../core/format.ts'
 import { getConnectionPool, readCaFile, startRequest, withResponse } from '../../network/http.ts'
 import { allowSilence, watchRequest } from '../../concurrency/watchdog.ts'
 import type { Job } from '../../driver-kit/job.ts'
@@ -41,9 +41,9 @@ const RATE_LIMIT_WAIT_MS = 10 * 60_000
 export async function openServer({ config, secret, signal }: Pick<QdrantJob, 'config' | 'secret' | 'signal'>, endpoint: QdrantEndpoint) {
   const ca = await readCaFile(config.tls)
   const timeouts = {
-    request: parseDurationSeconds(config.timeouts.request) * 1000,
-    snapshot: parseDurationSeconds(config.timeouts.snapshot) * 1000,
-    idle: parseDurationSeconds(config.timeouts.idle) * 1000,
+    request: parseDurationMs(config.timeouts.request),
+    snapshot: parseDurationMs(config.timeouts.snapshot),
+    idle: parseDurationMs(config.timeouts.idle),
   }
   // Pass the key as a header. The client's own key option logs a console warning on unencrypted connections.
   const headers: Record<string, string> = endpoint.apiKey === undefined ? {} : { 'api-key': await secret(endpoint.apiKey) }

@@ -1,7 +1,7 @@
 /** Provisions, stops and starts the nodes of a cluster during a restore in place. */
 import { dirname } from 'node:path'
 import { amendError, errors, hasErrorCode, messageOf } from '../../core/errors.ts'
-import { parseDurationSeconds } from '../../core/format.ts'
+import { parseDurationMs } from '../../core/format.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../concurrency/wait.ts'
 import { configPart, getInventoryValue, type RaftRestoreJob, unpackPart } from './artifacts.ts'
@@ -57,7 +57,7 @@ export async function stopAllNodes(cluster: Cluster): Promise<void> {
 export async function startCluster(job: RaftRestoreJob, first: RaftNode): Promise<void> {
   const { config, signal, onProgress } = job
   const nodes = listNodes(job)
-  const timeoutMs = parseDurationSeconds(config.startTimeout) * 1000
+  const timeoutMs = parseDurationMs(config.startTimeout)
   /**
    * Waits for a condition of the cluster. `findProblem` returns the reason why the condition is not met yet, or undefined once it is met.
    * The timeout error includes the last reason.

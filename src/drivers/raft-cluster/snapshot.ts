@@ -6,7 +6,7 @@
  */
 import { join } from 'node:path'
 import { amendError, errors, hasErrorCode } from '../../core/errors.ts'
-import { parseDurationSeconds } from '../../core/format.ts'
+import { parseDurationMs } from '../../core/format.ts'
 import { parseJsonObject } from '../../network/http.ts'
 import { until } from '../../concurrency/wait.ts'
 import type { BackupRequest, SnapshotHandle } from '../../driver-kit/job.ts'
@@ -164,7 +164,7 @@ async function copyStore(node: RaftNode, to: string): Promise<void> {
 class RetrySnapshotError extends Error {}
 
 const pollSnapshot = <T>({ config, signal }: RaftJob, label: string, check: () => Promise<T | undefined>) =>
-  until(check, { timeoutMs: parseDurationSeconds(config.snapshotTimeout) * 1000, everyMs: 200, label, signal })
+  until(check, { timeoutMs: parseDurationMs(config.snapshotTimeout), everyMs: 200, label, signal })
 
 /** Requests a snapshot from the leader and waits until its metrics report completion. Retries on the new leader after a leader change. */
 async function takeSnapshot(job: RaftJob) {

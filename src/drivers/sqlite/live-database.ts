@@ -4,7 +4,7 @@ import { open, readdir, readlink, realpath, stat, writeFile } from 'node:fs/prom
 import { basename, dirname } from 'node:path'
 import { pathToFileURL } from 'node:url'
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import { parseDurationSeconds } from '../../core/format.ts'
+import { parseDurationMs } from '../../core/format.ts'
 import { DENIED, listPids, readProc } from '../../process/procfs.ts'
 import { ifMissing } from '../../filesystem/missing-files.ts'
 import { listMountPoints } from '../../driver-kit/directory-swap.ts'
@@ -41,7 +41,7 @@ export async function copyDatabase(job: SqliteJob, target: string): Promise<void
   const { isWal, bytes } = await inspectDatabase(job)
   await requireFreeSpace(dirname(target), bytes, `copy ${path}`)
   const tryCopy = async (commands: string[], limit?: string): Promise<boolean> => {
-    const timeoutMs = limit === undefined ? undefined : parseDurationSeconds(limit) * 1000
+    const timeoutMs = limit === undefined ? undefined : parseDurationMs(limit)
     if (timeoutMs === 0) return false
     await writeFile(target, '', { mode: 0o600 })
     try {

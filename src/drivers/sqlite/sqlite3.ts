@@ -1,7 +1,7 @@
 /** Runs the sqlite3 program and translates its errors. */
 import { pathToFileURL } from 'node:url'
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import { parseDurationSeconds } from '../../core/format.ts'
+import { parseDurationMs } from '../../core/format.ts'
 import { run } from '../../process/run.ts'
 import { sandboxedReader } from '../../process/sandbox.ts'
 import type { Job } from '../../driver-kit/job.ts'
@@ -32,7 +32,7 @@ export async function runSqlite(
   const { config, signal } = job
   const { isLive = false, isStrict, flags = [], timeoutMs } = options
   const uri = isLive ? `${pathToFileURL(path).href}?mode=rw` : immutableUri(path)
-  const busyTimeout = `.timeout ${parseDurationSeconds(config.busyTimeout) * 1000}`
+  const busyTimeout = `.timeout ${parseDurationMs(config.busyTimeout)}`
   // -init skips ~/.sqliterc. Commands are arguments, because sqlite3 converts CRLF on stdin, even inside a quoted name.
   const args = ['-batch', '-bail', '-init', '/dev/null', ...flags, uri, busyTimeout, ...commands]
   try {

@@ -4,7 +4,7 @@
  */
 import { Readable } from 'node:stream'
 import { messageOf } from '../../core/errors.ts'
-import { parseDurationSeconds } from '../../core/format.ts'
+import { parseDurationMs } from '../../core/format.ts'
 import { createOmissions, excludedBy } from '../../core/omissions.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { mapOrdered } from '../../concurrency/parallel.ts'
@@ -133,7 +133,7 @@ async function findSettledTime({ config }: TemporalBackupJob, session: Namespace
   const { executions } = await listPage(session, IS_CLOSED)
   if (executions.length === 0) return since
   const closeTimes = executions.map(({ closeTime }) => Number(closeTime?.seconds ?? 0) * 1000 + Math.floor((closeTime?.nanos ?? 0) / 1e6))
-  const settled = new Date(Math.max(...closeTimes) - parseDurationSeconds(config.visibilityDelay) * 1000).toISOString()
+  const settled = new Date(Math.max(...closeTimes) - parseDurationMs(config.visibilityDelay)).toISOString()
   return since !== undefined && since > settled ? since : settled
 }
 

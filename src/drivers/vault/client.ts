@@ -3,7 +3,7 @@ import { createReadStream } from 'node:fs'
 import { stat } from 'node:fs/promises'
 import { text as readText } from 'node:stream/consumers'
 import { errors, HoldfastError } from '../../core/errors.ts'
-import { parseDurationSeconds } from '../../core/format.ts'
+import { parseDurationMs } from '../../core/format.ts'
 import { type HttpRequest, parseJsonObject, readCaFile, requestText, withResponse } from '../../network/http.ts'
 import type { Job } from '../../driver-kit/job.ts'
 import type { VaultSourceConfig } from './config.ts'
@@ -48,8 +48,8 @@ export async function openVault({ config, secret, signal }: VaultJob, endpoint: 
   const { url } = endpoint
   const ca = await readCaFile(endpoint.tls)
   const timeouts = {
-    request: parseDurationSeconds(config.timeouts.request) * 1000,
-    snapshot: parseDurationSeconds(config.timeouts.snapshot) * 1000,
+    request: parseDurationMs(config.timeouts.request),
+    snapshot: parseDurationMs(config.timeouts.snapshot),
   }
   const auth = { 'x-vault-token': await secret(endpoint.token), 'x-vault-request': 'true' }
   const optionsFor = (path: string, kind: keyof typeof timeouts, headers?: HttpRequest['headers']): HttpRequest => ({

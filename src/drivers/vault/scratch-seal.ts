@@ -6,7 +6,7 @@
 import { lstat, readdir } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import { parseDurationSeconds } from '../../core/format.ts'
+import { parseDurationMs } from '../../core/format.ts'
 import { becomesTrue, until } from '../../concurrency/wait.ts'
 import type { RestoreJob, VerifyJob } from '../../driver-kit/job.ts'
 import { INSTANCE_RECORD_FILE } from '../../driver-kit/scratch-dir.ts'
@@ -94,7 +94,7 @@ export async function sealAfterRestore(job: VaultJob, scratch: ScratchServerConf
       () => true,
       () => false,
     )
-  const timeoutMs = parseDurationSeconds(job.config.timeouts.request) * 1000
+  const timeoutMs = parseDurationMs(job.config.timeouts.request)
   if (!(await becomesTrue(trySeal, { timeoutMs, label: 'the server to be sealed', signal: job.signal }))) await sealScratch(job, scratch)
 }
 

@@ -8,7 +8,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import type { PgBouncerStepConfig } from '../../config/schema.ts'
 import { resolveSecret } from '../../schema/secrets.ts'
 import { errors, messageOf } from '../../core/errors.ts'
-import { parseDurationSeconds } from '../../core/format.ts'
+import { parseDurationMs, parseDurationSeconds } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { type Client, formatConnection, parseConnection, withClient } from '../../postgres/client.ts'
 import { becomesTrue } from '../../concurrency/wait.ts'
@@ -103,7 +103,7 @@ export const pgbouncerStep: StepType<Step> = {
 
 /** Pauses the database, and waits until its server connections are closed. The console stays blocked if that takes too long. */
 async function pause({ database, drainTimeout }: Step, admin: Client): Promise<string> {
-  const drainMs = parseDurationSeconds(drainTimeout) * 1000
+  const drainMs = parseDurationMs(drainTimeout)
   if (await Promise.race([admin.query(`PAUSE "${database}"`), delay(drainMs, false, { ref: false })])) return `${database} is paused`
   throw errors.checkFailed(`Cannot pause ${database} in PgBouncer: a transaction was still open after ${drainTimeout}`, {
     next: 'find it with SHOW SERVERS in the admin console, and end it or wait for it; then retry the step',

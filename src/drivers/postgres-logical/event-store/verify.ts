@@ -1,6 +1,6 @@
 /** Verifies a restored event store. Runs the standard database checks, checks the event log's invariants, and runs the user's commands. */
 import { messageOf } from '../../../core/errors.ts'
-import { parseDurationSeconds } from '../../../core/format.ts'
+import { parseDurationMs } from '../../../core/format.ts'
 import type { Manifest, VerificationCheck } from '../../../core/records.ts'
 import { type Client, queryColumn, withClient } from '../../../postgres/client.ts'
 import { parseConnection, pgEnvironment } from '../../../postgres/conninfo.ts'
@@ -95,7 +95,7 @@ export const listBaselineCommands = ({ baseline }: EventsConfig): CheckCommand[]
 export async function runCheckCommand(command: CheckCommand, connection: string, signal: AbortSignal): Promise<void> {
   const [program = '', ...args] = command.run
   const env = { ...pgEnvironment(connection), DATABASE_URL: formatDatabaseUrl(connection) }
-  await run({ program, args, env, cwd: command.cwd }, { signal, timeoutMs: parseDurationSeconds(command.timeout ?? '1h') * 1000 })
+  await run({ program, args, env, cwd: command.cwd }, { signal, timeoutMs: parseDurationMs(command.timeout ?? '1h') })
 }
 
 /** Formats a connection string as a `postgresql://` URL. The URL omits the password, which is passed in `PGPASSWORD`. */

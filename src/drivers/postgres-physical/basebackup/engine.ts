@@ -5,7 +5,7 @@
  */
 import { rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { parseDurationSeconds } from '../../../core/format.ts'
+import { parseDurationMs } from '../../../core/format.ts'
 import { type Client, queryRow } from '../../../postgres/client.ts'
 import { giveToPostgres, makePostgresFolder, resolvePostgresUser } from '../../../postgres/isolated-instance.ts'
 import { parseMajorVersion } from '../../../postgres/programs.ts'
@@ -71,7 +71,7 @@ export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
     planWalPruning: ({ config }, retention) => planWalPruning(config, retention),
     async findBases(_, { window, points }) {
       const usable = points.filter((point) => point.usable).map(({ manifest }) => manifest)
-      return selectBasesSince(usable, Date.now() - parseDurationSeconds(window) * 1000).map(({ id }) => id)
+      return selectBasesSince(usable, Date.now() - parseDurationMs(window)).map(({ id }) => id)
     },
   },
 }

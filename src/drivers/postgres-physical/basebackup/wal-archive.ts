@@ -1,6 +1,6 @@
 /** Reads the WAL archive that `holdfast wal push` fills, and plans its pruning. */
 import { errors } from '../../../core/errors.ts'
-import { parseDurationSeconds } from '../../../core/format.ts'
+import { parseDurationMs } from '../../../core/format.ts'
 import { computePitrWindows, type RecoveryWindows } from '../../../core/pitr-plan.ts'
 import type { Manifest } from '../../../core/records.ts'
 import { DEFAULT_SEGMENT_BYTES, formatLsn, parseSegmentName, parseSegmentTimeline } from '../../../core/wal-lsns.ts'
@@ -102,7 +102,7 @@ export function planWalPruning(
   { archive, files, points, unusable = [], before }: WalPruneRequest,
   now = Date.now(),
 ): WalPrunePlan {
-  const since = Math.min(before.getTime(), now - parseDurationSeconds(pitrWindow) * 1000)
+  const since = Math.min(before.getTime(), now - parseDurationMs(pitrWindow))
   const own = points.filter((manifest) => getArchiveName(manifest) === archive)
   const usable = own.filter(({ id }) => !unusable.includes(id))
   const bases = [...selectBasesSince(own, since), ...selectBasesSince(usable, since)]

@@ -1,6 +1,6 @@
 /** Prunes WAL that is older than the point-in-time recovery window, except the WAL that remaining backups need to become consistent. */
 import type { ArchiveExpiry } from '../../../contract/results.ts'
-import { parseDurationSeconds } from '../../../core/format.ts'
+import { parseDurationMs } from '../../../core/format.ts'
 import type { Manifest } from '../../../core/records.ts'
 import { type ArchivedBackup, listWindowBaseLabels, planWalExpiry } from '../../../core/wal-retention.ts'
 import type { WalRetentionRequest } from '../../../driver-kit/capabilities.ts'
@@ -20,7 +20,7 @@ export async function expireArchive(
   if (busy) return { ...NOTHING_PRUNED, skipReason: BACKUP_RUNNING }
   const prunedLabels = new Set(pruned.flatMap(({ reference }) => reference?.label ?? []))
   const remaining = backups.filter(({ label }) => !prunedLabels.has(label))
-  const plan = planWalExpiry(archive, remaining.map(toArchivedBackup(points)), now - parseDurationSeconds(window) * 1000)
+  const plan = planWalExpiry(archive, remaining.map(toArchivedBackup(points)), now - parseDurationMs(window))
   if ('skipReason' in plan) return { ...NOTHING_PRUNED, ...plan }
   const pointWithoutWal = points.find(({ manifest }) => plan.backupsOnly.includes(getLabel(manifest)) && !hasBundledWal(manifest))
   if (pointWithoutWal) {
@@ -52,7 +52,7 @@ export async function findBases(
 ): Promise<string[]> {
   const systems = await listDatabaseSystems(stanza)
   return systems.flatMap(({ archive, backups }) =>
-    listWindowBaseLabels(archive, backups.map(toArchivedBackup(points)), now - parseDurationSeconds(window) * 1000),
+    listWindowBaseLabels(archive, backups.map(toArchivedBackup(points)), now - parseDurationMs(window)),
   )
 }
 
