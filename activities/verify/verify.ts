@@ -16,6 +16,7 @@ import { type AttemptContext, withContext } from '../runtime/heartbeat-context.t
 import { suggestUndeleteOnce } from '../runtime/hidden-objects.ts'
 import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
 import { findPageViolation, getObjectDamage, type ObjectDamage, recordDamage, recordVerification } from './record-result.ts'
+import { formatFailedCheck } from '../../src/driver-kit/checks.ts'
 
 interface VerifyPointInput extends RecoveryPointRef {
   depth: VerificationDepth
@@ -75,7 +76,7 @@ export function createVerifyActivities(services: Services) {
       }
       // A result for an earlier state of the repository says nothing about the present objects.
       const error = services.config.asOf ? undefined : await record()
-      const failures = checks.filter(({ ok }) => !ok).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
+      const failures = checks.filter(({ ok }) => !ok).map(formatFailedCheck)
       const advice = failures.length > 0 && (await suggestUndeleteOnce(services.config))
       return {
         ...results,

@@ -47,6 +47,9 @@ export function describeCorruption(error: unknown): string {
   return error.message
 }
 
+/** Describes a failed check in one line. */
+export const formatFailedCheck = ({ name, expected, actual }: VerificationCheck): string => `${name}: expected ${expected}, found ${actual}`
+
 /**
  * Throws if any verification check of the staged data has failed.
  *
@@ -54,7 +57,7 @@ export function describeCorruption(error: unknown): string {
  * @throws VERIFY_FAILED with the first five failures if any check failed.
  */
 export function requireChecksPassed({ source, id }: Manifest, checks: readonly VerificationCheck[], next?: string): void {
-  const failures = checks.filter(({ ok }) => !ok).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
+  const failures = checks.filter(({ ok }) => !ok).map(formatFailedCheck)
   if (failures.length === 0) return
   const message = `the restored data differs from the manifest: ${failures.slice(0, 5).join('; ')}`
   throw errors.verifyFailed(message, { object: `${source}/${id}`, next })

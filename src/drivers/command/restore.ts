@@ -14,6 +14,7 @@ import { createMarkedDir, removeMarkedDir } from '../../driver-kit/scratch-dir.t
 import type { CommandSourceConfig } from './config.ts'
 import { type CommandVariables, runCommand, withStreamingCommand } from './runner.ts'
 import { verifyStore } from './verify.ts'
+import { formatFailedCheck } from '../../driver-kit/checks.ts'
 
 type CommandRestoreJob = RestoreJob<CommandSourceConfig>
 
@@ -126,6 +127,6 @@ async function requireVerified(job: CommandRestoreJob, variables: CommandVariabl
   const { source, id } = job.manifest
   const failed = (await verifyStore(job, { ...variables, point: id })).filter(({ ok }) => !ok)
   if (failed.length === 0) return
-  const descriptions = failed.slice(0, 5).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
+  const descriptions = failed.slice(0, 5).map(formatFailedCheck)
   throw errors.verifyFailed(`${id} ${stage} failed its checks: ${descriptions.join('; ')}`, { object: `${source}/${id}` })
 }

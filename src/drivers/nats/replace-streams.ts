@@ -30,6 +30,7 @@ import { readJournal, removeJournal, type RestoreJournal, writeJournal } from '.
 import { requireServerAccepts } from './server-limits.ts'
 import { doSubjectsOverlap, sortOriginsFirst } from './stream-selection.ts'
 import { compareStream } from './verify.ts'
+import { formatFailedCheck } from '../../driver-kit/checks.ts'
 
 type CommitJob = ConfirmedJob<NatsSourceConfig>
 
@@ -126,7 +127,7 @@ async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream
   if (expired > 0) notes.push(`up to ${expired} keys of ${name} expired since the backup, and left no delete marker for its watchers`)
 
   const checks = await compareStream(job, js, { name, recreated }, { depth: 'restore', settleMs: 10_000 })
-  const failures = checks.filter(({ ok }) => !ok).map((check) => `${check.name}: expected ${check.expected}, found ${check.actual}`)
+  const failures = checks.filter(({ ok }) => !ok).map(formatFailedCheck)
   if (failures.length > 0)
     throw errors.verifyFailed(`${name} differs from the manifest, and accepts no messages: ${failures.join('; ')}`, {
       object: name,

@@ -7,7 +7,7 @@ import type { VerificationCheck } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { openJournal } from '../../filesystem/durable-files.ts'
 import type { RestoreOutput, ScratchJob } from '../../driver-kit/job.ts'
-import { equalCheck } from '../../driver-kit/checks.ts'
+import { equalCheck, formatFailedCheck } from '../../driver-kit/checks.ts'
 import { getHttpStatus, openNodes, openServer, type QdrantEndpoint, type QdrantJob, type QdrantNodes } from './client.ts'
 import { type CollectionCopy, planCopy } from './collection-copy.ts'
 import { deleteSnapshot, getServerVersion, INTERNAL_PREFIX, removeTemporaryCollection } from './collections.ts'
@@ -138,7 +138,7 @@ async function tryExport(job: QdrantRestoreJob, record: ScratchRecord, copy: Col
     const loaded = await loadFromExport(job, copy, hooks)
     // The load has compared every point, so the digests are not needed.
     const checks = [loaded, ...(await compareCollection({ ...job, depth: 'restore' }, copy, { isExport: true, sample: '' }))]
-    return checks.flatMap(({ name, ok, expected, actual }) => (ok ? [] : `${name}: expected ${expected}, found ${actual}`)).join('; ')
+    return checks.flatMap((check) => (check.ok ? [] : formatFailedCheck(check))).join('; ')
   }
   const problems = await loadAndCompare().catch((error: unknown) => {
     if (!isDataError(error)) throw error

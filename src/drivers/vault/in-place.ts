@@ -15,6 +15,7 @@ import type { VaultSourceConfig } from './config.ts'
 import { compareInventory } from './inventory.ts'
 import { downloadSnapshot, snapshotFilePath } from './restore.ts'
 import { validateSnapshotFile } from './snapshot-archive.ts'
+import { formatFailedCheck } from '../../driver-kit/checks.ts'
 
 type CommitJob = ConfirmedJob<VaultSourceConfig>
 
@@ -245,7 +246,7 @@ async function findAppliedUpload(job: CommitJob, vault: VaultClient): Promise<Sn
 
 async function listDifferences(job: CommitJob, vault: VaultClient): Promise<string[]> {
   const failed = (await compareInventory({ ...job, depth: 'full' }, vault)).filter(({ ok }) => !ok)
-  const differences = failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
+  const differences = failed.map(formatFailedCheck)
   const { raft_applied_index: index = 0 } = await vault.readLeaderStatus()
   const snapshotIndex = Number(job.manifest.inventory?.['snapshot']?.['index'] ?? 0)
   if (index < snapshotIndex) differences.push(`the server is at index ${index}, but the snapshot has index ${snapshotIndex}`)

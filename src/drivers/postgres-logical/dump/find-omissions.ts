@@ -2,13 +2,13 @@
 import { globToRegExp } from '../../../core/format.ts'
 import { excludedBy, type OmissionCollector, type OmissionReason } from '../../../core/omissions.ts'
 import { type Client, queryColumn, queryRows, queryValue } from '../../../postgres/client.ts'
-import { CATALOGS, collectReachable, FIRST_USER_OID, isInCatalog, type ObjectKey, toObjectKey } from '../../../postgres/dependencies.ts'
+import { CATALOGS, FIRST_USER_OID, isInCatalog, type ObjectKey, toObjectKey } from '../../../postgres/dependencies.ts'
 import { describeEntry, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { listUsedSettings } from '../../../postgres/table-selection.ts'
 import type { LogicalSourceConfig } from '../config.ts'
 import { findExtensionOmissions, listExtensionObjects } from './extension-omissions.ts'
 import type { DumpStats } from './measure-archive.ts'
-import { findProviderEntries, findProviderExtensions } from './provider-extensions.ts'
+import { findProviderEntries, findProviderExtensions, listWithDependents } from './provider-extensions.ts'
 import { isSelected, type ResolvedSelection, type SourceRelation } from './resolve-selection.ts'
 
 /** Lists the objects that a dump may lack. Reads only catalogs, so it can run while pg_dump does. */
@@ -183,7 +183,5 @@ function findUnrestorableEntries(entries: readonly TocEntry[], selection: Resolv
       if (!dumped.has(key)) return !isInCatalog(key, CATALOGS.schema)
       return kind === 'FK CONSTRAINT' && !isAttached && emptied.has(key)
     })
-  const links = candidates.flatMap((entry) => entry.needs.map((id) => ({ id, entry })))
-  const dependents = Map.groupBy(links, ({ id }) => id)
-  return [...collectReachable(candidates.filter(lacksDependency), ({ id }) => dependents.get(id)?.map(({ entry }) => entry) ?? [])]
+  return listWithDependents(candidates, lacksDependency)
 }

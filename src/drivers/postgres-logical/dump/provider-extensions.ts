@@ -85,7 +85,12 @@ export function findProviderEntries(entries: readonly TocEntry[], { names, hasOb
     const member = name.startsWith('COLUMN ') ? object.replace(/\.(?:"[^"]*"|[^."]+)$/, '') : object
     return members.has(toPlainName(schema === '' ? member : `${schema}.${member}`))
   }
+  return listWithDependents(entries, needsExtension)
+}
+
+/** Returns the entries that match, and all entries that depend on them, directly or indirectly. */
+export function listWithDependents(entries: readonly TocEntry[], matches: (entry: TocEntry) => unknown): TocEntry[] {
   const links = entries.flatMap((entry) => entry.needs.map((id) => ({ id, entry })))
   const dependents = Map.groupBy(links, ({ id }) => id)
-  return [...collectReachable(entries.filter(needsExtension), ({ id }) => dependents.get(id)?.map(({ entry }) => entry) ?? [])]
+  return [...collectReachable(entries.filter(matches), ({ id }) => dependents.get(id)?.map(({ entry }) => entry) ?? [])]
 }

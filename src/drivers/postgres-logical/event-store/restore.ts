@@ -19,6 +19,7 @@ import { coversTable, listCatalogTables, listLenses, listViewsToRefresh, matches
 import { buildTriggerToggles, columnAsText, quoteEventNames } from './sql.ts'
 import { withTableWriter } from './table-writer.ts'
 import { checkInvariants } from './verify.ts'
+import { formatFailedCheck } from '../../../driver-kit/checks.ts'
 
 export async function restoreEventStore(job: RestoreJob<EventStoreConfig>): Promise<RestoreOutput> {
   const { config, manifest, stopAt } = job
@@ -178,7 +179,7 @@ export async function rewindToEvent(
 
     const { max } = await readLogSize(client, events)
     const failed = (await checkInvariants(client, events, max)).filter(({ ok }) => !ok)
-    const failures = failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
+    const failures = failed.map(formatFailedCheck)
     if (failed.length > 0) throw errors.verifyFailed(failures.join('; '), { object: events.table })
     await client.query('commit')
     const remaining = await listCatalogTables(client)
