@@ -21,7 +21,7 @@ const FAILURES_UNTIL_RESTART = MAX_STALL_MS / SELF_CHECK_INTERVAL_MS
 
 const TEMPORAL_PROBLEM = 'Temporal runs no workflows'
 
-export interface SelfCheckOptions {
+interface SelfCheckOptions {
   getConfig(): Config
   temporal: Pick<EmbeddedServer, 'restart' | 'isDown' | 'takeFailure'>
   stateDir: string

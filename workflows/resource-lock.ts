@@ -41,7 +41,7 @@ interface LockHolder extends LockRequest {
   since: number
   preempted?: { by: string; takeoverAt: number }
 }
-export interface LockState {
+interface LockState {
   resource: string
   granted: number
   holder?: LockHolder

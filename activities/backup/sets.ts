@@ -27,7 +27,7 @@ export interface PlannedSetMember {
   endOfLog?: true
 }
 
-export interface SetPlan {
+interface SetPlan {
   /** The sources of the set, in restore order. */
   members: PlannedSetMember[]
   parallel: number

@@ -30,7 +30,7 @@ export interface DrillChoice {
 }
 
 /** The choices of a restore drill. `description` names them, like `the newest recovery point, 20260115_120000_manual`. */
-export interface RestoreDrillPlan {
+interface RestoreDrillPlan {
   description: string
   choices: DrillChoice[]
   warnings?: string[]

@@ -41,7 +41,7 @@ const UNLOGGED_TABLES_TIMEOUT_MS = 5_000
 const UNPLANNED_DNS_TIMEOUT_MS = 5_000
 
 /** The state of each site, by site name. */
-export type FactsBySite = Record<string, SiteFacts>
+type FactsBySite = Record<string, SiteFacts>
 
 /** The operation to plan, and the state of the sites as their workers reported it. */
 export interface PlanRequest {

@@ -12,7 +12,7 @@ import { withContext } from '../runtime/heartbeat-context.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 
 /** An application or projection, with the host that runs its commands. Without `host`, any data worker runs them. */
-export interface DependentLocation {
+interface DependentLocation {
   name: string
   host?: string
 }

@@ -7,7 +7,7 @@ import { type AttemptContext, withContext, withProgress } from '../runtime/heart
 import { refuseSelfRestore } from './restore.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 
-export interface MigrationRequest {
+interface MigrationRequest {
   source: string
   /** The name of a migration in the source's configuration. */
   run: string

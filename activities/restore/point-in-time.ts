@@ -71,7 +71,7 @@ export function createPitrActivities(services: Services) {
 export type PitrActivities = ReturnType<typeof createPitrActivities>
 
 /** The base backup and the timeline from which a point-in-time recovery starts. */
-export interface SelectedBaseBackup {
+interface SelectedBaseBackup {
   id: string
   timeline: number
   /** False if the live server could not switch its WAL segment. Only WAL that was archived earlier is then available. */
@@ -79,7 +79,7 @@ export interface SelectedBaseBackup {
   warnings: string[]
 }
 
-export interface BaseBackupQuery {
+interface BaseBackupQuery {
   source: string
   target: PitrTarget
   /** The only repository to search. If set, replicas are not used as a fallback. */

@@ -14,7 +14,7 @@ interface ServerRequest {
 }
 
 /** The database that a restore to a server writes. */
-export interface InspectedDestination extends ResolvedServer {
+interface InspectedDestination extends ResolvedServer {
   /** Set if the database does not exist, so that no person has to confirm. */
   missingFingerprint?: string
 }

@@ -103,7 +103,7 @@ export function createRefreshingCache<T>(
 }
 
 /** A cache with one value per name. `key` identifies the version of the value, and `read` is called again only if `key` changes. */
-export type KeyedCache<T> = (name: string, key: string, read: () => Promise<T>) => Promise<T>
+type KeyedCache<T> = (name: string, key: string, read: () => Promise<T>) => Promise<T>
 
 export function createKeyedCache<T>(): KeyedCache<T> {
   const entries = new Map<string, { key: string; value: T }>()

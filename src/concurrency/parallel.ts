@@ -1,7 +1,7 @@
 /** Runs asynchronous work concurrently: over an array, over a stream, or as a fixed group of tasks. */
 
 /** Limits for `mapOrdered`. `concurrency` is the maximum number of pending items. */
-export interface MapOrderedLimits<T> {
+interface MapOrderedLimits<T> {
   concurrency: number
   /**
    * Returns the cost of an item, such as its size. The total cost of all pending items is limited to `maxWeight`, but a single item above

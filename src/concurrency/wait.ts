@@ -6,7 +6,7 @@ import { errors, hasErrorCode } from '../core/errors.ts'
 import { asPolling } from './watchdog.ts'
 
 /** Options of `until` and `becomesTrue`. */
-export interface UntilOptions {
+interface UntilOptions {
   timeoutMs: number
   /** The polling interval. The default is 50 ms. */
   everyMs?: number

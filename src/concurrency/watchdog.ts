@@ -10,7 +10,7 @@ import { createReadStream, type PathLike } from 'node:fs'
 import { copyFile } from 'node:fs/promises'
 
 /** A program, connection or request that the watchdog monitors, and releases if the activity attempt stalls. */
-export interface WatchedResource {
+interface WatchedResource {
   /** The name of the resource in the error that reports a stall, such as `pg_dump`. */
   label?: string
   /**
@@ -25,14 +25,14 @@ export interface WatchedResource {
   stop?(): Promise<void> | void
 }
 
-export interface Stall {
+interface Stall {
   /** Labels of the programs, connections and requests that were open when the attempt stalled. */
   waitingFor: string[]
   /** Messages of the errors that occurred while resources were released. */
   leftovers: string[]
 }
 
-export interface WatchdogOptions {
+interface WatchdogOptions {
   timeoutMs: number
   /** Builds the error that a stalled attempt throws. */
   createError(stall: Stall): Error

@@ -6,7 +6,7 @@ import { isMap, isNode, isScalar, parse, parseDocument } from 'yaml'
 import { renameDurably, writeSynced } from '../filesystem/durable-files.ts'
 
 /** New values by key. Undefined removes the key. */
-export type RepositoryChanges = Record<string, unknown>
+type RepositoryChanges = Record<string, unknown>
 
 /**
  * Returns the text of the configuration file with changed keys of `repositories.<name>`. Writes nothing.

@@ -7,7 +7,7 @@ import { readConfigFile } from './read-file.ts'
 import type { Config } from './schema.ts'
 
 /** A configuration, and the text that it was loaded from. */
-export interface ConfigVersion {
+interface ConfigVersion {
   config: Config
   text: string
 }

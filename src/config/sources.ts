@@ -13,7 +13,7 @@ export type SourceConfig = z.infer<typeof sourceSchema>
 /** A source on a PostgreSQL server, which may belong to a failover group. */
 export type PostgresSourceConfig = Extract<SourceConfig, { driver: `postgres-${string}` }>
 /** A source that backs up a whole PostgreSQL cluster with its WAL. */
-export type ClusterSourceConfig = Extract<SourceConfig, { driver: 'postgres-physical' }>
+type ClusterSourceConfig = Extract<SourceConfig, { driver: 'postgres-physical' }>
 /** True if the source backs up a whole PostgreSQL cluster with its WAL. */
 export const isCluster = (source: SourceConfig): source is ClusterSourceConfig => getFormat(source) === 'cluster'
 /** True if the source dumps one PostgreSQL database. */

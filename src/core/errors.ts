@@ -151,7 +151,7 @@ export const ERRORS = {
 /** A public error code, such as `NOT_FOUND`. */
 export type ErrorCode = keyof typeof ERRORS
 
-export interface ErrorOptions {
+interface ErrorOptions {
   /** The subject of the error, such as an object key, a source name or a path. */
   object?: string
   /** The next step or command for the operator. Overrides the default of the error code. */

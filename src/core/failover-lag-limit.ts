@@ -1,7 +1,7 @@
 /** Decides whether a standby's replication lag exceeds the limit (`maxLag`) for a failover. */
 import { formatDuration } from './format.ts'
 
-export interface LagWithLimit {
+interface LagWithLimit {
   lag: { known: boolean; isConfirmed?: boolean; bytes?: number; seconds?: number; text: string }
   /** The maximum replication lag that a failover accepts. Only one of `maxLagBytes` and `maxLagSeconds` is set. */
   maxLagBytes?: number

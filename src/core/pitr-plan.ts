@@ -58,7 +58,7 @@ export interface RecoveryWindow {
 /** Returns the time up to which a window recovers the current history of its source, in epoch milliseconds. */
 export const getWindowEnd = ({ to, replacedAt = to.time }: RecoveryWindow): number => Math.min(Date.parse(to.time), Date.parse(replacedAt))
 
-export interface RecoveryGap {
+interface RecoveryGap {
   timeline: number
   afterWal: string
   beforeWal: string

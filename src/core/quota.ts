@@ -7,7 +7,7 @@ import { findUnclearedFailures } from './verification-failures.ts'
 import type { PointSummary } from './records.ts'
 
 /** The `limit` setting of a repository, with sizes like `80GB`. */
-export interface RepositoryLimit {
+interface RepositoryLimit {
   warn?: string
   max?: string
 }

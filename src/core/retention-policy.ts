@@ -41,7 +41,7 @@ export interface RetentionRules extends KeepRules {
   isAgeSuspended?: boolean
 }
 
-export interface RetentionPlan {
+interface RetentionPlan {
   keep: { source: string; id: string; reasons: string[] }[]
   /** The recovery points to delete, newest first. In this order, an interrupted run never deletes a parent before its dependents. */
   delete: { source: string; id: string; reason: string }[]

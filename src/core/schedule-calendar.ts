@@ -3,7 +3,7 @@ import { errors, type HoldfastError } from './errors.ts'
 
 /** Day names as Temporal spells them. The index is the day number, with 0 for Sunday. */
 export const DAYS = ['SUNDAY', 'MONDAY', 'TUESDAY', 'WEDNESDAY', 'THURSDAY', 'FRIDAY', 'SATURDAY'] as const
-export type Day = (typeof DAYS)[number]
+type Day = (typeof DAYS)[number]
 /** Month names as Temporal spells them. The index is the month number, with 0 for January. */
 export const MONTHS = [
   ...(['JANUARY', 'FEBRUARY', 'MARCH', 'APRIL', 'MAY', 'JUNE'] as const),
@@ -35,7 +35,7 @@ const expandDayRange = (first: number, last: number): number[] =>
   Array.from({ length: ((last - first + 7) % 7) + 1 }, (_, i) => (first + i) % 7)
 
 /** A range of minutes or hours in a calendar: every `step`-th value from `start` to `end`. */
-export interface StepRange {
+interface StepRange {
   start: number
   end: number
   step: number
@@ -171,7 +171,7 @@ const DAY_MS = 24 * 60 * MINUTE_MS
 const OFFSET_SAMPLE_MS = 5 * DAY_MS
 
 /** A change of a time zone's UTC offset. Times are in epoch milliseconds. */
-export interface ClockChange {
+interface ClockChange {
   /** The first instant with the new UTC offset. */
   at: number
   /** The local time at which the skipped or repeated period begins. Encoded as the epoch milliseconds of the same date and time in UTC. */

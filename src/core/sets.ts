@@ -65,12 +65,12 @@ export function sortByDependencies<T extends { name: string; after: readonly str
   return sorted
 }
 
-export interface SetCheckOperand {
+interface SetCheckOperand {
   source: string
   item: string
   metric: string
 }
-export interface SetCheck {
+interface SetCheck {
   name: string
   left: SetCheckOperand
   operator: '=' | '<=' | '>='

@@ -14,7 +14,7 @@ export const formatConnectCommand = ({ connect, connection = '' }: { connect?: s
   connect ?? `psql ${doubleQuote(connection)}`
 
 /** The options of a restore in place, from which its `holdfast restore` command line is built. */
-export interface InPlaceCommandOptions {
+interface InPlaceCommandOptions {
   source: string
   recoveryPoint: string
   /** The fingerprint that confirms which live system is replaced. If omitted, the command shows a preview and asks. */

@@ -3,7 +3,7 @@ import { errors } from './errors.ts'
 import { DAYS, createOffsetReader, parseDays } from './schedule-calendar.ts'
 
 /** A weekly time window. `from` and `to` are minutes after midnight. If `to` is less than `from`, the window ends on the next day. */
-export interface WeeklyWindow {
+interface WeeklyWindow {
   /** The days on which the window starts; 0 is Sunday. */
   days: ReadonlySet<number>
   from: number
@@ -18,7 +18,7 @@ export interface WindowSchedule {
   timezone: string
 }
 
-export interface WindowState {
+interface WindowState {
   open: boolean
   /** The time at which the window next opens or closes. Absent if that is more than eight days away. */
   until?: Date

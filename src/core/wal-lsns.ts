@@ -102,7 +102,7 @@ export interface WalArchiveListing {
  * The WAL segments that a recovery reads from one timeline, as inclusive segment numbers. For the timeline on which the recovery ends, `to`
  * is Infinity.
  */
-export interface TimelineSpan {
+interface TimelineSpan {
   timeline: number
   from: number
   to: number

@@ -88,7 +88,7 @@ export interface ArchivedBackup extends PitrBase {
   base: boolean
 }
 
-export type WalExpiry =
+type WalExpiry =
   | {
       /**
        * The number of newest full backups whose subsequent WAL is kept completely. Older backups keep only the WAL that makes them

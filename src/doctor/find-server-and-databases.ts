@@ -19,7 +19,7 @@ import { detectProvider, type Provider } from '../postgres/providers.ts'
 import { isPortOpen } from '../concurrency/wait.ts'
 import { quoteIdentifier } from '../postgres/sql.ts'
 
-export interface FindServerOptions {
+interface FindServerOptions {
   /** A libpq connection string: `postgres://…` or `host=… user=…`. */
   connection?: string | undefined
   env?: NodeJS.ProcessEnv

@@ -6,7 +6,7 @@ function isLocalHost(host: string): boolean {
 }
 
 /** The result of a TLS check. `next` describes the fix, and is set only if the check failed. */
-export interface TlsVerdict {
+interface TlsVerdict {
   detail: string
   next?: string
 }

@@ -17,7 +17,7 @@ import { requireStoredObject } from '../repository/stream/download.ts'
 import { prepareSqlScript } from './sql-script.ts'
 import { streamPointAsZip } from './zip.ts'
 
-export interface DownloadRequest {
+interface DownloadRequest {
   source: string
   id: string
   /** Sends a PostgreSQL dump as this SQL script instead of an archive. */
@@ -57,7 +57,7 @@ export async function prepareDownload(services: RepositoryOpener, config: Config
   const script = request.format && (await prepareSqlScript(found.manifest, request.format))
   return { ...found, script, repository, request, appendRecord }
 }
-export type PreparedDownload = Awaited<ReturnType<typeof prepareDownload>>
+type PreparedDownload = Awaited<ReturnType<typeof prepareDownload>>
 
 async function requireReadableObject({ source, id }: Manifest, object: StoredObject, { store }: ArtifactSourceOptions): Promise<void> {
   const { retrieve = 'readable', storageClass } = (await store.head(object.key)) ?? {}

@@ -43,7 +43,7 @@ export interface InPlaceRequest {
 }
 
 /** The directory, options and point-in-time target of a restore to a new instance. */
-export interface NewInstanceRequest extends Pick<RestoreJob<unknown>, 'promote' | 'depth' | 'isSourceLost'> {
+interface NewInstanceRequest extends Pick<RestoreJob<unknown>, 'promote' | 'depth' | 'isSourceLost'> {
   dir: string
   options?: DriverRestoreOptions
   to?: ReplayStopTarget

@@ -123,7 +123,7 @@ function notReadyError(group: string, reason: string, next: string): HoldfastErr
   return errors.notReady(`${group}: ${reason}`, { object: group, next })
 }
 
-export interface SlotCheckInput {
+interface SlotCheckInput {
   from: string
   to: string
   facts: Record<string, SiteFacts>

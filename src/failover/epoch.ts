@@ -75,7 +75,7 @@ export async function assertEpoch(site: EpochSite, epoch: number): Promise<void>
   if (now !== epoch) throw staleEpochError(site, epoch, now)
 }
 
-export interface EpochGuardOptions extends RunOptions {
+interface EpochGuardOptions extends RunOptions {
   /** How long to wait for the lock. Default: 10 s. */
   waitMs?: number
   /**

@@ -86,7 +86,7 @@ export async function measureLag(primary: Site | undefined, standby: Site): Prom
   }
 }
 
-export interface ReplicationSlot {
+interface ReplicationSlot {
   name: string
   kind: string
   active: boolean
@@ -107,7 +107,7 @@ const SLOTS_SQL = `select slot_name as name, slot_type as kind, active, restart_
 /** Lists the site's replication slots and the WAL that each retains. */
 export const listSlots = (site: Site): Promise<ReplicationSlot[]> => querySite(site, SLOTS_SQL)
 
-export interface SlotFile {
+interface SlotFile {
   name: string
   kind: 'logical' | 'physical'
   /** True for a slot on a standby that is synchronized from the primary and takes over after a promotion. Available from PostgreSQL 17. */

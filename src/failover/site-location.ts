@@ -17,7 +17,7 @@ import { querySite, type Site, siteConnectionString } from './site.ts'
 const SITE_FILE = 'site'
 
 /** Where a site is, as seen from this machine. `reason` is a clause for messages. */
-export type SiteLocation =
+type SiteLocation =
   | { place: 'here'; proof: 'address' | 'server' | 'record' | 'elimination' }
   | { place: 'elsewhere' | 'unknown'; reason: string }
 

@@ -142,7 +142,7 @@ async function queryRole(site: Site): Promise<Pick<SiteState, 'role' | 'answer' 
   }
 }
 
-export interface SitePosition {
+interface SitePosition {
   standby: boolean
   lsn: string | null
   timeline: number

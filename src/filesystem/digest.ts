@@ -32,7 +32,7 @@ export async function digestOfFile(path: string, signal?: AbortSignal): Promise<
   return hasher.digest('hex')
 }
 
-export interface UnorderedDigest {
+interface UnorderedDigest {
   add(entry: string | Buffer): void
   /** Adds an entry whose BLAKE3 hash is already known, given in hex. */
   addDigest(blake3: string): void

@@ -43,7 +43,7 @@ export interface HttpRequest {
 }
 
 /** A response with any status. Reading `body` throws the same errors as sending the request. */
-export interface HttpResponse {
+interface HttpResponse {
   status: number
   /** True for a 2xx status. */
   ok: boolean

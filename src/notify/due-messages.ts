@@ -24,7 +24,7 @@ import {
 import type { Overview } from '../status/health.ts'
 import { planPings } from './pings.ts'
 
-export interface NotificationInput {
+interface NotificationInput {
   overview: Overview
   reasons: RunSummaries
 }
@@ -65,7 +65,7 @@ export function planNotifications({ overview, reasons }: NotificationInput, conf
   }
 }
 
-export interface IncidentSnapshot {
+interface IncidentSnapshot {
   at: string
   incidents: readonly Incident[]
   /**

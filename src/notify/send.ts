@@ -9,7 +9,7 @@ import { errors, HoldfastError } from '../core/errors.ts'
 import { withResponse } from '../network/http.ts'
 import { ntfyBody, pagerdutyBody, slackBody, toSingleLine, webhookBody } from './format.ts'
 
-export type NotifyConfig = Pick<Config, 'notifications' | 'sources'>
+type NotifyConfig = Pick<Config, 'notifications' | 'sources'>
 
 /**
  * Sends a notification through its channel. Returns a warning if only some of the recipients were accepted.
@@ -118,7 +118,7 @@ function guardedLookup(allowPrivateAddresses: boolean): LookupFunction {
 }
 
 /** An HTTP request to a receiver. The URL may contain a secret, so errors show only its host. */
-export interface PostRequest {
+interface PostRequest {
   url: string
   /** The request body, which is sent as JSON. If undefined, the request has no body. */
   body?: object

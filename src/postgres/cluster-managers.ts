@@ -66,7 +66,7 @@ const SESSIONS_SQL = `select distinct application_name as name from pg_stat_acti
   where r.rolsuper or r.rolreplication`
 
 /** The places in which a manager leaves evidence. */
-export interface ManagedServer {
+interface ManagedServer {
   dataDir: string
   /** The folder of postgresql.conf, if that is outside the data directory. */
   configDir?: string | undefined
@@ -77,7 +77,7 @@ export interface ManagedServer {
 }
 
 /** A cluster manager, and the evidence for it. */
-export interface DetectedManager extends Pick<ClusterManager, 'name' | 'switchover'> {
+interface DetectedManager extends Pick<ClusterManager, 'name' | 'switchover'> {
   /** A clause for messages, such as "it is connected to the server". */
   evidence: string
   /** The steps that remove the traces of a manager that is no longer used, such as "delete patroni.dynamic.json". May be empty. */

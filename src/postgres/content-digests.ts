@@ -10,7 +10,7 @@ import { RowDigest } from './row-digest.ts'
 import { hashSchema, type SchemaHashOptions } from './schema-hash.ts'
 import { quoteLiteral } from './sql.ts'
 
-export interface ContentOptions {
+interface ContentOptions {
   /**
    * The kind of backup that the measurement is for. `logical` includes unlogged tables. `physical`, the default, skips unlogged tables
    * because they are empty after recovery.

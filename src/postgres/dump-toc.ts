@@ -96,7 +96,7 @@ export const BLOCK_LARGE_OBJECTS = 3
 type PatchSql = (sql: Buffer, kind: string) => void
 
 /** Returns the file offset of an entry's data, or undefined if the data is absent. Offsets let pg_restore seek instead of scanning. */
-export type DataOffsetLookup = (id: number) => number | undefined
+type DataOffsetLookup = (id: number) => number | undefined
 
 /**
  * Creates a streaming parser for the header and table of contents of a pg_dump archive. The parser modifies its input buffers to apply

@@ -6,7 +6,7 @@ import { type Client, type ConnectOptions, queryColumn, queryValue, withClient }
 import { type ExtensionProbe, type InstalledExtension, listInstalledExtensions, withExtensionSchema } from './extensions.ts'
 import { describeCheckError } from './verification-checks.ts'
 
-export interface ProbeOptions extends Pick<ConnectOptions, 'database' | 'signal'> {
+interface ProbeOptions extends Pick<ConnectOptions, 'database' | 'signal'> {
   /** True if the backup's configuration excludes tables. An object whose table is missing is then reported as not checked. */
   excludesTables?: boolean
   /** The extensions that must exist. */

@@ -8,7 +8,7 @@ import type { Manifest } from '../core/records.ts'
 import { type Client, queryRows } from './client.ts'
 
 /** The steps that a restore and a verification need for one extension. */
-export interface ExtensionSupport {
+interface ExtensionSupport {
   /** The library that must be in `shared_preload_libraries` before the extension can be created. */
   preload?: string
   /** If true, the extension can be created without its library, but the first query of a session fails unless the library is loaded. */
@@ -50,7 +50,7 @@ export interface ExtensionSupport {
 }
 
 /** Describes the objects of an extension that a restore in place omits. */
-export interface InPlaceOmission {
+interface InPlaceOmission {
   schema: string
   /** Matches the names of the dump entries in `schema` that belong to the extension. */
   objects: RegExp
@@ -196,7 +196,7 @@ export const mergeDumpSettings = (names: readonly string[]): Record<string, stri
   Object.assign({}, ...names.map((name) => EXTENSIONS[name]?.dumpSettings))
 
 /** An extension, with its entry in `EXTENSIONS`. The entry of an unknown extension is empty. */
-export interface UsedExtension extends ExtensionSupport {
+interface UsedExtension extends ExtensionSupport {
   name: string
   version: string
 }

@@ -22,7 +22,7 @@ import { ifMissing, pathExists } from '../filesystem/missing-files.ts'
 import { parseMajorVersion, readDataDirVersion } from './programs.ts'
 import { formatSettings, type ServerSettings } from './server-settings.ts'
 
-export interface InstanceOptions {
+interface InstanceOptions {
   /** The data directory. See `giveToScratchUser` for its owner. */
   dataDir: string
   /** Directory for the server's Unix socket. Defaults to the directory `socket` next to the data directory. */

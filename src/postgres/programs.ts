@@ -17,7 +17,7 @@ export interface PostgresInstallation {
   server: boolean
 }
 
-export interface ProgramRequirements {
+interface ProgramRequirements {
   /** A server version such as `15.18 (Debian …)` or `15`. If omitted, the newest installation is used. */
   version?: string | undefined
   /**

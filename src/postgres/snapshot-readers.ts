@@ -3,7 +3,7 @@ import { errors, messageOf } from '../core/errors.ts'
 import { type Client, closeSession, connect, type ConnectOptions, describeConnection, queryRow, queryValue } from './client.ts'
 
 /** Open sessions that all see the same snapshot. */
-export interface SnapshotReaders {
+interface SnapshotReaders {
   /** The open sessions, each in a read-only transaction on the shared snapshot. */
   clients: readonly [Client, ...Client[]]
   snapshot: string

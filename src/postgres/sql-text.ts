@@ -24,7 +24,7 @@ export function matchQuoting<T>(items: Record<string, T>, reference: Record<stri
 }
 
 /** A CREATE TABLE statement of pg_dump in three parts. */
-export interface TableDefinition {
+interface TableDefinition {
   /** The text up to and including the opening parenthesis. */
   head: string
   /** The columns and table constraints. */

@@ -6,7 +6,7 @@
 import { formatSettings } from './server-settings.ts'
 
 /** A parsed setting: each commit waits for `count` standbys. The `names` are in lower case, and `*` matches any standby. */
-export interface StandbyNames {
+interface StandbyNames {
   count: number
   names: string[]
 }

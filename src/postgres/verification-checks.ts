@@ -102,7 +102,7 @@ function parseUncheckedIndexes(report: string): string[] {
 
 const UNCHECKED_INDEX = /^btree index "(.*)":\n +ERROR: +(?:function|relation|type|operator) .* does not exist$/m
 
-export interface CompareOptions {
+interface CompareOptions {
   /**
    * How sequence values are compared. `equal` requires the recorded value. `replayed` allows a sequence to be up to 32 values ahead, as
    * happens after WAL replay.
@@ -180,7 +180,7 @@ function checkSequence(
   }
 }
 
-export interface UserQuery extends ConnectOptions {
+interface UserQuery extends ConnectOptions {
   sql: string
   /** Timeout in milliseconds, applied separately to connecting and to running the query. */
   timeoutMs: number

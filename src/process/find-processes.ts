@@ -8,7 +8,7 @@ import { DENIED, listPids, processExists, readAsOwners, readOwner, readProc, rea
 import { until } from '../concurrency/wait.ts'
 
 /** A process that was found by its working directory. */
-export interface FolderProcess {
+interface FolderProcess {
   pid: number
   cwd: string
   name: string

@@ -172,7 +172,7 @@ async function waitForGroupExit(group: number, timeoutMs: number): Promise<boole
   return until(() => !isGroupAlive(group), { timeoutMs, everyMs: 20, label }).catch(() => !isGroupAlive(group))
 }
 
-export interface OsUser {
+interface OsUser {
   name: string
   uid: number
   gid: number

@@ -10,7 +10,7 @@ import { type Command, describeCommand, requireProgram } from './command.ts'
 import { type Exit, launch, type LaunchedProgram, terminate } from './launch.ts'
 import { cancelledError, type CapturedOutput, drainStreams, formatStderrTail, keepTail, processFailedError, waitAtMost } from './output.ts'
 
-export interface ChainOptions {
+interface ChainOptions {
   /** Input of the first program. An error on this stream fails the chain. The default is the first command's own `stdin`. */
   stdin?: Readable
   /** Called when the operating system has accepted a chunk of `stdin`, so that its memory may be reused. */

@@ -126,7 +126,7 @@ interface Usage {
  * - `server`: CPU use or I/O exceeds the level of an idle server.
  * - `helper` (a Node program of Holdfast): I/O exceeds a threshold. CPU use is ignored, because a waiting helper uses CPU to poll.
  */
-export type ProgramKind = 'tool' | 'server' | 'helper'
+type ProgramKind = 'tool' | 'server' | 'helper'
 
 /** Milliseconds per CPU time tick in /proc. The tick rate USER_HZ is 100 on every architecture that Node supports. */
 const MS_PER_TICK = 10

@@ -10,7 +10,7 @@ import { run } from './run.ts'
 /** The capacity of a pipe on Linux. */
 const PIPE_BYTES = 64 * 1024
 
-export interface ProgramOutput {
+interface ProgramOutput {
   /** Yields the output, and throws at its end if the program failed. Each chunk is overwritten when the next one is requested. */
   chunks: AsyncGenerator<Buffer>
   /** The running program. Its `stdout` carries no data. */

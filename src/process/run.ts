@@ -94,7 +94,7 @@ async function exitOrStop(launched: LaunchedProgram, { signal, timeoutMs, graceM
   }
 }
 
-export interface DaemonOptions {
+interface DaemonOptions {
   /** The file to which stdout and stderr are appended. Its directory must exist. */
   logFile: string
   /** A signal that stops the program when the signal is aborted. */

@@ -15,7 +15,7 @@ export interface LockHolder {
   pageUrl?: string
 }
 
-export interface StateLock {
+interface StateLock {
   /** Records the address of the web UI, for `findLockHolder`. */
   announce(pageUrl: string): Promise<void>
   release(): Promise<void>

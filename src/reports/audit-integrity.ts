@@ -12,7 +12,7 @@ import { readRepositoryId } from '../repository/stores/repository-id.ts'
 import { listAuditRecords } from '../status/audit-records.ts'
 
 /** The result of verifying the records that one machine appended in one repository, and their copies. */
-export interface ChainVerification {
+interface ChainVerification {
   writer: string
   /** The number of distinct records. */
   records: number

@@ -11,7 +11,7 @@ import { isPortOpen } from '../concurrency/wait.ts'
 import { createConnection, parseAddress } from '../network/temporal-connection.ts'
 import { type AuditIntegrity, verifyAuditLogs } from './audit-integrity.ts'
 
-export interface RecordCompleteness extends AuditIntegrity {
+interface RecordCompleteness extends AuditIntegrity {
   missingRecords: MissingRecords[]
   /** The error message if Temporal was not read. Only the recovery points that the audit log names were then checked. */
   temporal?: string

@@ -34,7 +34,7 @@ const fence = z.discriminatedUnion('type', [
     release: command.optional().describe('command that ends the isolation'),
   }),
 ])
-export type FenceConfig = z.infer<typeof fence>
+type FenceConfig = z.infer<typeof fence>
 /** The user-defined commands that isolate (fence) the old primary's host if that host does not answer. */
 export type CommandFenceConfig = Extract<FenceConfig, { type: 'command' }>
 

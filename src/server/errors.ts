@@ -20,7 +20,7 @@ export const problemSchema = z.object({
   next: z.string().describe('what to do next'),
   object: z.string().nullable().describe('the name of the affected object'),
 })
-export type HttpProblem = z.infer<typeof problemSchema>
+type HttpProblem = z.infer<typeof problemSchema>
 
 /** Converts any error to a problem document with a suitable HTTP status. */
 export function toHttpProblem(error: unknown): HttpProblem {

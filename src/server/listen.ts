@@ -21,12 +21,12 @@ const LOOPBACK = '127.0.0.1'
 const KEEP_ALIVE_MS = 72_000
 
 /** The parts of the web server that a reload replaces. */
-export interface WebSettings extends Pick<WebContext, 'services' | 'config' | 'listProblems'> {
+interface WebSettings extends Pick<WebContext, 'services' | 'config' | 'listProblems'> {
   /** Called when no request uses `services` any more. */
   onClose?(): Promise<void>
 }
 
-export interface WebServerOptions extends WebSettings {
+interface WebServerOptions extends WebSettings {
   host?: string
   port: number
   /** Paths of the PEM files with the certificate chain and the private key. */

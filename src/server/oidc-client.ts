@@ -14,7 +14,7 @@ import { type Claims, readClaim } from './oidc-users.ts'
 const TIMEOUT_SECONDS = 10
 
 /** The random values of one sign-in. The browser keeps them in a cookie, which ties the provider's response to that browser. */
-export interface OidcAttempt {
+interface OidcAttempt {
   state: string
   nonce: string
   verifier: string

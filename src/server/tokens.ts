@@ -19,7 +19,7 @@ const recordSchema = z.strictObject({
   agent: z.literal(true).optional(),
 })
 const fileSchema = z.strictObject({ tokens: z.array(recordSchema) })
-export type TokenRecord = z.infer<typeof recordSchema>
+type TokenRecord = z.infer<typeof recordSchema>
 
 /**
  * Reads the tokens file. Returns an empty list if the file does not exist.

@@ -8,7 +8,7 @@ import { tryRepositories } from '../repository/try-repositories.ts'
 import type { CatalogProvider } from './list-points.ts'
 
 /** Audit keys, newest first, and the error message of each repository that could not be listed. */
-export interface AuditListing<Key extends AuditKey> {
+interface AuditListing<Key extends AuditKey> {
   keys: Located<Key>[]
   unreachable: Record<string, string>
 }

@@ -10,7 +10,7 @@ import { createKeyedCache } from '../concurrency/cache.ts'
 import type { CatalogProvider } from './list-points.ts'
 
 /** A finished run of a drill. `at` is the time of its end, and `runId` identifies its report. */
-export interface DrillRun {
+interface DrillRun {
   at: string
   runId: string
   verdict: DrillVerdict
@@ -88,7 +88,7 @@ export function describeDrillState({ state, last, lastPassed }: DrillStatus, now
 const LISTING_CACHE_MS = 600_000
 
 /** The facts from Temporal that the standing of a drill depends on. */
-export interface DrillObservations {
+interface DrillObservations {
   runs: readonly RunListing[]
   /** The earliest start that each drill's schedule remembers, by the name of the drill. */
   firstStarts: ReadonlyMap<string, string>

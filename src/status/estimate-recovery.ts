@@ -4,7 +4,7 @@ import { newestFirst } from '../core/select-point.ts'
 import { getDataTime, type PointSummary } from '../core/records.ts'
 import { isAbandonedPoint } from '../core/forked-history.ts'
 
-export interface RecoveryPlan {
+interface RecoveryPlan {
   /** The time that the restore reaches: the target time, or the creation time of an earlier recovery point. */
   restores_to: string
   /** The number of seconds between the restored state and the requested time. Writes in this interval are lost. */
@@ -15,7 +15,7 @@ export interface RecoveryPlan {
   command: string
 }
 
-export interface RecoveryPlanInput {
+interface RecoveryPlanInput {
   source: string
   points: readonly PointSummary[]
   windows?: RecoveryWindows

@@ -116,7 +116,7 @@ export interface HealthReason {
   recoveryPoint?: string
 }
 
-export interface HealthVerdict {
+interface HealthVerdict {
   health: Health
   /** The problems that determine the health state, worst first. Empty if and only if `health` is `recoverable`. */
   reasons: HealthReason[]

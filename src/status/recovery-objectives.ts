@@ -53,7 +53,7 @@ export function computeSourceStatus(source: string, all: readonly PointSummary[]
 }
 
 /** The potential data loss and restore time of a source, with its objectives. */
-export interface ObjectiveStatus {
+interface ObjectiveStatus {
   /** The potential data loss if the source failed now, in seconds of writes. Absent if no recovery point is verified. */
   lossSeconds?: number
   /** The time that the test restore of the newest verified recovery point took, including its checks. */

@@ -56,7 +56,7 @@ export interface MoveSteps {
   openDestination(): Promise<void>
 }
 
-export interface MoveOptions {
+interface MoveOptions {
   signal?: AbortSignal
   /** Called with the bytes that the current pass has checked, and its total. */
   onProgress?(bytes: number, totalBytes: number): void

@@ -21,7 +21,7 @@ import type { ObjectHistory, ObjectVersion, Store } from '../repository/stores/s
 import { requireVersions, selectVersion } from '../repository/stores/versions.ts'
 
 /** A change to one key: `version` becomes current. Without `version`, the object is hidden. */
-export interface UndeleteStep {
+interface UndeleteStep {
   history: ObjectHistory
   version?: ObjectVersion
 }

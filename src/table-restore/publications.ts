@@ -73,7 +73,7 @@ export interface PublicationExclusion {
   isTemporary: boolean
 }
 
-export interface PublicationPlan {
+interface PublicationPlan {
   /** The publications that publish the copied rows. */
   publishing: string[]
   /** The publications that must not publish a new table. If there are any, the table is created as UNLOGGED. */

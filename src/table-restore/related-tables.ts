@@ -53,7 +53,7 @@ export async function listReferencingTables(live: Client, typedNames: readonly s
 }
 
 /** The losses that copying only the requested tables would not repair. */
-export interface RelatedLosses {
+interface RelatedLosses {
   /** The tables with missing rows that can be copied back, each with a sentence that describes the loss. */
   tables: { table: TableInfo; loss: string }[]
   /** Descriptions of the losses that a copy-back cannot repair, or that could not be checked. */

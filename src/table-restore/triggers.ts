@@ -22,7 +22,7 @@ export async function disableTriggers(live: Client, plans: readonly TableRestore
 }
 
 /** The triggers that fire during a copy-back, and the command that avoids them. */
-export interface LiveTriggers {
+interface LiveTriggers {
   names: string[]
   next: string
 }

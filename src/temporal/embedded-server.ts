@@ -40,7 +40,7 @@ const DYNAMIC_CONFIG = {
   'system.enableActivityEagerExecution': 'true',
 }
 
-export interface EmbeddedServerOptions extends TemporalEndpoint {
+interface EmbeddedServerOptions extends TemporalEndpoint {
   /** The directory for the state file and the log. The caller must hold its lock. */
   stateDir: string
   /** The port of the Temporal UI. If absent, the UI is disabled. */

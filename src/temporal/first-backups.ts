@@ -13,7 +13,7 @@ import { toFailure } from './runs/convert-failure.ts'
 
 const CONCURRENCY = 2
 
-export interface FirstBackupOptions {
+interface FirstBackupOptions {
   client: Client
   /** Returns the current configuration, which may change while sources wait for their turn. */
   getConfig(): Config

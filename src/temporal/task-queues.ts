@@ -5,7 +5,7 @@ import { CONTROL_QUEUE, DATA_QUEUE, hostQueue, isDataWorker } from '../contract/
 import { formatList } from '../core/format.ts'
 
 /** A task queue that the configuration requires. */
-export interface RequiredQueue {
+interface RequiredQueue {
   queue: string
   /** The value of `holdfast worker --roles` that serves the queue. */
   roles: string

@@ -14,7 +14,7 @@ import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 const activities = controlWith({ scheduleToCloseTimeout: '2m', retry: { ...CONTROL_RETRY, nonRetryableErrorTypes: ['STORE_UNREACHABLE'] } })
 
 /** Identifies a run in its audit record. */
-export interface AuditSubject {
+interface AuditSubject {
   workflow: WorkflowType
   source?: string
   group?: string

@@ -19,7 +19,7 @@ export function workflowFailure(
 }
 
 /** The innermost cause of a failure. */
-export interface RootFailure {
+interface RootFailure {
   code: string
   /** The error message followed by the advice for the operator, as shown in the Temporal UI. */
   message: string

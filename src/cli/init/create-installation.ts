@@ -136,7 +136,7 @@ function fileExistsError(file: string, next?: string): HoldfastError {
   })
 }
 
-export interface NamedDatabase extends DiscoveredDatabase {
+interface NamedDatabase extends DiscoveredDatabase {
   /** The name under which the database is listed in the `sources` section of the configuration. */
   source: string
 }

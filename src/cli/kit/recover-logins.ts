@@ -17,7 +17,7 @@ import { resolveSecret } from '../../schema/secrets.ts'
 import type { RecoveredConfig } from './unpack.ts'
 
 /** A database that was just restored. */
-export interface LoginRecovery extends DriverContext {
+interface LoginRecovery extends DriverContext {
   /** The name of the source. */
   name: string
   /** The configuration from before this run of `recover`. */
@@ -34,7 +34,7 @@ export interface LoginRecovery extends DriverContext {
 }
 
 /** The result of {@link recoverLogins}. */
-export interface RecoveredLogins {
+interface RecoveredLogins {
   /** True if the source's connection names the new server. */
   isReconnected: boolean
   /** The roles that got a password from the configuration. */

@@ -24,7 +24,7 @@ import { recoverSource, type SourceOutcome } from './recover-source.ts'
 import { unpackKit } from './unpack.ts'
 
 /** The arguments of `holdfast recover`. `to`, `point` and `repository` are lists of `name=value`. */
-export interface RecoverOptions {
+interface RecoverOptions {
   kit: string
   into?: string
   server?: string

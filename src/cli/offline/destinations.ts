@@ -33,7 +33,7 @@ export interface OpenedPoint {
 }
 
 /** The result of a step that writes data. */
-export interface WrittenData {
+interface WrittenData {
   /** The recovery point that was restored, if a recovery target has replaced the selected one. */
   base?: { id: string; warnings: string[] }
   /** The files or the database that were written. */
@@ -124,7 +124,7 @@ export function createDriverFolderSteps(driver: Source, path: string): Destinati
 }
 
 /** A new folder, and the options of the files that it receives. */
-export interface UnpackRequest extends Pick<OfflineClusterOptions, 'into' | 'format' | 'settings' | 'asOf'> {
+interface UnpackRequest extends Pick<OfflineClusterOptions, 'into' | 'format' | 'settings' | 'asOf'> {
   /** The target of a point-in-time recovery, which then determines the recovery point. */
   target?: ReplayStopTarget
 }

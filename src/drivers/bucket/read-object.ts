@@ -17,7 +17,7 @@ import type { BucketObjectInfo } from './object-index.ts'
 /** Maximum size of an object that may be buffered in memory. Buffering allows several small objects to be transferred at once. */
 export const MAX_BUFFERED_BYTES = 1024 * 1024
 
-export interface OpenObject {
+interface OpenObject {
   info: BucketObjectInfo
   /** The data of the object. Reading throws INTEGRITY after the last chunk if the ETag is an MD5 sum and does not match the data. */
   body: AsyncIterable<Buffer>

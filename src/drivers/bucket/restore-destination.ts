@@ -12,7 +12,7 @@ import { listObjects } from './listing.ts'
 import type { BucketRestoreJob } from './object-index.ts'
 import { createRestoreFilter } from './selection.ts'
 
-export interface BucketDestination extends Required<BucketLocation> {
+interface BucketDestination extends Required<BucketLocation> {
   mode: NonNullable<DriverRestoreOptions['mode']>
 }
 

@@ -15,7 +15,7 @@ import { entryFromStat, type FileSelection, statFile, type WalkedPath, type Walk
 import { formatMember, type MemberPiece, readWithTar, type TarOptions } from './tar.ts'
 import { entryFromMember, type TreeEntry } from './tree-index.ts'
 
-export interface TreeArchiveOptions extends TarOptions {
+interface TreeArchiveOptions extends TarOptions {
   selection: FileSelection
   /** Receives the paths that are left out. */
   report?: WalkReport

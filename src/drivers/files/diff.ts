@@ -23,7 +23,7 @@ import {
 } from './selection.ts'
 import { formatMode, joinTrees, type TreeEntry } from './tree-index.ts'
 
-export interface TreeChange {
+interface TreeChange {
   /**
    * The effect of the restore on this path. `kept` marks a live file that backups leave out, which the restore therefore does not delete.
    */

@@ -5,7 +5,7 @@ import { run } from '../../process/run.ts'
 import type { TreeEntry } from './tree-index.ts'
 
 /** The name of each owner by decimal ID, or null if the ID had no account. Stored in the manifest as `consistency.owners`. */
-export type OwnerNames = Record<AccountKind, Record<string, string | null>>
+type OwnerNames = Record<AccountKind, Record<string, string | null>>
 
 type AccountKind = 'user' | 'group'
 

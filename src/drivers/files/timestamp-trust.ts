@@ -31,7 +31,7 @@ interface TrustState {
   hasMissedChange: boolean
 }
 
-export interface TimestampTrust {
+interface TimestampTrust {
   /** Returns true if a path that the full backup has under this identity need not be read. */
   isTrusted(path: BytePath, identity: string): boolean
   /**

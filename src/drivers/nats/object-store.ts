@@ -18,7 +18,7 @@ const CONCURRENCY = 8
 export const isObjectStore = (stream: string): boolean => stream.startsWith('OBJ_')
 
 /** The metadata of an object that has data. */
-export interface ObjectMetadata {
+interface ObjectMetadata {
   name: string
   chunkSubject: string
   chunks: number

@@ -67,7 +67,7 @@ type InPlaceJob = RestoreJob<PhysicalSourceConfig>
  * A restored data directory that is ready to replace the live data directory. `target` is the point at which WAL replay stops. The files
  * needed to finish the replay are in the parent of the restored directory.
  */
-export interface StagedCluster extends StagedDirectory {
+interface StagedCluster extends StagedDirectory {
   target: InPlaceRecoveryTarget
   /** Where replay stopped during staging. Unless `target.liveRecovery` is set, the new timeline must begin exactly there. */
   stoppedAt: BranchPoint

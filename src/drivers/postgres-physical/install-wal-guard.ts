@@ -18,7 +18,7 @@ import { GUARD } from './wal-guard.mjs'
  *
  * Set `mayLackNode` if the command may run without Node.js, such as in a database container. The script is skipped there.
  */
-export type RestoreCommandGuard = (restoreCommand: string, options?: { mayLackNode: boolean }) => string
+type RestoreCommandGuard = (restoreCommand: string, options?: { mayLackNode: boolean }) => string
 
 /**
  * Installs wal-guard.mjs, the script that clears tablespace paths in the WAL, and returns a function that adds the script to a

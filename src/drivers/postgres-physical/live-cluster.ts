@@ -138,7 +138,7 @@ const CONNECT_RETRY_MS = 10_000
 /** SQLSTATE with which the server rejects connections until recovery has ended. */
 const STARTING_UP = '57P03'
 
-export interface WritablePosition {
+interface WritablePosition {
   timeline: number
   lsn: string
 }

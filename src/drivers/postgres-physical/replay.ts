@@ -18,7 +18,7 @@ export interface ReplayStopPosition {
 }
 
 /** The progress and errors of a WAL replay, as parsed from the server log so far. */
-export interface ReplayLog {
+interface ReplayLog {
   /**
    * The reason why replay stopped, as logged after "recovery stopping". Examples: `at restore point "x", time …` and `before commit of
    * transaction 7, time …`.

@@ -16,7 +16,7 @@ type CompareJob = Pick<VerifyJob<QdrantSourceConfig>, 'config' | 'manifest' | 'd
 type Outcome = { expected: string; actual: string; ok?: boolean }
 
 /** How a copy was loaded. */
-export interface CopyOrigin {
+interface CopyOrigin {
   isExport: boolean
   /** The stored sample of points, as JSON lines. Empty if the backup has no sample, or if the export was loaded. */
   sample: string

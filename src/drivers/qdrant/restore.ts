@@ -31,7 +31,7 @@ import { formatShardKey } from './shards.ts'
 import { requireSameOrNewerVersion } from './version-compatibility.ts'
 
 /** The state of a scratch restore, in a file on the worker. */
-export interface ScratchRecord {
+interface ScratchRecord {
   url: string
   isExport: boolean
   /** Maps each collection name in the recovery point to the temporary name under which the collection is restored. */

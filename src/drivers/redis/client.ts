@@ -19,7 +19,7 @@ export type RedisInfo = Record<string, string>
 export const TRANSFER_TIMEOUT_MS = 6 * 3_600_000
 
 /** The address and credentials of a Redis server. The object contains the password, so it is built for each use and not stored. */
-export interface RedisEndpoint {
+interface RedisEndpoint {
   host: string
   port: number
   username?: string

@@ -19,7 +19,7 @@ export interface GraphEdge {
   to: number
   properties: string
 }
-export type GraphPage = { nodes: GraphNode[] } | { edges: GraphEdge[] }
+type GraphPage = { nodes: GraphNode[] } | { edges: GraphEdge[] }
 
 /**
  * Number of node IDs that one query reads. Paging by ID range uses a direct lookup, whereas other kinds of paging scan the whole graph for
@@ -128,7 +128,7 @@ const callProcedure = async (client: RedisClient, graph: GraphName, procedure: s
   (await queryRows(client, graph, `CALL db.${procedure}() YIELD ${columns} RETURN ${columns}`)).map((row) => row.map(toPlainValue))
 
 /** A value in a compact FalkorDB reply: its type code and its data. */
-export type GraphReplyCell = readonly [type: string, value: unknown]
+type GraphReplyCell = readonly [type: string, value: unknown]
 
 const NULL = '1'
 const STRING = '2'

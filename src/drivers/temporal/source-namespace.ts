@@ -9,7 +9,7 @@ import type { ClusterConfig } from './config.ts'
 import { openConnection } from '../../network/temporal-connection.ts'
 
 /** A namespace and its connection options. `options` resolves secret references. */
-export interface NamespaceEndpoint {
+interface NamespaceEndpoint {
   address: string
   namespace: string
   options(): Promise<ConnectionOptions>

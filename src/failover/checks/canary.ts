@@ -13,7 +13,7 @@ interface CanaryValues {
   note: string
 }
 
-export interface CanaryRow extends CanaryValues {
+interface CanaryRow extends CanaryValues {
   at: string
 }
 

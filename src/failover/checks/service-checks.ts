@@ -10,7 +10,7 @@ export interface ProbeOutcome {
   detail: string
 }
 
-export interface ServiceCheckResult extends ProbeOutcome {
+interface ServiceCheckResult extends ProbeOutcome {
   kind: 'http' | 'sql'
   name: string
   seconds: number

@@ -4,7 +4,7 @@ import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../process/run.ts'
 
-export interface ZoneRecord {
+interface ZoneRecord {
   name: string
   type: string
   ttl: number

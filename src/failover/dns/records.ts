@@ -36,7 +36,7 @@ export interface DnsConfirmation {
   silent: string[]
 }
 
-export interface DnsChangeReport extends DnsConfirmation {
+interface DnsChangeReport extends DnsConfirmation {
   /** False if the record already had the requested value. */
   changed: boolean
   previous: DnsRecordState

@@ -101,7 +101,7 @@ async function resolveUpdateServer({ server, zone, key }: Rfc2136Config): Promis
   return { server, zone, key: { ...key, secret: await resolveSecret(key.secret) } }
 }
 
-export interface UpdateServer {
+interface UpdateServer {
   server: string
   zone: string
   key: { name: string; algorithm: string; secret: string }

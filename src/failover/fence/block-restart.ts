@@ -34,7 +34,7 @@ export interface FenceOptions extends SiteStopOptions {
   onStep?(name: string): void
 }
 
-export interface FenceStep {
+interface FenceStep {
   name: string
   seconds: number
   detail: string

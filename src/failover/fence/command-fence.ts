@@ -5,7 +5,7 @@ import { secondsSince } from '../../core/format.ts'
 import { run, type RunResult } from '../../process/run.ts'
 import { until } from '../../concurrency/wait.ts'
 
-export interface CommandFence {
+interface CommandFence {
   isolate: string[]
   /** The command that verifies the isolation. It must exit with 0 only while the host is isolated. */
   verify: string[]
@@ -14,7 +14,7 @@ export interface CommandFence {
   signal?: AbortSignal
 }
 
-export interface CommandFenceReport {
+interface CommandFenceReport {
   verified: true
   isolated: 'already' | 'now'
   readBack: { exitCode: 0; message: string }

@@ -30,7 +30,7 @@ export interface LostWrites extends LostRows {
 /** The lost writes, or the reason why they cannot be determined. */
 export type LostWritesReport = LostWrites | { unknown: true; reason: string }
 
-export interface LostWritesExportRequest {
+interface LostWritesExportRequest {
   /** The site of the old primary. Its server must be stopped, and may be fenced. */
   old: Site
   fork: DivergencePoint

@@ -10,7 +10,7 @@ import { HIDE_USER_CODE_SQL, IS_SAFE_TO_QUERY_SQL } from '../../postgres/user-co
 import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
 import type { RowChangeCounts } from './wal-scan.ts'
 
-export interface LostTable {
+interface LostTable {
   database: string
   name: string
   rows: number
@@ -38,7 +38,7 @@ interface Relation {
   isSafe: boolean
 }
 
-export interface LossQuery {
+interface LossQuery {
   client: Client
   connection: string
   binDir: string

@@ -19,7 +19,7 @@ import {
   xidPrecedes,
 } from '../../postgres/wal-files.ts'
 
-export interface WalScanRequest extends WalSegmentSource {
+interface WalScanRequest extends WalSegmentSource {
   binDir: string
   /** The WAL segment size in bytes, from the control file. If omitted, the size is read from a segment header. */
   segmentBytes?: number
@@ -169,7 +169,7 @@ export interface WalRecord {
   lsn: string
   description: string
 }
-export interface WalCommit {
+interface WalCommit {
   xid: number
   subxids: number[]
   at: string
@@ -241,7 +241,7 @@ function parseNextXid(record: WalRecord): number | undefined {
   return found === undefined ? undefined : Number(found)
 }
 
-export interface CommitTally {
+interface CommitTally {
   add(line: string): void
   /** Number of WAL records read so far. */
   records: number

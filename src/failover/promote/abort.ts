@@ -11,7 +11,7 @@ import { isPromoted } from './promote.ts'
 import { listPromotionIntents, removePromotionIntents } from '../promotion-records.ts'
 import { resumeRestoreCommand } from './stalled-restore-command.ts'
 
-export interface RevokeResult {
+interface RevokeResult {
   epoch: number
   killed: number[]
   restarted: boolean

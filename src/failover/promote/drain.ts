@@ -24,7 +24,7 @@ import {
 } from '../../postgres/wal-files.ts'
 import { endRecoveryConflicts, readTimelineBranchPoint } from './promote.ts'
 
-export interface DrainResult {
+interface DrainResult {
   /**
    * False if the old primary's pg_wal directory cannot be read. `reason` then has the error. Any WAL that was neither archived nor streamed
    * to the standby is unavailable in that case.

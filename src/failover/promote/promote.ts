@@ -19,7 +19,7 @@ import { listSitePids, querySite, readPosition, type Site, sitePsqlEnvironment, 
 import { historyFileName } from '../../postgres/wal-files.ts'
 import { bypassStalledRestoreCommand, resumeRestoreCommand } from './stalled-restore-command.ts'
 
-export interface PromoteOptions {
+interface PromoteOptions {
   epoch: number
   /** Called just before the promotion, to record that the failover can no longer be rolled back. The promotion waits for this call. */
   recordNoReturn(): Promise<void>
@@ -31,7 +31,7 @@ export interface PromoteOptions {
   canary?: boolean
 }
 
-export interface PromoteReport {
+interface PromoteReport {
   timeline: number
   previousTimeline: number
   /** Position at which the new timeline branches off. Later writes on the old primary are lost unless they are exported and reapplied. */

@@ -160,7 +160,7 @@ async function measureDirectoryBytes(folder: string): Promise<number> {
  * The metadata of a copy of the old data directory. The metadata is stored in a file next to the copy, and survives an interrupted
  * failback.
  */
-export interface OldDataRecord extends DivergencePoint {
+interface OldDataRecord extends DivergencePoint {
   /** True if all writes that the new primary lacks were exported. The preserved data directory can then be deleted after the rebuild. */
   exported?: boolean
 }

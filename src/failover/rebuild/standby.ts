@@ -50,7 +50,7 @@ export async function startStandby(site: Site, primary: Site, epoch: number): Pr
  * Classifies a site's data directory before a rebuild. `nothing`: it has no data. `standby`: it is a standby on the primary's timeline.
  * `own`: it may contain writes that the primary lacks, for example because the site was once a primary.
  */
-export type SiteDataKind = 'nothing' | 'standby' | 'own'
+type SiteDataKind = 'nothing' | 'standby' | 'own'
 
 /**
  * Classifies the data of a stopped site. Also compares the timelines, because standby.signal may have been added to a former primary by

@@ -35,7 +35,7 @@ import { startNameServer } from './name-server.ts'
 import { createWritesTable } from './writer.ts'
 
 /** Where and how the servers of a rehearsal run. */
-export interface ScratchLocation {
+interface ScratchLocation {
   dir: string
   host: string
   binDir: string

@@ -14,7 +14,7 @@ import { ifMissing } from '../../filesystem/missing-files.ts'
 import { querySite, type Site, siteConnectionString } from '../site.ts'
 
 /** A write whose commit `site` confirmed at the time `at`, in epoch milliseconds. */
-export interface AcknowledgedWrite {
+interface AcknowledgedWrite {
   id: string
   site: string
   at: number

@@ -2,7 +2,7 @@
 import type { Procedure, RunbookStep } from './procedure.ts'
 
 /** The planned and the unplanned procedure for one direction. */
-export interface GroupPlan {
+interface GroupPlan {
   group: string
   from: string
   to: string

@@ -19,14 +19,14 @@ export interface StepJob extends SwitchContext {
 }
 
 /** The result of a step. It is stored in the workflow history, so it must not contain a secret. */
-export interface StepResult {
+interface StepResult {
   detail: string
   /** For a step that holds clients: the earliest time to release them, in epoch milliseconds. */
   releaseAt?: number
 }
 
 /** The shell commands that do the work of a step without Holdfast. They must not contain a secret; see runbook/shell.ts. */
-export interface StepCommands {
+interface StepCommands {
   run: string[]
   /** Empty if the step has no undo. */
   undo: string[]

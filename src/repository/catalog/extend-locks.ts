@@ -14,7 +14,7 @@ const LOCK_PERMISSIONS_HINT = 'Allow s3:GetBucketObjectLockConfiguration, s3:Get
 export const LOCK_EXTENSION_VALID_MS = MARGIN_MS / 2
 
 /** Objects of published recovery points of one source. */
-export interface SharedObjects {
+interface SharedObjects {
   source: string
   keys: readonly string[]
 }

@@ -39,7 +39,7 @@ export interface ByteRange {
 }
 
 /** Yields the decrypted and decompressed content of one stored object, and fails at the end if its digest does not match. */
-export type ObjectReader = (object: StoredObject) => Promise<AsyncIterable<Buffer>>
+type ObjectReader = (object: StoredObject) => Promise<AsyncIterable<Buffer>>
 
 /** Reads ranges of one object at a time, and starts again if a range lies before the previous one. */
 function createRangeReader(readObject: ObjectReader) {

@@ -33,7 +33,7 @@ export interface PendingInstruction extends Omit<Instruction, 'base'> {
   object?: StoredObject
 }
 
-export interface Block {
+interface Block {
   bytes: Buffer
   /** Empty unless the backup is a delta. */
   instructions: PendingInstruction[]

@@ -15,7 +15,7 @@ import { type StoreReader, readObject, type Store, type MultipartUpload } from '
 export const REPOSITORY_ID_KEY = 'holdfast-repository.json'
 
 /** The repository that a writer expects to find in a store. */
-export interface ExpectedRepository {
+interface ExpectedRepository {
   /** The name of the repository under `repositories` in the configuration. */
   name: string
   /** The repository ID from the configuration. If undefined, every write is refused. */

@@ -29,7 +29,7 @@ export interface MultipartOptions {
   call?<T>(action: string, request: () => Promise<T>): Promise<T>
 }
 
-export interface MultipartCopyOptions extends MultipartOptions {
+interface MultipartCopyOptions extends MultipartOptions {
   source: { CopySource: string; CopySourceIfMatch?: string | undefined }
   size: number
   /** The size of each part in bytes. A larger size is used if the copy would exceed S3's limit of 10,000 parts. */

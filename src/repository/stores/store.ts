@@ -72,7 +72,7 @@ export interface PendingUpload {
   started: Date
 }
 
-export interface RetrievalRequest {
+interface RetrievalRequest {
   /** The store's retrieval tier: Expedited, Standard or Bulk. */
   tier: string
   /** Number of days that the retrieved object stays readable. */

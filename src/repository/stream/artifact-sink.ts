@@ -45,7 +45,7 @@ export interface ArtifactSink {
   readonly attachment?: { read(): Promise<Buffer | undefined>; write?(bytes: Buffer): void }
 }
 
-export interface SinkOptions {
+interface SinkOptions {
   store: Store
   /** The key prefix of the artifacts: `holdfast/v1/<source>/<id>/data/`. */
   prefix: string

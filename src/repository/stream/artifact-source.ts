@@ -209,7 +209,7 @@ function attributeToFailedStage(stages: StageExit[], error: HoldfastError): Hold
 /** Default size limit for reading an artifact completely in a decryption check. A read of this size takes only seconds. */
 const DEFAULT_FULL_READ_BYTES = 64 * 1024 * 1024
 
-export interface DecryptionCheckOptions extends ArtifactSourceOptions {
+interface DecryptionCheckOptions extends ArtifactSourceOptions {
   /**
    * Size limit in stored bytes. The decryption check reads artifacts up to this size completely, and only the beginning of larger
    * artifacts. Defaults to 64 MiB.

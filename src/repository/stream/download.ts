@@ -14,7 +14,7 @@ export interface DownloadOptions {
   onBytes?(bytes: number): void
 }
 
-export interface ArtifactDownload {
+interface ArtifactDownload {
   stream: Readable
   /** Returns the INTEGRITY error if the download has detected a wrong size or digest, and otherwise undefined. */
   problem(): HoldfastError | undefined

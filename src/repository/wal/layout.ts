@@ -13,7 +13,7 @@ const RECORD_FILE = 'wal.json'
 const OTHER_FOLDER = 'other'
 const MAX_NAME_LENGTH = 200
 
-export type WalKind = 'segment' | 'partial' | 'backup' | 'history' | 'other'
+type WalKind = 'segment' | 'partial' | 'backup' | 'history' | 'other'
 
 export interface WalName {
   name: string

@@ -6,7 +6,7 @@ import { detectSeries, type SegmentSeries, findWalGaps, type WalGap } from './ga
 import { compareKeys } from '../stores/store.ts'
 import { type CatalogProblem, readOrReport } from '../catalog/signed-records.ts'
 
-export interface TimelineSummary {
+interface TimelineSummary {
   timeline: number
   segments: number
   first: string
@@ -43,7 +43,7 @@ export interface WalArchiveSummary {
   unreadable?: DamagedWalRecord[]
 }
 
-export interface WalSummaryOptions {
+interface WalSummaryOptions {
   /** The configured regular expression that matches the segment names of a database other than PostgreSQL. */
   names?: string | undefined
   /** If true, validates the signed record of every file. Otherwise, listed files are assumed to be intact. */

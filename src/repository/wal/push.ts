@@ -29,7 +29,7 @@ export interface WritableWalArchive extends ReadableWalArchive {
   compressionLevel: number
 }
 
-export interface WalPushResult {
+interface WalPushResult {
   name: string
   /** The result of the push: `archived` if the file was stored now, or `same` if it was already archived with identical content. */
   outcome: 'archived' | 'same'

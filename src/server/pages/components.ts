@@ -29,7 +29,7 @@ export const healthBadge = (health: Health): string => badge(getHealthTone(healt
 /** HTML that is already escaped. The items of a list are concatenated. */
 type Html = string | readonly string[]
 
-export interface HeadingOptions {
+interface HeadingOptions {
   /** A link to the parent page, shown above the title. */
   parent?: readonly [label: string, path: string]
   /** A {@link badge} next to the title. */

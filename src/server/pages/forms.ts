@@ -60,7 +60,7 @@ export function updateForm({ person }: Pick<FormContext, 'person'>, run: string,
   return html`<form method="post">!${inputField('reason', 'Reason', { required: true })}!${fields}<div class="actions">!${buttons}</div></form>`
 }
 
-export interface FieldOptions {
+interface FieldOptions {
   type?: 'text' | 'password' | 'date' | 'datetime-local' | 'search'
   value?: string
   placeholder?: string

@@ -18,7 +18,7 @@ const SECTIONS = {
   diagnostics: { path: '/diagnostics', label: 'Diagnostics', icon: 'M3 12h4l3-8 4 16 3-8h4' },
 }
 
-export interface PageOptions {
+interface PageOptions {
   title: string
   /** The highlighted entry of the navigation. */
   section?: keyof typeof SECTIONS

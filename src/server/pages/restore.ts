@@ -21,7 +21,7 @@ import { readTableChoices, renderTablePicker, type TableChoices } from './restor
 import { readSourceWindows } from '../../status/recovery-windows.ts'
 
 /** The data that the restore page shows. */
-export interface RestorePageData {
+interface RestorePageData {
   source: string
   /** The recovery points of the source, newest first. */
   points: readonly PointSummary[]

@@ -174,7 +174,7 @@ async function queryView({ connection }: Client, handle: WorkflowHandle): Promis
   }
 }
 
-export type ActivityProgress = Partial<Pick<Progress, 'phase' | 'bytes' | 'totalBytes' | 'behind'> & { secondsLeft: number }>
+type ActivityProgress = Partial<Pick<Progress, 'phase' | 'bytes' | 'totalBytes' | 'behind'> & { secondsLeft: number }>
 
 /** Decodes the progress from the last heartbeat of each pending activity. */
 export function readActivityProgress({ raw }: Pick<WorkflowExecutionDescription, 'raw'>): ActivityProgress[] {

@@ -12,7 +12,7 @@ import { type DefinitionDifference, diffDefinitions, FORCED_ROW_SECURITY, listDe
 import { removePrintingDifferences } from './reprint.ts'
 
 /** A load into a live server, and the header and table of contents of its archive. */
-export interface StagedLoad {
+interface StagedLoad {
   load: LoadJob
   plan: LoadPlan
   contents: Buffer

@@ -6,7 +6,7 @@ import { joinTableDefinition, maskStrings, splitTableDefinition, unquoteKeywords
 import { unquoteIdentifier } from '../../../postgres/sql.ts'
 
 /** One object of a database. An entry of a table also yields its CHECK constraints, and its FORCE ROW LEVEL SECURITY. */
-export interface Definition {
+interface Definition {
   /** The entry of the archive that creates the object. */
   entry: TocEntry
   kind: string
@@ -18,7 +18,7 @@ export interface Definition {
 }
 
 /** Definitions by a key that is the same in all versions. */
-export type Definitions = ReadonlyMap<string, Definition>
+type Definitions = ReadonlyMap<string, Definition>
 
 /** A difference in one object. `definition` is the expected one, or the actual one if it is `unexpected`. */
 export interface DefinitionDifference {

@@ -23,7 +23,7 @@ import { loadDefinitions } from '../load/roles-and-database.ts'
 import { type DefinitionDifference, hasSameText, listDefinitions } from './list-definitions.ts'
 
 /** The definitions of a backup. */
-export interface BackupDefinitions {
+interface BackupDefinitions {
   /** The header and table of contents of its archive, as stored. */
   contents: Buffer
   /** The entries that the restored database should have. */

@@ -57,7 +57,7 @@ const CHANGES_SQL = `with member as materialized (
     and not exists (select from pg_depend where (classid, objid, deptype) = (found.classid, found.objid, 'i') and classid = 'pg_type'::regclass)
   order by name`
 
-export interface ExtensionObject {
+interface ExtensionObject {
   extensionOid: number
   extension: string
   /** The OID of the member that the object is, or belongs to. */

@@ -22,7 +22,7 @@ export async function listOmissionCandidates(reader: Client) {
 }
 
 /** The finished dumps of one snapshot. */
-export interface DumpedSnapshot {
+interface DumpedSnapshot {
   /** A session that reads from the snapshot. */
   reader: Client
   connection: string

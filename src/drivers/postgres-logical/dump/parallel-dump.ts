@@ -22,7 +22,7 @@ import { storeArchive } from './store-archive.ts'
 import { withoutLockQueue } from './table-locks.ts'
 
 /** The tables whose rows one additional pg_dump reads. */
-export type TableGroup = SourceRelation[]
+type TableGroup = SourceRelation[]
 
 /** Signals that a parallel dump failed before anything was stored, so that the backup can start over with one pg_dump. */
 export class ParallelStartError extends Error {}

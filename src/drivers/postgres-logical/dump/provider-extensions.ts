@@ -11,7 +11,7 @@ import type { LogicalSourceConfig } from '../config.ts'
 import type { TocEntry } from '../../../postgres/dump-toc.ts'
 
 /** The extensions of a database that a restore on the worker skips. */
-export interface ProviderExtensions {
+interface ProviderExtensions {
   /** Undefined if the server is not at a known provider. */
   provider: Provider | undefined
   names: string[]

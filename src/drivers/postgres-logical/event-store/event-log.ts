@@ -108,7 +108,7 @@ export function readRecordedLog(manifest: Manifest) {
  * Sequences are not transactional, so a lower number can commit after a higher one. The highest number in the log is therefore not a safe
  * boundary.
  */
-export interface SettledSequence {
+interface SettledSequence {
   /** The lowest event number that an open transaction may still commit. Every lower number is committed or permanently unused. */
   firstOpen: bigint
   /** The reason why Holdfast cannot tell which event numbers are final. If set, any gap in the event log may still be filled. */

@@ -70,7 +70,7 @@ export async function pinArchiveVersions(archive: LocalArchive, manifest: Manife
 }
 
 /** An extension that a restore in place omits. */
-export interface OmittedExtension {
+interface OmittedExtension {
   /** The consequence, for the confirmation prompt. */
   effect: string
   /** Tells the operator how to restore the extension after the restore in place. */

@@ -31,7 +31,7 @@ export interface PageQuery {
 }
 
 /** Receives COPY text in batches of whole lines, and must read all of it. */
-export type LineConsumer = (lines: AsyncIterable<Buffer>) => Promise<void>
+type LineConsumer = (lines: AsyncIterable<Buffer>) => Promise<void>
 
 export type PageSession = Awaited<ReturnType<typeof openPageSession>>
 

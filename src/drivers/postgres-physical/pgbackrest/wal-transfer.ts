@@ -5,7 +5,7 @@ import { quoteCommandWord } from '../recovery-settings.ts'
 import type { PgbackrestClient } from './client.ts'
 
 /** Options of `pushToAll` and `fetchFromAny`. */
-export interface WalTransferOptions {
+interface WalTransferOptions {
   /** The directory that contains `global/pg_control`. Defaults to `pg1-path` of each configuration. */
   pgPath?: string
   signal?: AbortSignal
