@@ -1,7 +1,7 @@
 /** Activities that plan retention, delete recovery points and host snapshots, and manage holds. */
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { hasManualHold } from '../../src/repository/catalog/annotations.ts'
-import { listReplicatedArchives, listArchiveRetention, listManifestRepositories } from '../../src/config/lookup.ts'
+import { listArchiveRetention, listEngineRepositories, listManifestRepositories, listReplicatedArchives } from '../../src/config/lookup.ts'
 import { findBackupInterval, resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
 import { type Config, usesPgbackrest } from '../../src/config/schema.ts'
 import type { RetentionReport, SnapshotExpiry } from '../../src/contract/results.ts'
