@@ -13,7 +13,7 @@ const RECORD_FILE = 'wal.json'
 const OTHER_FOLDER = 'other'
 const MAX_NAME_LENGTH = 200
 
-export type WalKind = 'segment' | 'partial' | 'backup' | 'history' | 'other'
+type WalKind = 'segment' | 'partial' | 'backup' | 'history' | 'other'
 
 export interface WalName {
   name: string
@@ -70,8 +70,8 @@ export const walRecordSchema = z.looseObject({
   archive: z.string(),
   name: z.string(),
   archivedAt: z.iso.datetime({ offset: true }),
-  /** The file's modification time. Everything logged up to that time is in this file or an earlier one. Absent in older records. */
-  writtenAt: z.iso.datetime({ offset: true }).optional(),
+  /** The file's modification time. Everything logged up to that time is in this file or an earlier one. */
+  writtenAt: z.iso.datetime({ offset: true }),
   holdfastVersion: z.string(),
   /**
    * Describes the encrypted object that holds the WAL file. Must include the digest and size of the plaintext, so that a repeated upload of

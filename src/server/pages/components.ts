@@ -29,7 +29,7 @@ export const healthBadge = (health: Health): string => badge(getHealthTone(healt
 /** HTML that is already escaped. The items of a list are concatenated. */
 type Html = string | readonly string[]
 
-export interface HeadingOptions {
+interface HeadingOptions {
   /** A link to the parent page, shown above the title. */
   parent?: readonly [label: string, path: string]
   /** A {@link badge} next to the title. */
@@ -71,8 +71,8 @@ export const notice = (tone: Tone, title: string | undefined, body: Html): strin
   html`<section class="notice ${tone}">!${title && html`<h2>${title}</h2>`}!${body}</section>`
 
 /** Renders the placeholder for a list without items, for use in a {@link panel}. */
-export const emptyState = (title: string, explanation: Html = '', actions?: Html): string =>
-  html`<div class="empty"><b>${title}</b>!${explanation && html`<p class="quiet">!${explanation}</p>`}!${actionBar(actions)}</div>`
+export const emptyState = (title: string, explanation: Html = ''): string =>
+  html`<div class="empty"><b>${title}</b>!${explanation && html`<p class="quiet">!${explanation}</p>`}</div>`
 
 /** Renders a progress bar. `fraction` is between 0 and 1, or undefined if the total is unknown. */
 export function progressBar(label: string, fraction: number | undefined, detail = ''): string {

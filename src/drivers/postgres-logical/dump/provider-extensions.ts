@@ -11,7 +11,7 @@ import type { LogicalSourceConfig } from '../config.ts'
 import type { TocEntry } from '../../../postgres/dump-toc.ts'
 
 /** The extensions of a database that a restore on the worker skips. */
-export interface ProviderExtensions {
+interface ProviderExtensions {
   /** Undefined if the server is not at a known provider. */
   provider: Provider | undefined
   names: string[]
@@ -85,7 +85,12 @@ export function findProviderEntries(entries: readonly TocEntry[], { names, hasOb
     const member = name.startsWith('COLUMN ') ? object.replace(/\.(?:"[^"]*"|[^."]+)$/, '') : object
     return members.has(toPlainName(schema === '' ? member : `${schema}.${member}`))
   }
+  return listWithDependents(entries, needsExtension)
+}
+
+/** Returns the entries that match, and all entries that depend on them, directly or indirectly. */
+export function listWithDependents(entries: readonly TocEntry[], matches: (entry: TocEntry) => unknown): TocEntry[] {
   const links = entries.flatMap((entry) => entry.needs.map((id) => ({ id, entry })))
   const dependents = Map.groupBy(links, ({ id }) => id)
-  return [...collectReachable(entries.filter(needsExtension), ({ id }) => dependents.get(id)?.map(({ entry }) => entry) ?? [])]
+  return [...collectReachable(entries.filter(matches), ({ id }) => dependents.get(id)?.map(({ entry }) => entry) ?? [])]
 }
