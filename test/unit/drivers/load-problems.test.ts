@@ -65,7 +65,9 @@ describe.each(NAMES)('an object named %s', (name) => {
     const losses = toLosses([reject(entryOf(kind, name), error.message)])
     expect(assessCompleteness(planOf(entryOf(kind, 'other')), losses, []).verdict).toBe('skippable')
     expect(assessCompleteness(planOf(entryOf(kind, name)), losses, []).verdict).toBe('complete')
-    expect(requireComplete(jobOf(), planOf(entryOf(kind, name)), losses, [])).toEqual([{ id: 'not-restored', message: expect.stringContaining('division by zero') }])
+    expect(requireComplete(jobOf(), planOf(entryOf(kind, name)), losses, [])).toEqual([
+      { id: 'not-restored', message: expect.stringContaining('division by zero') },
+    ])
     expect(losses.some(hasLostRows)).toBe(false)
   })
 
@@ -119,7 +121,12 @@ describe('the completeness of a restore', () => {
   })
 
   it('warns about a failed step of an extension, although the restore is complete', () => {
-    const problem = { kind: 'extension-step-failed', extension: 'age', step: 'afterLoad', error: { kind: 'other', message: 'no graph' } } as const
+    const problem = {
+      kind: 'extension-step-failed',
+      extension: 'age',
+      step: 'afterLoad',
+      error: { kind: 'other', message: 'no graph' },
+    } as const
     expect(requireComplete(jobOf(), planOf(), [problem], [])).toEqual([
       { id: 'restored-differently', message: expect.stringContaining('may not work') },
     ])
