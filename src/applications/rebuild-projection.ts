@@ -199,7 +199,9 @@ async function awaitEnd(
   for (;;) {
     const readings = await readAgain(last, hasStarted ? SLOW_POLLS : 1)
     isFresh = readings.map(({ position, version }, index) => {
-      const [first, old, previous] = [earlier[index], before[index], last[index]] as [Reading, Reading, Reading]
+      const first = earlier[index] as Reading
+      const old = before[index] as Reading
+      const previous = last[index] as Reading
       const isRewritten = first.version === old.version && position === old.position && version !== old.version
       return isFresh[index] || position < previous.position || isRewritten
     })

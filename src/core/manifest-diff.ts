@@ -75,7 +75,8 @@ function collectFacts({ inventory = {}, content, schemaVersion }: Manifest): Inv
 function diffFacts(from: Inventory, to: Inventory): FactChange[] {
   const items = [...new Set([...Object.keys(from), ...Object.keys(to)])].sort()
   return items.flatMap((item) => {
-    const [before = {}, after = {}] = [from[item], to[item]]
+    const before = from[item] ?? {}
+    const after = to[item] ?? {}
     const changed = [...new Set([...Object.keys(before), ...Object.keys(after)])].filter((metric) => before[metric] !== after[metric])
     return changed.map((metric) => ({ item, metric, before: before[metric], after: after[metric] }))
   })

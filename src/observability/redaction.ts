@@ -34,7 +34,8 @@ export function maskSecrets(text: string, values: Iterable<string>, mask = '***'
     (rest, secret) =>
       rest.replaceAll(secret, (_, at: number) => {
         if (!ORDINARY_WORD.test(secret)) return mask
-        const [before, after = ''] = [rest.slice(Math.max(0, at - 100), at), rest[at + secret.length]]
+        const before = rest.slice(Math.max(0, at - 100), at)
+        const after = rest[at + secret.length] ?? ''
         const isLabelled = !/\w/.test(after) && (CREDENTIAL_LABEL.test(before) || CREDENTIAL_ARGUMENT.test(before))
         return isLabelled || (after === '@' && URL_USER.test(before)) ? mask : secret
       }),

@@ -11,7 +11,8 @@ const TABLE_READS = 3
 /** Returns true if the other end of a loopback connection is an open socket of this user or root. */
 export function isFromOwner({ remoteAddress, remotePort, localAddress, localPort }) {
   if (!remoteAddress) return false
-  const [peer, own] = [formatEndpoint(remoteAddress, remotePort), formatEndpoint(localAddress, localPort)]
+  const peer = formatEndpoint(remoteAddress, remotePort)
+  const own = formatEndpoint(localAddress, localPort)
   // A closed socket has inode 0 and no owner. An IPv6 socket shows an IPv4 address with a prefix.
   const row = new RegExp(`: (?:0{16}FFFF0000)?${peer} (?:0{16}FFFF0000)?${own} (?:\\S+ +){4}(\\d+) +\\d+ [1-9]`)
   for (let read = 0; read < TABLE_READS; read++) {

@@ -84,7 +84,8 @@ export function summarizeFailures(runs: readonly PeriodRun[]) {
   const groups = [...byJob.values()].flatMap((job) => {
     const failed = job.filter(({ result }) => result === 'failed')
     return [...Map.groupBy(failed, ({ code }) => code).values()].map((group) => {
-      const [first, last] = [group[0], group.at(-1)] as [PeriodRun, PeriodRun]
+      const first = group[0] as PeriodRun
+      const last = group.at(-1) as PeriodRun
       const resolved = job.find(({ at, result }) => at > last.at && result === 'passed')
       const { workflow, subject, drill, code, message = `See holdfast report ${last.runId}` } = last
       const times = { firstAt: toIsoTime(first.at), lastAt: toIsoTime(last.at), resolvedAt: resolved && toIsoTime(resolved.at) }

@@ -195,7 +195,8 @@ export async function reconcileSchedules(
   const remove = (id: string) => client.schedule.getHandle(id).delete().catch(ignoreMissingSchedule)
   const changes: ScheduleChanges = { create: [], update: [], delete: [...existing.keys()].filter((id) => !desired.has(id)), unchanged: [] }
   for (const [id, schedule] of desired) {
-    const [{ definition, digest }, found] = [buildDefinition(schedule, owner), existing.get(id)]
+    const { definition, digest } = buildDefinition(schedule, owner)
+    const found = existing.get(id)
     const change = !found ? 'create' : found.action.memo?.[HASH_MEMO_KEY] === digest ? 'unchanged' : 'update'
     changes[change].push(id)
     if (dryRun) continue

@@ -41,7 +41,8 @@ export async function openFileSelection({ config, ownStorage = NO_OWN_STORAGE }:
       next: 'to copy backups to a second place, add replicas to their sources',
     })
   const folders = await listOwnFolders(ownStorage)
-  const [selection, resolvedRoot = ''] = [createFileSelection(config), roots[1]]
+  const selection = createFileSelection(config)
+  const resolvedRoot = roots[1] ?? ''
   const toTreePath = (mount: string) => fromText(relative(resolvedRoot, mount))
   const isRead = (mount: string) =>
     ![...listAncestors(toTreePath(mount)), toTreePath(mount)].some((path) => selection.findExclusion(path, 'folder'))

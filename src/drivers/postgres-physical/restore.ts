@@ -107,7 +107,8 @@ export const describeEmptyTables = (omissions: readonly Omission[] = []): string
  * @throws VERSION_UNFIT if no programs of the backup's major version are installed, or if `binDir` has another major version.
  */
 export async function resolveServerBinDir({ config, manifest }: { config: { binDir?: string }; manifest: Manifest }): Promise<string> {
-  const [{ binDir }, version] = [config, manifest.versions['postgresql']]
+  const { binDir } = config
+  const version = manifest.versions['postgresql']
   if (binDir === undefined) return findBinDir({ version, server: true })
   if (version === undefined) return binDir
   const [needed, found] = [version, await readProgramVersion(join(binDir, 'postgres'))].map(parseMajorVersion)

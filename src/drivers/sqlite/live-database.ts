@@ -130,7 +130,8 @@ async function findUserOfOtherWal(path: string, file: Stats): Promise<number | u
     const targets = await Promise.all(descriptors.map((descriptor) => readProc(readlink(descriptor))))
     for (const [index, target] of targets.entries()) {
       if (typeof target !== 'string' || !target.endsWith('-wal')) continue
-      const [wal = '', database] = [descriptors[index], descriptors[targets.indexOf(target.slice(0, -4))]]
+      const wal = descriptors[index] ?? ''
+      const database = descriptors[targets.indexOf(target.slice(0, -4))]
       if (!database || (await identify(database)) !== `${file.dev} ${file.ino} ${file.birthtimeMs}`) continue
       // The application may close the database and create a new WAL at any time, so its descriptor is checked before and after.
       const before = await identify(wal)

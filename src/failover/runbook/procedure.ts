@@ -171,7 +171,8 @@ function changeDns(context: SwitchContext): RunbookStep[] {
 function rejoin(context: SwitchContext): RunbookStep {
   const { from, to, group } = context
   const { replicationUser: user, replicationPassword: password, dbname, sslmode, slot } = group.database
-  const [site, { address, port }] = [getSite(context, from), getSite(context, to)]
+  const site = getSite(context, from)
+  const { address, port } = getSite(context, to)
   const passfile = password && getRebuildPaths(site.dataDir).passfile
   const conninfo = formatConnection({ host: address, port: String(port), user, dbname, sslmode, application_name: from }, { passfile })
   const settings = formatSettings({ primary_conninfo: conninfo, primary_slot_name: slot }).trimEnd().split('\n').map(doubleQuote)
