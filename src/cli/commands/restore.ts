@@ -291,6 +291,11 @@ async function runOfflineRestore(context: CommandContext, options: RestoreComman
   const repository = options.repository ?? configured?.repository
   const { identity: identityFile = configured?.identityFile, publicKey: publicKeys = configured?.publicKeys } = options
   if (!source || !repository || !identityFile || !publicKeys || !into) {
+    if (source && repository && identityFile && publicKeys)
+      throw errors.inputInvalid('--offline needs --into', {
+        object: '--offline',
+        next: 'add --into with a new folder, or with the database for --server',
+      })
     const next = `holdfast restore --offline --repository ${configured ? repository : 'folder:/backups'} --identity identity.txt --public-key <id=base64> --into /srv/restored ${source ?? 'orders'}`
     throw errors.inputInvalid('--offline needs a source, --repository, --identity, --public-key and --into', { object: '--offline', next })
   }

@@ -6,6 +6,7 @@ import pg from 'pg'
 import { type Client, queryRow } from '../../postgres/client.ts'
 import { type DatabaseProperties, type DatabaseSetting, splitLibraryList } from '../../postgres/server-settings.ts'
 import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
+import { formatUnpackCommand } from './load/load-problems.ts'
 import { type LoadJob, type LoadTarget, withLoadSession } from './load/load-job.ts'
 
 const selectSettingsSql = (condition: string): string => `array(select json_build_object('role', pg_get_userbyid(nullif(setrole, 0)),
@@ -49,7 +50,8 @@ export function describeRejectedSetting(setting: DatabaseSetting, database: stri
   const { role, name } = setting
   const repair = formatSettingSql(setting, database, "'…'")
   const cause = reason ?? `the login may not ${role === null ? 'set it' : 'set it for that role'}`
-  return `the restored database ${verb} the setting ${name}${role === null ? '' : ` of the role ${role}`}, because ${cause}. After the restore, a superuser can run: ${repair}. To get the value, read the file "settings" after: holdfast restore --offline`
+  const when = reason === undefined ? 'After the restore' : 'If the server comes to accept it'
+  return `the restored database ${verb} the setting ${name}${role === null ? '' : ` of the role ${role}`}, because ${cause}. ${when}, a superuser can run: ${repair}. To get the value, read the file "settings" after: ${formatUnpackCommand()}`
 }
 
 /**

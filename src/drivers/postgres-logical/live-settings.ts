@@ -9,6 +9,7 @@ import { listRequiredLibraries, type RecordedSettings, splitLibraryList, toLibra
 import { quoteLiteral } from '../../postgres/sql.ts'
 import type { RestoreJob } from '../../driver-kit/job.ts'
 import { SKIP_HINT } from './load/load-job.ts'
+import { formatUnpackCommand } from './load/load-problems.ts'
 
 type LiveJob = Pick<RestoreJob<unknown>, 'connection' | 'manifest'>
 
@@ -56,7 +57,8 @@ interface SessionSettings {
  */
 export async function selectSessionSettings(job: LiveJob, recorded: RecordedSettings): Promise<SessionSettings> {
   const own = await queryColumn(job.connection, `select lower(name) from pg_settings where name like '%.%'`)
-  const settings = Object.entries(recorded.session).filter(([name]) => !own.includes(name))
+  // The backup role needs lo_compat_privileges to read large objects. A load does not, and only a superuser may set it.
+  const settings = Object.entries(recorded.session).filter(([name]) => !own.includes(name) && name !== 'lo_compat_privileges')
   const custom = settings.flatMap(([name]) => (name.includes('.') ? [name] : []))
   const libraries = listSessionLibraries(job.manifest, recorded.libraries['session_preload_libraries'])
   if (libraries.length > 0) {
@@ -107,7 +109,7 @@ const REJECTED_OPTION = /^(?:22|42|55P02|58|XX)/
 const listSessionLibraries = ({ versions }: Manifest, list: string | undefined): string[] =>
   splitLibraryList(list).filter((entry) => `extension ${toLibraryName(entry)}` in versions)
 
-async function describeDifferences(connection: string, { source, id }: Manifest, custom: string[], libraries: string[]): Promise<string[]> {
+async function describeDifferences(connection: string, manifest: Manifest, custom: string[], libraries: string[]): Promise<string[]> {
   const unset = await queryColumn(connection, 'select name from unnest($1::text[]) name where current_setting(name, true) is null', custom)
   const lists = await queryValue(connection, `select string_agg(setting, ',') from pg_settings where name ~ '_preload_libraries$'`)
   const loaded = splitLibraryList(lists).map(toLibraryName)
@@ -115,6 +117,6 @@ async function describeDifferences(connection: string, { source, id }: Manifest,
   const missing = [...unset, ...unloaded.map((name) => `${name} in session_preload_libraries`)]
   if (missing.length === 0) return []
   return [
-    `this server lacks settings of the source that the application may need: ${missing.join(', ')}. The restore set them only for its own sessions. To get their values, read the file "settings" after: holdfast restore ${source} ${id} --offline`,
+    `this server lacks settings of the source that the application may need: ${missing.join(', ')}. The restore set them only for its own sessions. To get their values, read the file "settings" after: ${formatUnpackCommand(manifest)}`,
   ]
 }

@@ -1,5 +1,5 @@
 /** Tests that an application works after a restore without a superuser, that nobody gains rights, and that the rows always come back. */
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { nextRequest, takePoint } from '../../conformance/driver.ts'
 import {
   closeLogicalCases,
@@ -72,6 +72,47 @@ describe('roles that the server lacks', () => {
     await expect(second.copy(manifest, 'owned')).rejects.toMatchObject({ next: containing('--role migrator=NEW') })
   })
 
+  const PRIVATE_SQL = `set role app; create table private (is_public bool); insert into private values (true), (false);
+    alter table private enable row level security; create policy shown on private using (is_public); grant select on private to migrator;
+    create table other (); reset role`
+
+  it.each([
+    ['view', 'create view shown as table private; alter view shown owner to migrator'],
+    [
+      'function',
+      `create function shown() returns setof private language sql security definer as 'table public.private'; alter function shown owner to migrator`,
+    ],
+  ])('refuse to give a %s that obeys policies to the owner of the table', async (kind, sql) => {
+    const manifest = await backUpNewDatabase(`definer_${kind}`, `${PRIVATE_SQL}; ${sql}`)
+    const refusal = { message: containing(`${kind} public.shown`), next: containing('--role migrator=NEW') }
+    await expect(second.copy(manifest, `definer_${kind}`)).rejects.toMatchObject(refusal)
+  })
+
+  it('pass on a view that reads no table with row security', async () => {
+    const sql = `${PRIVATE_SQL}; create view harmless as table other; alter view harmless owner to migrator`
+    expect((await second.copy(await backUpNewDatabase('harmless', sql), 'harmless')).warnings).toEqual([])
+  })
+
+  it('cost no row if a value names them, with the option that goes on', async () => {
+    const manifest = await backUpNewDatabase(
+      'references',
+      `set role app; create table subscription (id int primary key, claims regrole); insert into subscription values (1, 'support');
+       create table parted (id int, acl aclitem[]) partition by list (id); create table part partition of parted default;
+       insert into parted values (1, '{support=r/support}')`,
+    )
+    await expect(second.copy(manifest, 'references')).rejects.toMatchObject({ message: containing('create this role') })
+    const copy = await second.copy(manifest, 'references', { skipUnrestorable: true })
+    expect(warningsOf(copy)).toContainEqual(containing('with the column as: claims text'))
+    const values = await second.listAsApp('references', 'select claims from subscription union all select acl from parted')
+    expect(values).toEqual(['support', '{support=r/support}'])
+  })
+
+  it('are named if they are left out, and a policy has their name in a string', async () => {
+    const sql = `set role app; create table t (); grant select on t to support; create policy p on t using (pg_has_role('support', 'member'))`
+    const { limits } = await second.copy(await backUpNewDatabase('by_missing_name', sql), 'by_missing_name')
+    expect(limits).toContainEqual(containing('has the name support in a string, although the server has no such role'))
+  })
+
   it('are named if a policy compares with their name', async () => {
     const manifest = await backUpNewDatabase(
       'by_name',
@@ -79,6 +120,12 @@ describe('roles that the server lacks', () => {
     )
     expect((await second.copy(manifest, 'by_name')).limits).toContainEqual(containing('policy public.t p has the name app in a string'))
   })
+})
+
+it('does not warn about the setting with which the backup role reads large objects', async () => {
+  await cluster.query('alter role postgres set lo_compat_privileges = on; alter role backup set lo_compat_privileges = on')
+  onTestFinished(() => cluster.query('alter role postgres reset all; alter role backup reset all').then(() => {}))
+  expect((await second.copy(await backUpNewDatabase('compatible', 'set role app; create table t ()'), 'compatible')).warnings).toEqual([])
 })
 
 describe('an object that the server rejects', () => {

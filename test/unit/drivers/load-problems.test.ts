@@ -141,7 +141,7 @@ describe('the completeness of a restore', () => {
     expect(() => requireComplete(jobOf(), planOf(), losses, [])).toThrow('it is incomplete on this server: missing: function public.f()')
     expect(requireComplete(jobOf(true), planOf(), losses, []).map(formatWarning)).toEqual([
       expect.stringMatching(/^missing: function public\.f\(\): permission denied for language c; /),
-      'also missing, because of a missing dependency: view public.v',
+      'also missing, because of a missing dependency: view public.v (function public.f() does not exist)',
     ])
   })
 })

@@ -59,7 +59,8 @@ export const toProblemWarning = (problem: LoadProblem): Warning => ({
 /** Describes a problem in one sentence, for a warning or an error. */
 export function formatProblem(problem: LoadProblem): string {
   if (problem.kind === 'missing-dependents') {
-    const names = [...new Set(problem.objects.map(describeObject))]
+    // The server's error shows whether the dependency is another missing object, or something that this version lacks.
+    const names = [...new Set(problem.objects.map((object) => `${describeObject(object)} (${object.error.message})`))]
     const more = names.length > 10 ? ` and ${names.length - 10} more` : ''
     return `also missing, because of a missing dependency: ${names.slice(0, 10).join(', ')}${more}`
   }
@@ -100,5 +101,10 @@ function suggestFix({ statement = '', error }: MissingObject): string {
   if (error.kind === 'function-denied')
     return 'the temporary role of a restore in place may not call a revoked function that is SECURITY DEFINER or can have side effects'
   if (error.kind === 'duplicate-rows') return 'remove the duplicate rows, then create it again'
-  return 'to add it by hand, get the dump as a file: holdfast restore --offline'
+  if (error.kind === 'undefined-role') return 'create this role, then restore again'
+  return `to add it by hand, get the dump as a file: ${formatUnpackCommand()}`
 }
+
+/** Returns the command that writes the files of a recovery point to a folder. Upper-case words are placeholders. */
+export const formatUnpackCommand = ({ source, id } = { source: 'SOURCE', id: 'RECOVERY_POINT' }): string =>
+  `holdfast restore ${source} ${id} --offline --into FOLDER`

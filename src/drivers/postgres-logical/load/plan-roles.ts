@@ -10,6 +10,7 @@ import { listRoles, mapRoles, type RoleMap, type RoleMapping } from '../../../po
 import { quoteIdentifier, quoteLiteral } from '../../../postgres/sql.ts'
 import { readRecordedSource } from '../database-info.ts'
 import { findDatabaseOwner } from '../restore-target.ts'
+import { formatUnpackCommand } from './load-problems.ts'
 import { SKIP_HINT } from './load-job.ts'
 import type { LoadPlan, Obstacle, PlanRequest } from './load-plan.ts'
 import { readMemberships } from './roles-and-database.ts'
@@ -76,6 +77,11 @@ export async function planRoles(request: PlanRequest, plan: LoadPlan): Promise<O
     const holder = fallback === DATABASE_OWNER ? databaseOwner : fallback
     const isTaken = holder !== undefined && ([...explicit.values()].includes(holder) || (used.all.has(holder) && !roles.has(holder)))
     if (isTaken) obstacles.push(...checkRowSecurity(plan.entries, owners, holder))
+
+    // The first superuser of the source bypassed row security there too.
+    const ordinary = owners.filter((role) => role !== database.bootstrapRole)
+    const merged = [...used.all].filter((role) => [holder, fallback].includes(roles.get(role) ?? role))
+    obstacles.push(...ordinary.flatMap((role) => checkDefinerRights(plan.entries, role, merged, holder ?? fallback)))
   }
 
   // Nobody stands in for any other role, because the stand-in would gain its rights.
@@ -123,7 +129,7 @@ function planNewRoles({ job, target, rights }: PlanRequest, plan: LoadPlan, miss
   const others = missing.filter((role) => !plan.newRoles.includes(role) && !used.has(role) && !reserved.includes(role))
   if (others.length > 0 && !target.isCopy)
     plan.notes.push(
-      `these roles of the source are missing, and are not created: ${others.join(', ')}. For their definitions, read the file "globals" after: holdfast restore --offline`,
+      `these roles of the source are missing, and are not created: ${others.join(', ')}. For their definitions, read the file "globals" after: ${formatUnpackCommand(job.manifest)}`,
     )
   if (plan.newRoles.length === 0 || rights.canCreateRoles) return []
   return [{ problem: `${rights.user} may not create the roles ${formatShortList(plan.newRoles)}`, next: 'leave --create-roles out' }]
@@ -154,17 +160,42 @@ async function selectFallbackOwner({ target, rights }: PlanRequest, databaseOwne
  * bypasses its policies, and a policy can name an owner.
  */
 function checkRowSecurity(entries: readonly TocEntry[], owners: readonly string[], holder: string): Obstacle[] {
-  const hasRole = (role: string, { kind, owner, sql }: TocEntry) =>
-    kind === 'ROW SECURITY' ? owner === role : kind === 'POLICY' && listRoles(sql).includes(role)
   return owners.flatMap((role) => {
-    const entry = entries.find((candidate) => hasRole(role, candidate))
+    const entry = entries.find((candidate) => admitsRole(candidate, role))
     if (!entry) return []
     return {
       problem: `${holder} would also replace ${role}, and so gain rows despite the ${describeEntry(entry)}`,
-      next: `choose the role that may have the rights of ${role}: --role ${quoteShellArg(`${role}=NEW`)}`,
+      next: suggestMapping(role),
     }
   })
 }
+
+/**
+ * Checks that the objects which run with the rights of their owner `role` show no more rows once `holder` owns them.
+ *
+ * @param merged - The roles of the source that `holder` stands for.
+ */
+function checkDefinerRights(entries: readonly TocEntry[], role: string, merged: readonly string[], holder: string): Obstacle[] {
+  const gained = entries.filter((entry) => !admitsRole(entry, role) && merged.some((other) => admitsRole(entry, other)))
+  for (const entry of entries.filter(({ owner }) => owner === role)) {
+    // A view uses its owner's rights only for the tables that it names. A function can read any table.
+    const isView = /^(?:VIEW|RULE)$/.test(entry.kind) && !/security_invoker='?(?:true|on)/.test(entry.sql)
+    const isDefiner =
+      entry.kind === 'MATERIALIZED VIEW' || (/^(?:FUNCTION|PROCEDURE)$/.test(entry.kind) && /\bSECURITY DEFINER\b/.test(entry.sql))
+    const bypassed = gained.find(({ needs }) => isDefiner || (isView && needs.some((id) => entry.needs.includes(id))))
+    if (!bypassed) continue
+    const problem = `the ${describeEntry(entry)} of ${role} would run as ${holder}, and so gain rows despite the ${describeEntry(bypassed)}`
+    return [{ problem, next: suggestMapping(role) }]
+  }
+  return []
+}
+
+/** Returns true if the entry enables row security on a table of `role`, or is a policy that names `role`. */
+const admitsRole = ({ kind, owner, sql }: TocEntry, role: string): boolean =>
+  kind === 'ROW SECURITY' ? owner === role : kind === 'POLICY' && listRoles(sql).includes(role)
+
+const suggestMapping = (role: string): string =>
+  `choose the role that may have the rights of ${role}: --role ${quoteShellArg(`${role}=NEW`)}`
 
 function describeUnmatchedOwner(role: string, { user, roles, superusers }: LoginRights): Obstacle {
   const name = quoteIdentifier(role)
@@ -210,20 +241,22 @@ function reportLostPrivileges({ isCopy }: PlanRequest['target'], plan: LoadPlan,
   else plan.warnings.push({ id: 'privileges', message })
 }
 
-/** Says which role replaces which, and warns of policies that compare with the name of a replaced role. */
-function describeMapping({ mapping: { roles }, entries, notes, warnings }: LoadPlan): void {
+/** Says which role replaces which, and warns of policies that compare with the name of a replaced or missing role. */
+function describeMapping({ mapping: { roles, dropped }, entries, notes, warnings }: LoadPlan): void {
   for (const [to, pairs] of Map.groupBy(roles, ([, to]) => to)) {
     const from = pairs.map(([role]) => role).join(', ')
     const hint = to === DATABASE_OWNER ? ', which stands for the owner of the database. To choose another role: --role OLD=NEW' : ''
     notes.push(`the objects and privileges of ${from} go to ${to}${hint}`)
   }
   const policies = entries.filter(({ kind, sql }) => kind === 'POLICY' && /CURRENT_(?:USER|ROLE)|SESSION_USER|pg_has_role/.test(sql))
-  for (const [from, to] of roles) {
+  for (const from of [...roles.keys(), ...dropped]) {
+    const to = roles.get(from)
+    const problem = to === undefined ? 'although the server has no such role' : `which is not replaced with ${to}`
     const names = policies.filter(({ sql }) => from !== to && sql.includes(quoteLiteral(from))).map(describeEntry)
     if (names.length > 0)
       warnings.push({
         id: 'privileges',
-        message: `${formatShortList(names)} has the name ${from} in a string, which is not replaced with ${to}. To change it: alter policy`,
+        message: `${formatShortList(names)} has the name ${from} in a string, ${problem}. To change it: alter policy`,
       })
   }
 }

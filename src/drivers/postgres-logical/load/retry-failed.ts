@@ -15,7 +15,7 @@ import { withRequiredMemory } from './index-memory.ts'
 import { type LoadJob, type LoadTarget, withLoadSession } from './load-job.ts'
 import { type LoadProblem, type MissingObject, toLosses } from './load-problems.ts'
 import { withSuperuserOwner } from './restricted-owners.ts'
-import { isDenied, parseServerError, type ServerError } from './server-errors.ts'
+import { isDenied, isUndefined, parseServerError, type ServerError } from './server-errors.ts'
 
 export interface RejectedDefinition extends MissingObject {
   /** The SQL statement to retry. Always taken from the dump, never from an error message. */
@@ -192,14 +192,40 @@ export async function reloadRows(
   if (entries.length === 0) return report([])
   return withLoadSession(target, async (client) => {
     const dropped: CheckConstraint[] = []
+    const converted: LoadProblem[] = []
     const remaining: MissingObject[] = []
     for (const entry of entries) {
-      const reload = () => loadWithoutChecks(client, load, entry, { dropped, canDropAll: target.canSimplify })
+      const reload = async () => {
+        const options = { dropped, canDropAll: target.canSimplify }
+        const error = await loadWithoutChecks(client, load, entry, options)
+        const problems = error && target.canSimplify && isUndefined(error) ? await convertReferencesToText(client, entry, error) : []
+        converted.push(...problems)
+        return problems.length > 0 ? loadWithoutChecks(client, load, entry, options) : error
+      }
       const error = await (target.login ? reload() : withOwnerPrivileges(client, entry, reload))
       if (error !== undefined) remaining.push({ entry, error })
     }
-    return [...(await restoreDroppedChecks(target, client, dropped)), ...report(remaining)]
+    return [...converted, ...(await restoreDroppedChecks(target, client, dropped)), ...report(remaining)]
   })
+}
+
+/** Lists the columns of the table `$1` whose values name a role or another object, such as `regrole`, `regclass[]` or `aclitem[]`. */
+const REFERENCE_COLUMNS_SQL = `select coalesce(pg_partition_root(attrelid), attrelid)::regclass::text as table, quote_ident(attname) as name
+  from pg_attribute join pg_type t on t.oid = atttypid
+  where attrelid = to_regclass($1) and attnum > 0 and not attisdropped and exists (select from pg_type base
+    where base.oid in (t.oid, t.typbasetype) and typnamespace = 'pg_catalog'::regnamespace and typname ~ '^_?(reg|aclitem)')`
+
+/** Changes such columns to text, because the server rejects a value that names a missing object. Returns a problem for each column. */
+async function convertReferencesToText(client: Client, entry: TocEntry, error: ServerError): Promise<LoadProblem[]> {
+  const problems: LoadProblem[] = []
+  for (const { table, name } of await queryByName<{ table: string; name: string }>(client, REFERENCE_COLUMNS_SQL, [
+    loadTargetName(entry),
+  ])) {
+    const failure = await trySql(client, `alter table ${table} alter ${name} type text`)
+    if (failure === undefined) problems.push({ kind: 'missing-table-part', entry, part: name, replacement: `${name} text`, error })
+  }
+  if (problems.length > 0 && hasInserts(entry)) await deleteLoadedRows(client, entry)
+  return problems
 }
 
 /**
