@@ -22,6 +22,8 @@ let pair: Pair
 let east: Side
 let west: Side
 let folder: string
+/** The divergence point of the copy that the second test leaves. */
+let keptFork: DivergencePoint
 
 beforeAll(async () => {
   folder = await createAccessibleTempDir('holdfast-kept-')
@@ -106,4 +108,17 @@ test('keeps the old data directory after a re-clone if the lost writes could not
   await streams(west, east, 5)
   expect(await removeOldDataIfExported(east.site)).toBe(kept)
   expect(await readdir(kept), 'all of the old data').toContain('base')
+  keptFork = fork
+})
+
+test('does not replace the copy of the old data when it repeats an interrupted re-clone', async () => {
+  const paths = getRebuildPaths(east.site.dataDir)
+  const readControlFile = () => readFile(join(paths.kept, 'global', 'pg_control'))
+  const before = await readControlFile()
+  await fenceSite(east.site, { epoch: 5, mode: 'unplanned', timeoutMs: 60_000 })
+  await markRebuildBegun(paths, 'reclone')
+
+  expect(await reclone({ site: east.site, primary: west.site, fork: keptFork, epoch: 5 })).toMatchObject({ resumed: false })
+  await streams(west, east, 5)
+  expect(await readControlFile()).toEqual(before)
 })

@@ -30,7 +30,11 @@ function configureOnWest(addresses: { east: string; west: string }, east: Partia
   const west = { ...pair.standby.config, address: addresses.west }
   const sites = { east: { ...west, host: 'east', address: addresses.east, ...east }, west }
   const group = { primary: 'east', source: 'shop', sites, database: pair.database, fence: [{ type: 'stop-instance', timeout: '20s' }] }
-  const sources = { shop: { driver: 'postgres-physical', host: 'east' }, files: { host: 'app' }, notes: { host: 'nas' } }
+  const sources = {
+    shop: { driver: 'postgres-physical', host: 'east' },
+    files: { driver: 'files', host: 'app' },
+    notes: { driver: 'files', host: 'nas' },
+  }
   return { failoverGroups: { shop: group }, sources, hosts: { app: { site: 'east' } } } as unknown as Config
 }
 

@@ -225,7 +225,7 @@ describe('restoring a dump that the server partly rejects', () => {
       binDir: POSTGRES_BIN,
       connection: cluster.connection('postgres'),
     } as unknown as LoadJob
-    expect(await loadRoles(load)).toEqual(['ALTER ROLE nobody failed: role "nobody" does not exist'])
+    expect(await loadRoles(load)).toEqual([{ id: 'privileges', message: 'ALTER ROLE nobody failed: role "nobody" does not exist' }])
     expect(await cluster.query(`select pg_has_role('An a', 'team', 'member') as member`)).toEqual([{ member: true }])
   })
 })

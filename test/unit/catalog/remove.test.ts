@@ -54,6 +54,13 @@ function dyingAt(step: number): Store {
 }
 
 describe('deleting a recovery point', () => {
+  it('removes a reservation that the backup could not delete', async () => {
+    await fullPoint(ID)
+    await store.put(reservationKey('orders', ID), Buffer.from('{}'))
+    await catalog.deletePoint('orders', ID)
+    expect(await below(ID)).toEqual([])
+  })
+
   it('removes all of its objects and no others, and is idempotent', async () => {
     await fullPoint(ID)
     await fullPoint(OTHER)
