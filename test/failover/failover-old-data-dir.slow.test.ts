@@ -2,7 +2,7 @@
  * Tests the copy of the old data directory that a failback keeps. A later failback must not mistake it for its own, and it must not be
  * deleted while it holds unexported writes.
  */
-import { readdir, readFile, rm } from 'node:fs/promises'
+import { readdir, readFile, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { Pair } from '../../scripts/toolbox/pair.ts'
@@ -113,12 +113,11 @@ test('keeps the old data directory after a re-clone if the lost writes could not
 
 test('does not replace the copy of the old data when it repeats an interrupted re-clone', async () => {
   const paths = getRebuildPaths(east.site.dataDir)
-  const readControlFile = () => readFile(join(paths.kept, 'global', 'pg_control'))
-  const before = await readControlFile()
+  const before = await stat(paths.kept)
   await fenceSite(east.site, { epoch: 5, mode: 'unplanned', timeoutMs: 60_000 })
   await markRebuildBegun(paths, 'reclone')
 
   expect(await reclone({ site: east.site, primary: west.site, fork: keptFork, epoch: 5 })).toMatchObject({ resumed: false })
   await streams(west, east, 5)
-  expect(await readControlFile()).toEqual(before)
+  expect((await stat(paths.kept)).ino).toBe(before.ino)
 })

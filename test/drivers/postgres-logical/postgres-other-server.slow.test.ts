@@ -95,15 +95,15 @@ describe('roles that the server lacks', () => {
 
   it('cost no row if a value names them, with the option that goes on', async () => {
     const manifest = await backUpNewDatabase(
-      'references',
+      'role_values',
       `set role app; create table subscription (id int primary key, claims regrole); insert into subscription values (1, 'support');
        create table parted (id int, acl aclitem[]) partition by list (id); create table part partition of parted default;
        insert into parted values (1, '{support=r/support}')`,
     )
-    await expect(second.copy(manifest, 'references')).rejects.toMatchObject({ message: containing('create this role') })
-    const copy = await second.copy(manifest, 'references', { skipUnrestorable: true })
+    await expect(second.copy(manifest, 'role_values')).rejects.toMatchObject({ message: containing('create this role') })
+    const copy = await second.copy(manifest, 'role_values', { skipUnrestorable: true })
     expect(warningsOf(copy)).toContainEqual(containing('with the column as: claims text'))
-    const values = await second.listAsApp('references', 'select claims from subscription union all select acl from parted')
+    const values = await second.listAsApp('role_values', 'select claims from subscription union all select acl from parted')
     expect(values).toEqual(['support', '{support=r/support}'])
   })
 
