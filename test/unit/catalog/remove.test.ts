@@ -56,7 +56,7 @@ function dyingAt(step: number): Store {
 describe('deleting a recovery point', () => {
   it('removes a reservation that the backup could not delete', async () => {
     await fullPoint(ID)
-    await store.put(reservationKey('orders', ID), Buffer.from('{}'))
+    await store.put(reservationKey('orders', ID), Buffer.from('{}'), { ifAbsent: true })
     await catalog.deletePoint('orders', ID)
     expect(await below(ID)).toEqual([])
   })
