@@ -46,10 +46,16 @@ export const backup = defineWorkflow('backup', {
   async execute(input, run) {
     const { source, kind } = input
     const wait = input.wait ?? isScheduledRun()
+    // A repair often takes several steps. The next one must not wait for the closing backup of the last, and takes its own.
+    const isClosingBackup = kind === 'post_restore'
+    const lock = {
+      resources: [`source/${source}`],
+      wait,
+      description: `backup of ${source}`,
+      yieldsToRestore: isClosingBackup || undefined,
+    }
     const { first, others, resolved } = await withinBackupWindow(run, source, () =>
-      withLocks(run, { resources: [`source/${source}`], operation: 'backup', wait, description: `backup of ${source}` }, () =>
-        backUpToRepositories(run, input),
-      ),
+      withLocks(run, { ...lock, operation: 'backup' }, () => backUpToRepositories(run, input)),
     )
     const { isRetentionDue, isVerificationDue, ...point } = first
     const points = [first, ...others]
@@ -63,7 +69,9 @@ export const backup = defineWorkflow('backup', {
     const mayPrune = isRetentionDue !== false || verification !== undefined || replicas.length > 0
     // Copies in a replica repository are pruned only by the replication, which first brings their holds up to date.
     const prunable = points.filter(({ repository }) => !repository || resolved.isBackedUpSeparately)
-    if (!isSafetyBackup && mayPrune) for (const { repository } of prunable) pruned.push(...(await applyRetention(run, source, repository)))
+    // The next step of a repair may need the same recovery point again.
+    if (!isSafetyBackup && !isClosingBackup && mayPrune)
+      for (const { repository } of prunable) pruned.push(...(await applyRetention(run, source, repository)))
     run.degradeIf(point.omissions?.some(isDegrading))
     const storedIn = [
       ...points.map(({ id, repository = resolved.repositories?.[0] ?? '' }) => ({ repository, id })),
@@ -188,13 +196,14 @@ async function createRecoveryPoint(
   const {
     parents = [],
     shrink,
+    shrinkNotes = [],
     isRetentionDue,
     isVerificationDue,
     lockWarning,
     forkWarning,
   } = await step('publish', () => control.publish(manifest, id))
 
-  run.notes.push(...(preflight.notes ?? []), ...(stored.note ? [stored.note] : []))
+  run.notes.push(...(preflight.notes ?? []), ...(stored.note ? [stored.note] : []), ...shrinkNotes)
   run.warn('quota', preflight.quotaWarning)
   run.addWarnings([...preflight.warnings, ...stored.warnings])
   run.warn('object-lock', lockWarning)

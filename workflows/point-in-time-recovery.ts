@@ -7,7 +7,7 @@ import { executeRestore } from './restore-steps/execute.ts'
 
 /**
  * Restores a base backup to a new instance and replays WAL up to the target. The report shows where replay stopped, and the commands that
- * copy tables back.
+ * copy tables back. For a source without WAL, a target time selects the newest backup at or before it.
  */
 export const pointInTimeRecovery = defineWorkflow('pointInTimeRecovery', {
   kind: 'pitr',
@@ -21,9 +21,13 @@ export const pointInTimeRecovery = defineWorkflow('pointInTimeRecovery', {
       replay: { target, tables, switchWal, promote: into === 'new-instance' },
     })
 
-    // The activity fails unless the instance reports where replay stopped.
-    const { id: base, ...instance } = report as typeof report & Pick<RecoveryReport, 'stoppedAt' | 'connection' | 'tables'>
-    const recovery = { base, target, seconds: run.seconds, walSwitched: point.walSwitched === true }
+    // The activity fails unless the instance reports where replay stopped. Without WAL, the data is that of the backup.
+    const {
+      id: base,
+      stoppedAt = { time: report.dataTime, paused: false },
+      ...instance
+    } = report as typeof report & Pick<RecoveryReport, 'connection'>
+    const recovery = { base, target, stoppedAt, tables: report.tables ?? [], seconds: run.seconds, walSwitched: point.walSwitched === true }
     return { ...instance, ...recovery, notes: unlessEmpty(run.notes), warnings: run.warnings }
   },
 })

@@ -50,7 +50,7 @@ interface LockState {
 
 /**
  * Grants a resource to one run at a time, in order of priority. A child run shares the lock of its parent. A failover preempts holders of
- * lower priority, and a restore preempts drills. Requests arrive by signal-with-start, and answers are sent as signals. Ends when no run
+ * lower priority, and a restore preempts drills and the closing backups of repairs. Requests arrive by signal-with-start, and answers are sent as signals. Ends when no run
  * holds or waits for the lock.
  */
 export async function resourceLock(initialState: LockState): Promise<void> {
@@ -113,7 +113,8 @@ function sendAnswer({ resource, granted: number, holder }: LockState, to: LockRe
 }
 
 const canPreempt = ({ operation, priority }: Pick<LockRequest, 'operation' | 'priority'>, holder: LockHolder): boolean =>
-  priority > holder.priority && (operation === 'failover' || (operation === 'restore' && holder.operation === 'drill'))
+  priority > holder.priority &&
+  (operation === 'failover' || (operation === 'restore' && (holder.operation === 'drill' || holder.yieldsToRestore === true)))
 
 async function handleRequest(state: LockState, request: LockRequest): Promise<void> {
   const { holder } = state

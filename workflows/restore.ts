@@ -11,6 +11,7 @@ import { defineWorkflow } from './lib/define-workflow.ts'
 import { rootFailure, workflowFailure } from './lib/failure.ts'
 import { type PointLocation, withReplicaFallback } from './lib/retry-on-replica.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
+import { takeClosingBackup } from './restore-steps/closing-backup.ts'
 import { executeRestore } from './restore-steps/execute.ts'
 import { resolveRestoreJob, type RestoreRequest, toActivityInput } from './restore-steps/request.ts'
 import { selectPoint } from './restore-steps/select-and-check.ts'
@@ -20,7 +21,7 @@ import { selectPoint } from './restore-steps/select-and-check.ts'
  *
  * Without `confirm`, a restore in place first shows a preview and waits for a confirmation. It then stops the applications that use the
  * data, backs up the live data, and prepares the restored data. Its last major step, the commit step, replaces the live data. A failure
- * before that step is rolled back. A failover does not interrupt that step.
+ * before that step is rolled back. A failover does not interrupt that step. A backup of the repaired data ends the run.
  *
  * A restore to a server needs no confirmation if the database is missing. Unless that database is the source's own, it is a copy: the
  * source and its applications are left alone.
@@ -37,7 +38,11 @@ export const restore = defineWorkflow('restore', {
     const { report } = await executeRestore(run, request).catch((error: unknown) => {
       throw suggestPreview(error, { ...input, recoveryPoint: request.recoveryPoint })
     })
-    return { ...report, notes: unlessEmpty(run.notes), warnings: unlessEmpty(run.warnings) }
+
+    // With `into`, a driver restores next to the source's data.
+    const isRepair = request.destination.kind === 'in-place' && (request.server !== undefined || request.into === undefined)
+    const closingBackup = isRepair ? await takeClosingBackup(run, input.source, `after the restore of ${report.id}`) : undefined
+    return { ...report, closingBackup, notes: unlessEmpty(run.notes), warnings: unlessEmpty(run.warnings) }
   },
 })
 
@@ -76,7 +81,7 @@ async function confirmRestore(run: Run, input: ParsedInput<'restore'>, request: 
 
     const { id } = selected
     const { result } = await withReplicaFallback(run, selected, (repository) =>
-      dataWorker(job.host, 'restore').previewRestore({ ...toActivityInput(request, { id, repository }), safetyBackup, isRefresh }, id),
+      dataWorker(job.host, 'restore').previewRestore({ ...toActivityInput(job.request, { id, repository }), safetyBackup, isRefresh }, id),
     )
     return { ...result, notes: [...run.warnings.map(formatWarning), ...run.notes, ...(result.notes ?? [])] }
   }

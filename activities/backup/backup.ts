@@ -56,6 +56,8 @@ export interface ResolvedSource {
   repositories?: string[]
   /** True if each repository takes its own backups, because the source has several pgBackRest repositories. */
   isBackedUpSeparately?: boolean
+  /** True if the driver can restore only its backups, and no moment between them. Set only for a restore. */
+  lacksReplay?: true
   /** The objectives of a restore. Set only if `resolveSource` was called with `repositoryOnly` or `inPlace`. */
   objectives?: RecoveryObjectives
 }
@@ -101,11 +103,13 @@ export function createBackupActivities(services: Services) {
       const isBackedUpSeparately = targets.some(({ pgbackrestConfig }) => pgbackrestConfig)
       const common = { driver, format: getFormat(configured), repositories: listSourceRepositories(configured), isBackedUpSeparately }
       const serverHost = input.server === undefined ? undefined : getConfigEntry('server', config.servers, input.server).host
-      if (repositoryOnly) return { ...common, objectives, host: serverHost ?? (await resolveRepositoryHost(config, source)) }
+      const lacksReplay = (repositoryOnly || inPlace) && !(await loadDriver(configured)).pointInTime?.plan ? (true as const) : undefined
+      if (repositoryOnly) return { ...common, objectives, lacksReplay, host: serverHost ?? (await resolveRepositoryHost(config, source)) }
       if (inPlace)
         return {
           ...common,
           objectives,
+          lacksReplay,
           host: await resolveRestoreHost(config, source),
           group: findGroupOfPhysicalSource(config, source)?.[0],
         }

@@ -8,7 +8,9 @@ import { advanceGap } from '../../src/core/backup-gap.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import { listStoredObjects, type Manifest, type PointSummary, type Shrink } from '../../src/core/records.ts'
-import { checkShrink, findUnacceptedShrink, parseShrinkThreshold } from '../../src/core/shrink.ts'
+import { listRepairsToCarry } from '../../src/core/repairs.ts'
+import { describeTableShrink, findUnacceptedShrink, listOtherTableShrinks, parseShrinkThreshold } from '../../src/core/shrink.ts'
+import { checkSize } from './check-size.ts'
 import { VERSION } from '../../src/core/version.ts'
 import { isRetentionDue } from '../retention/prune-and-hold-points.ts'
 import { openSourceRepository, type RecoveryPointRef, type Services, getSourceConfig } from '../runtime/services.ts'
@@ -42,6 +44,8 @@ interface Publication {
   parents?: string[]
   /** A sudden drop in the source's size that no operator has accepted yet. */
   shrink?: Shrink
+  /** One sentence for each table that has shrunk in this backup without an alarm. */
+  shrinkNotes?: string[]
   /** False if retention would have nothing to do now. */
   isRetentionDue?: boolean
   /** True if a schedule took the first backup of a source, which would otherwise be unverified until the next scheduled verification. */
@@ -82,11 +86,9 @@ export function createPublishActivities(services: Services) {
       const counts = countItems(staged)
       // An imported backup says nothing about the current size of the source.
       const threshold = staged.imported ? undefined : parseShrinkThreshold(shrinkThreshold)
-      const guard = checkShrink(
-        { id, kind, driver, label: staged.reference?.label, createdAt: staged.startedAt, sizeBytes: staged.sizeBytes, counts },
-        points,
-        threshold,
-      )
+      const { reference, startedAt: createdAt, sizeBytes, content } = staged
+      const measured = { source, id, kind, driver, label: reference?.label, createdAt, sizeBytes, counts, content }
+      const guard = await checkSize(catalog, measured, points, threshold)
       const keys = listStoredObjects(staged).flatMap(({ key }) => (parsePointKey(key)?.id === id ? [] : key))
       const parents = [...resolveParentIds(source, dependsOn, points), ...listOwnerIds(keys)]
       // The locks were first extended when the base was selected.
@@ -111,6 +113,7 @@ export function createPublishActivities(services: Services) {
         fileCount: staged.fileCount,
         counts,
         ...guard,
+        repairs: listRepairsToCarry(points),
         gap: staged.imported ? undefined : advanceGap(points, staged.startedAt, findBackupInterval(configured, input.repository)),
         artifacts: staged.artifacts,
         chunkIndex: staged.chunkIndex,
@@ -157,7 +160,10 @@ function describePublished(points: readonly PointSummary[], id: string): Publica
   const point = points.find((candidate) => candidate.id === id)
   const fork = point && point.kind !== 'pre_restore' ? describeFork(point) : undefined
   const forkWarning = fork && `${fork}. Check that the source connects to the current primary: holdfast point list ${point?.source}`
-  return { id, parents: point?.parents, shrink: findUnacceptedShrink(points), forkWarning }
+  const shrinkNotes = listOtherTableShrinks(points).flatMap((shrink) =>
+    point?.id === shrink.id ? describeTableShrink(point.source, shrink) : [],
+  )
+  return { id, parents: point?.parents, shrink: findUnacceptedShrink(points), shrinkNotes, forkWarning }
 }
 
 /** Returns the stored size of a backup in bytes: the size that an engine such as pgBackRest reported, or else the sum of its own objects. */

@@ -10,9 +10,11 @@ import { getTraits, loadDriver } from '../../src/drivers/registry.ts'
 import { copyTablesBack, notRestoredError } from '../../src/table-restore/copy-tables.ts'
 import { previewTables, type TablesPreview } from '../../src/table-restore/preview.ts'
 import { listReferencingTables } from '../../src/table-restore/related-tables.ts'
-import { hasRestoredRows, normalizeQuoting, withLiveSession } from '../../src/postgres/restore-sessions.ts'
+import { hasRestoredRows, withLiveSession } from '../../src/postgres/restore-sessions.ts'
 import { formatCopyBackCommand } from '../../src/core/shell.ts'
 import { errors } from '../../src/core/errors.ts'
+import { normalizeQuoting } from '../../src/core/table-history.ts'
+import { recordRepair } from '../../src/storage/record-repair.ts'
 import { toWarnings, type Warning } from '../../src/core/warnings.ts'
 import { withContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { describeCopyBackPreview } from './describe-preview.ts'
@@ -27,6 +29,9 @@ import { type Services, getSourceConfig } from '../runtime/services.ts'
 interface InstanceMetadata {
   source: string
   connection: string
+  recoveryPoint?: string
+  /** The time (ISO 8601) up to which the instance has the writes of the source. */
+  dataTime?: string
   /** The tables whose rows were restored. Undefined if the whole database was restored. */
   restoredTables?: string[]
 }
@@ -47,7 +52,7 @@ export function createCopyBackActivities(services: Services) {
       const hasNoRows = ({ name }: { name: string }) => !hasRestoredRows(metadata, name)
       const missing = preview.unknown[0] ?? preview.tables.find(hasNoRows)?.name
       if (missing !== undefined) throw notRestoredError(missing)
-      return describeCopyBackPreview(input, preview)
+      return describeCopyBackPreview(input, preview, metadata.dataTime)
     }),
 
     async copyBack({ source, instance, tables, into, dependents, triggers, credentials }: CopyBackInput): Promise<CopyBackResult> {
@@ -68,7 +73,12 @@ export function createCopyBackActivities(services: Services) {
           beforeCommit: requireCurrent,
           signal,
         })
-        return { source, instance, ...copied }
+        const changed = copied.tables.filter(({ method, rows }) => method === 'recreate' || (method === 'merge' && rows > 0))
+        if (changed.length === 0 && !copied.createdDependents?.length) return { source, instance, ...copied }
+
+        const repaired = changed.length > 0 ? changed.map(({ target }) => target) : tables
+        const warnings = await recordRepair(services, source, { from: metadata.recoveryPoint, tables: repaired })
+        return { source, instance, ...copied, isRepair: true, warnings: [...copied.warnings, ...warnings] }
       })
     },
   }
@@ -89,7 +99,7 @@ async function openInstance(services: Services, source: string, instance: string
   return { dir, binDir: getTraits(config).binDir, metadata }
 }
 
-interface RestoredInstance {
+interface RestoredInstance extends Pick<InstanceMetadata, 'recoveryPoint' | 'dataTime'> {
   source: string
   instance: string
   connection: string
@@ -128,7 +138,7 @@ export async function prepareCopyBack(
   services: Services,
   restored: RestoredInstance,
 ): Promise<LostDependents & { tables: RestoredTable[]; warnings: Warning[] }> {
-  const { source, instance, connection, signal } = restored
+  const { source, instance, connection, recoveryPoint, dataTime, signal } = restored
   const config = getSourceConfig(services.config, source)
   if (!isPostgres(config)) return { tables: [], warnings: [] }
   const related = (await isPartial(config)) ? (restored.relatedTables ?? []) : undefined
@@ -139,7 +149,7 @@ export async function prepareCopyBack(
         restored.tables,
       )
     : { tables: [], unknown: [] }
-  const metadata: InstanceMetadata = { source, connection, restoredTables }
+  const metadata: InstanceMetadata = { source, connection, recoveryPoint, dataTime, restoredTables }
   await writeFile(join(instanceDir(services, source, instance), METADATA_FILE), JSON.stringify(metadata))
   return {
     ...dependents,

@@ -82,13 +82,16 @@ export const listItemsAtRisk = ({ changed, removed, changes }: RestoreDiff, isBa
   isBackedUp,
 })
 
-/** Builds the preview of a copy-back. */
-export function describeCopyBackPreview(input: CopyBackInput, { tables, dependents = [] }: TablesPreview): Preview {
+/** Builds the preview of a copy-back from an instance that has the writes up to `dataTime` (ISO 8601). */
+export function describeCopyBackPreview(input: CopyBackInput, { tables, dependents = [] }: TablesPreview, dataTime?: string): Preview {
   const copied = input.dependents === 'only' ? [] : tables.filter(({ isRelated }) => !isRelated)
   const subject = `${input.dependents === 'only' ? 'the dependent objects of ' : ''}${input.tables.join(', ')}`
   return {
     action: `Copy ${subject} from ${input.instance} into the live database of ${input.source}`,
-    loss: ['Nothing: a copy-back only adds rows, tables and their dependent objects.'],
+    loss: [
+      `Rows that were written after ${dataTime ?? 'the backup'} and deleted since are not in the backup, and stay lost.`,
+      'The copy-back itself removes nothing: it only adds rows, tables and their dependent objects.',
+    ],
     details: [
       ...copied.flatMap(({ name, changes = [] }) => changes.map((change) => `${name}: ${change}`)),
       ...(input.dependents ? dependents.map((name) => `Recreates ${name}`) : []),

@@ -73,7 +73,9 @@ export async function restoreToNewInstance(
     // The report shows what a copy-back of the requested tables would change.
     const { connection, database, connect } = target
     const compared = replay?.tables ?? tables
-    const preview = await prepareCopyBack(services, { source, instance, connection, tables: compared, relatedTables, signal })
+    const dataTime = replay ? (replay.target.time ?? stoppedAt?.time) : getRestoredDataTime(manifest, options, restored.stoppedAt?.time)
+    const origin = { source, recoveryPoint: id, dataTime }
+    const preview = await prepareCopyBack(services, { ...origin, instance, connection, tables: compared, relatedTables, signal })
 
     // The record makes the instance appear in listings, and starts its time to live.
     const destination = target.kind === 'new-instance' && into !== undefined ? connection : undefined
@@ -83,7 +85,7 @@ export async function restoreToNewInstance(
       ...preview,
       ...{ source, id, instance, host, expiresAt, destination, connection, connect, database, bytes, stoppedAt, notes },
       target: 'new-instance',
-      dataTime: replay ? (replay.target.time ?? stoppedAt?.time) : getRestoredDataTime(manifest, options, restored.stoppedAt?.time),
+      dataTime,
       tables: compared && preview.tables,
       warnings: [...warnings, ...preview.warnings],
     }

@@ -1,10 +1,21 @@
 /** Resolves `latest`, `random` or an id to a recovery point and the repository to read it from. */
+import { once } from 'node:events'
+import type { Catalog } from '../../src/repository/catalog/catalog.ts'
+import { readLiveTable } from '../../src/postgres/live-tables.ts'
+import { proposeTablePoint } from '../../src/storage/table-history.ts'
 import type { CatalogProblem } from '../../src/repository/catalog/signed-records.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
 import { describeMissingRecords } from '../../src/contract/expected-records.ts'
-import { type PointSelection, choosePoint, describeUnverifiedChoice, requireDefaultPoint } from '../../src/core/select-point.ts'
+import {
+  type PointSelection,
+  chooseNamedPoint,
+  choosePoint,
+  choosePointAt,
+  describeUnverifiedChoice,
+  requireDefaultPoint,
+} from '../../src/core/select-point.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { chooseForRestore } from '../../src/core/shrink.ts'
 import { findArchiveClass } from '../../src/core/storage-classes.ts'
@@ -29,6 +40,10 @@ export interface PointQuery {
   readable?: boolean
   /** True if the restore replays the WAL after the recovery point. */
   replaysWal?: boolean
+  /** Selects among the recovery points at or before this time (ISO 8601). */
+  notAfter?: string
+  /** The tables of a table restore. `latest` is then the last recovery point from before they shrank or vanished, if they did. */
+  tables?: string[]
   /** The database host, if the activity runs there. The choice then considers the state of the pgBackRest repositories. */
   host?: string
 }
@@ -38,7 +53,7 @@ export function createPointSelectionActivities(services: Services) {
   const { config } = services
   return {
     async resolvePoint(query: PointQuery): Promise<ResolvedPoint> {
-      const { source, host, recoveryPoint, usable = false, repository, readable = false, replaysWal = false } = query
+      const { source, host, recoveryPoint, usable = false, repository, readable = false, replaysWal = false, notAfter } = query
       const lister = createPointLister(services, source, host)
       return searchRepositories(services, {
         source,
@@ -51,13 +66,18 @@ export function createPointSelectionActivities(services: Services) {
           const points = isPointAlias(recoveryPoint) && repository === undefined ? await lister.markAcrossRepositories(listed) : listed
           if (!points.some(({ id }) => id === requested)) refuseUntrusted(problems, requested)
           const candidates = readable && isPointAlias(requested) ? preferReadable(points) : points
-          if (!usable || requested !== 'latest') return choosePoint(candidates, source, requested)
-          requireDefaultPoint(candidates)
-          const choice = chooseForRestore(candidates, Date.now()) ?? choosePoint(candidates, source, requested)
-          const missing = await (await services.catalog(searched)).findMissingRecords(source, (key) => key > choice.id)
+          if (!usable) return choosePoint(candidates, source, requested)
+
+          // The WAL after a backup contains a copy-back.
+          const catalog = await services.catalog(searched)
+          const choice = await chooseRestorePoint(services, catalog, candidates, { ...query, recoveryPoint: requested })
+          if (replaysWal) choice.warnings = choice.warnings.filter(({ id }) => id !== 'lacks-repair')
+          if (requested !== 'latest' || notAfter !== undefined) return choice
+
+          const missing = await catalog.findMissingRecords(source, (key) => key > choice.id)
           const canUndelete = services.config.repositories[searched]?.type === 's3'
           if (missing.length > 0) choice.warnings.unshift(describeMissingRecords(searched, choice.id, missing, canUndelete))
-          return { ...choice, note: describeUnverifiedChoice(choice.id, points) }
+          return choice
         },
         describeFallback: (own, replica, failure) => describeFallback(own, replica, failure, recoveryPoint),
       })
@@ -80,6 +100,33 @@ export function createPointSelectionActivities(services: Services) {
       return {}
     },
   }
+}
+
+/** The time for which the choice waits for the live database, which may be down. */
+const LIVE_TIMEOUT_MS = 6_000
+
+/** Selects the recovery point of a restore among those of one repository. `note` says why, if that is not obvious. */
+async function chooseRestorePoint(
+  services: Services,
+  catalog: Catalog,
+  points: PointSummary[],
+  { source, recoveryPoint, notAfter, tables }: PointQuery,
+): Promise<PointSelection & { note?: string }> {
+  if (notAfter !== undefined && points.length > 0) return choosePointAt(points, notAfter, recoveryPoint)
+  if (recoveryPoint !== 'latest') return chooseNamedPoint(points, source, recoveryPoint)
+  requireDefaultPoint(points)
+
+  // The newest backup may already contain the mistake that a table restore is to repair.
+  const readLive = async (table: string) => {
+    const signal = AbortSignal.timeout(LIVE_TIMEOUT_MS)
+    const read = async () => readLiveTable(await services.liveConnection(source), table, signal)
+    return Promise.race([read(), once(signal, 'abort').then(() => undefined)]).catch(() => undefined)
+  }
+  const proposal = tables && (await proposeTablePoint(points, tables, ({ id }) => catalog.findManifest(source, id), readLive))
+  if (proposal) return { ...choosePoint(points, source, proposal.id), note: proposal.note }
+
+  const choice = chooseForRestore(points, Date.now()) ?? choosePoint(points, source, recoveryPoint)
+  return { ...choice, note: describeUnverifiedChoice(choice.id, points) }
 }
 
 const isPointAlias = (requested: string) => requested === 'latest' || requested === 'random'

@@ -10,6 +10,7 @@ import { toWarnings } from '../../src/core/warnings.ts'
 import type { InPlaceCommitResult } from '../../src/driver-kit/driver.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import { loadDriver, getTraits } from '../../src/drivers/registry.ts'
+import { recordRepair, toRepair } from '../../src/storage/record-repair.ts'
 import { type SourceDependents, listSourceDependents } from './applications.ts'
 import { requireLocalSourceSite } from '../backup/source-host.ts'
 import { getActivityHost, type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
@@ -98,8 +99,12 @@ export function createRestoreActivities(services: Services) {
       async (step: RestoreStepInput & { confirm: string; staged?: unknown }, context): Promise<InPlaceCommitResult> => {
         const { inPlace, request } = await openInPlace(context, step)
         const result = await inPlace.commit(request, step.confirm, step.staged)
-        if (!isCluster(getSourceConfig(services.config, step.source))) return result
-        const warnings = toWarnings('not-recorded', ...(await recordTimeline(services, step.source, context.signal)))
+        if (step.destination.kind !== 'in-place' || request.options.into !== undefined) return result
+
+        // The later backups must stop being the default, even if no new backup succeeds.
+        const warnings = isCluster(getSourceConfig(services.config, step.source))
+          ? toWarnings('not-recorded', ...(await recordTimeline(services, step.source, context.signal)))
+          : await recordRepair(services, step.source, toRepair(request.manifest, request.options))
         return warnings.length > 0 ? { ...result, warnings: [...(result.warnings ?? []), ...warnings] } : result
       },
     ),

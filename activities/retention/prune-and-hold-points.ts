@@ -23,6 +23,7 @@ import {
   parseShrinkThreshold,
 } from '../../src/core/shrink.ts'
 import { planTransitions } from '../../src/core/storage-classes.ts'
+import { listTableShrinks } from '../../src/core/table-shrinks.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
 import { createWalPruneActivities, readPointInventory } from './prune-wal.ts'
 import { withProgress } from '../runtime/heartbeat-context.ts'
@@ -196,10 +197,12 @@ function requireDeletable(source: string, id: string, points: readonly PointSumm
 
 function refuseIfShrinkHold(action: string, source: string, id: string, points: readonly PointSummary[]): void {
   const shrink = findUnacceptedShrink(points)
-  if (!shrink || findShrinkHold(points)?.id !== id) return
-  throw errors.pointProtected(`Cannot ${action} ${id}: it is on hold because ${source} shrank, and the shrink is not accepted yet`, {
+  const table = listTableShrinks(points).find(({ heldId }) => heldId === id)
+  const subject = findShrinkHold(points)?.id === id ? source : table?.table
+  if (subject === undefined) return
+  throw errors.pointProtected(`Cannot ${action} ${id}: it is on hold because ${subject} shrank, and the shrink is not accepted yet`, {
     object: id,
-    next: acceptShrinkCommand(source, shrink),
+    next: acceptShrinkCommand(source, shrink ?? { heldId: id }),
   })
 }
 
@@ -316,7 +319,9 @@ async function acceptShrink(
   const shrink = findUnacceptedShrink(all)
   const newest = findNewestPoint(points)
   const second = threshold === undefined ? undefined : findSecondShrink(points, threshold)
-  if (newest && [shrink?.heldId, findShrinkHold(all)?.id, second?.heldId].includes(id)) {
+  // An acceptance covers all losses, so it must name the backup of the alarm if there is one.
+  const heldIds = shrink ? [shrink.heldId, findShrinkHold(all)?.id, second?.heldId] : listTableShrinks(all).map(({ heldId }) => heldId)
+  if (newest && heldIds.includes(id)) {
     if (second && second.heldId !== id)
       throw errors.confirmMismatch(`Cannot accept the shrink of ${source}: there was a second loss. ${describeShrink(second)}`, {
         object: id,

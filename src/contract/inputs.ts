@@ -470,7 +470,7 @@ export const WORKFLOWS = {
  */
 const INTERNAL_VALUES: Record<string, unknown[]> = {
   discardOldData: [true],
-  kind: ['pre_restore', 'post_failover'],
+  kind: ['pre_restore', 'post_restore', 'post_failover'],
   tags: [FALLBACK_TAG, IMPORTED_TAG],
 }
 

@@ -132,6 +132,8 @@ export interface RestoreReport extends InstanceReport {
   /** Set after a point-in-time recovery. */
   stoppedAt?: ReplayEnd
   safetyBackup?: string
+  /** The ID of the backup after a restore in place. Absent if it failed or still runs. */
+  closingBackup?: string
   keptAs?: string
 }
 
@@ -174,6 +176,11 @@ export interface CopyBackResult extends LostDependents {
   relatedTables?: string[]
   /** The names of the dependent objects that were recreated. */
   createdDependents?: string[]
+  /** True if the copy-back changed a table of the application, or its dependent objects. */
+  isRepair?: true
+  /** The ID of the backup after the repair. Absent if it failed or still runs. */
+  closingBackup?: string
+  notes?: string[]
   /** Warnings about data that was not copied back. */
   warnings: Warning[]
 }

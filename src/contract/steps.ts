@@ -38,6 +38,7 @@ const STEP_TITLES = {
   stop: 'Stop %',
   start: 'Start %',
   safetyBackup: 'Safety backup',
+  closingBackup: 'Back up the repaired data',
   stage: 'Restore the data',
   commit: 'Replace the live data',
   commitCopy: 'Give the copy its name',

@@ -117,6 +117,8 @@ export interface LockRequest {
   description: string
   /** If true, a preempted backup gets no time to stop, because its host is unreachable. */
   isHostLost?: boolean
+  /** If true, a restore preempts this run. */
+  yieldsToRestore?: true
   /** The parent of the requesting workflow, if any. A child workflow shares the lock that its parent holds. */
   parent?: { workflowId: string; runId: string }
 }

@@ -5,6 +5,7 @@
  * @see https://www.postgresql.org/docs/current/continuous-archiving.html#BACKUP-TIMELINES
  */
 import type { ForkMark, PointSummary, TimelinePosition, TimelineSighting } from './records.ts'
+import { findReplacedPoints } from './repairs.ts'
 import { parseLsn } from './wal-lsns.ts'
 
 /** A timeline that is known only from the WAL archive no longer counts as current after this long without new WAL. */
@@ -24,7 +25,8 @@ interface Branch extends Pick<TimelinePosition, 'timeline' | 'forks'> {
   isOnlyArchived: boolean
 }
 
-export const isAbandonedPoint = ({ fork }: Pick<PointSummary, 'fork'>): boolean => fork?.state === 'abandoned'
+/** Returns true if the source has left the history of the recovery point, by a new timeline or by a restore in place. */
+export const isAbandonedPoint = ({ fork }: Pick<PointSummary, 'fork'>): boolean => fork !== undefined && fork.state !== 'undecided'
 
 /** Returns a key that is equal for positions with the same system identifier, timeline and ancestry. */
 export const getBranchKey = ({ systemId, timeline, forks }: TimelinePosition): string => JSON.stringify([systemId, timeline, forks])
@@ -52,6 +54,10 @@ export function markForks<Point extends PointSummary>(points: readonly Point[], 
       }
     }
   }
+
+  // A restore in place of anything but a cluster starts no timeline, so only its record shows it.
+  for (const ofSource of Map.groupBy([...points, ...others], ({ source }) => source).values())
+    for (const [point, mark] of findReplacedPoints(ofSource)) if (marks.get(point)?.state !== 'abandoned') marks.set(point, mark)
   return points.map((point) => (marks.get(point) || point.fork ? { ...point, fork: marks.get(point) } : point))
 }
 
@@ -159,10 +165,16 @@ function findRewoundPoints(points: readonly PositionedPoint[]): Set<PointSummary
 }
 
 /** The short labels of the marks, for lists. */
-export const FORK_LABELS: Record<ForkMark['state'], string> = { abandoned: 'abandoned timeline', undecided: 'history in doubt' }
+export const FORK_LABELS: Record<ForkMark['state'], string> = {
+  abandoned: 'abandoned timeline',
+  replaced: 'replaced by a restore',
+  undecided: 'history in doubt',
+}
 
 /** Returns the warning about a recovery point that is, or may be, outside the current history. Returns undefined for any other. */
 export function describeFork({ source, id, fork, position }: PointSummary): string | undefined {
+  if (fork?.state === 'replaced')
+    return `${id} has data that the restore in place at ${fork.at} replaced, so it may contain the mistake that was repaired`
   if (!fork || !position) return undefined
   return fork.state === 'abandoned'
     ? `${id} is on the abandoned timeline ${position.timeline}. It lacks the commits of timeline ${fork.currentTimeline}, and may have commits that were discarded`

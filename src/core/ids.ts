@@ -1,7 +1,7 @@
 /** Kinds and IDs of recovery points. An ID contains its creation time and kind, and sorts chronologically. */
 
-/** Why a backup was taken. `pre_restore` is the safety backup before a restore in place. The driver chooses how. */
-const REASONS = ['manual', 'scheduled', 'snapshot', 'pre_migration', 'pre_restore', 'post_failover', 'imported'] as const
+/** Why a backup was taken. `pre_restore` is the safety backup before a restore in place, and `post_restore` the backup after a repair. The driver chooses how. */
+const REASONS = ['manual', 'scheduled', 'snapshot', 'pre_migration', 'pre_restore', 'post_restore', 'post_failover', 'imported'] as const
 /** How a backup must be taken. The `isScheduled` of its recovery point then says why. */
 const METHODS = ['full', 'incremental', 'differential'] as const
 /** The kinds of recovery points, by which retention groups them. A kind is either a reason or a method. */

@@ -1,5 +1,6 @@
 /** Compares two recovery points of a source, using only their manifests. */
 import type { Inventory, Manifest } from './records.ts'
+import { diffColumns } from './table-history.ts'
 
 /** An artifact that was added, changed or removed. */
 interface FileChange {
@@ -24,6 +25,8 @@ export interface PointDifference {
   /** Artifacts in both recovery points that cannot be compared because a content digest is missing, as for piped dumps. */
   unknown: string[]
   facts: FactChange[]
+  /** The tables in both recovery points whose columns differ. */
+  columns: { table: string; changes: string[] }[]
 }
 
 /**
@@ -31,7 +34,9 @@ export interface PointDifference {
  * name.
  */
 export function diffManifests(from: Manifest, to: Manifest): PointDifference {
-  return { source: to.source, from: from.id, to: to.id, ...diffArtifacts(from, to), facts: diffFacts(collectFacts(from), collectFacts(to)) }
+  const facts = diffFacts(collectFacts(from), collectFacts(to))
+  const columns = diffColumns(from.content?.columns, to.content?.columns)
+  return { source: to.source, from: from.id, to: to.id, ...diffArtifacts(from, to), facts, columns }
 }
 
 /** Treats the segments of a stream (`part/000001` and so on) as one artifact, because a delta and its base are split differently. */

@@ -89,6 +89,8 @@ const contentSchema = z.object({
   ),
   /** The parent table of each partition, by `schema.table`. Recorded only for logical backups of databases that have partitions. */
   partitionParents: z.record(z.string(), z.string()).optional(),
+  /** The type of each column, by table and column. Partitions are left out. Defaults are never recorded, because they can be secrets. */
+  columns: z.record(z.string(), z.record(z.string(), z.string())).optional(),
   /**
    * The state of each sequence, by name. `value` is the next result of `nextval`. Sequences ignore snapshots, so `endValue` is set if the
    * sequence advanced during the dump.
@@ -136,8 +138,55 @@ const shrinkSchema = z.object({
   unit: z.string(),
   before: z.number(),
   after: z.number(),
+  /** Set if the drop is that of one table, and not of the whole source. */
+  table: z.string().optional(),
+  /** True if the table is gone. */
+  isDropped: z.literal(true).optional(),
 })
 export type Shrink = z.infer<typeof shrinkSchema>
+
+const tableShrinkSchema = shrinkSchema.omit({ unit: true }).extend({
+  table: z.string(),
+  /**
+   * What the table's history says about the loss. Only `unusual` raises an alarm, and only `routine` holds no backup.
+   * - `unusual`: the table has kept its rows for long enough, until now.
+   * - `unknown`: its history is too short, or another table may have taken its place.
+   * - `volatile`: it was as small recently, or its rows go up and down.
+   * - `repeated`: it has shrunk and grown again once before.
+   * - `routine`: it has done so at least twice.
+   */
+  verdict: z.enum(['unusual', 'unknown', 'volatile', 'repeated', 'routine']),
+  /** True if the shrink no longer holds a backup, and is only remembered. */
+  isClosed: z.literal(true).optional(),
+})
+/** The loss of most rows of one table. `before` and `after` are numbers of rows. */
+export type TableShrink = z.infer<typeof tableShrinkSchema>
+
+const tableWatchSchema = z.object({
+  /** The number of backups that this history covers. */
+  backups: z.number().int(),
+  /** For each table that is below its largest size of the last day: that size, its time, and the last backup that nearly had it. */
+  peaks: z.record(z.string(), z.object({ id: z.string(), at: isoTime, rows: z.number() })),
+  /** For each table whose rows went down and up again: when that last happened. */
+  volatile: z.record(z.string(), isoTime),
+  shrinks: z.array(tableShrinkSchema),
+})
+/** The history of the sizes of a database's tables. See table-shrinks.ts. */
+export type TableWatch = z.infer<typeof tableWatchSchema>
+
+const repairSchema = z.object({
+  at: isoTime,
+  /** The ID of the recovery point that provided the data. */
+  from: z.string().optional(),
+  /** The same ID, if the source was then equal to that recovery point. */
+  restoredId: z.string().optional(),
+  /** The repair discarded all writes between this time and `at`. Absent if it changed only a part of the source. */
+  replacesAfter: isoTime.optional(),
+  /** The tables of a copy-back. */
+  tables: z.array(z.string()).optional(),
+})
+/** A restore in place or a copy-back. */
+export type Repair = z.infer<typeof repairSchema>
 
 const gapSchema = z.object({ since: isoTime, backupDays: z.number().int() })
 /** A long time without a backup, which began at `since`. `backupDays` counts the days (UTC) with a backup after it. */
@@ -188,8 +237,11 @@ const timelineSightingSchema = timelinePositionSchema.extend({
 /** Evidence that a timeline was in use at the time `at`. */
 export type TimelineSighting = z.infer<typeof timelineSightingSchema>
 
-/** Marks a recovery point that is outside the current history of its source (`abandoned`), or that may be (`undecided`). */
-export type ForkMark = { state: 'abandoned'; currentTimeline: number } | { state: 'undecided' }
+/**
+ * Marks a recovery point that is outside the current history of its source, or that may be (`undecided`). It is either on an `abandoned`
+ * timeline, or its data was `replaced` by a restore in place at the time `at`.
+ */
+export type ForkMark = { state: 'abandoned'; currentTimeline: number } | { state: 'replaced'; at: string } | { state: 'undecided' }
 
 /** The record that describes a recovery point. A recovery point exists once its manifest is published. */
 export const manifestSchema = defineRecord('manifest', {
@@ -219,6 +271,9 @@ export const manifestSchema = defineRecord('manifest', {
    * published. Drops in the source's size up to this time no longer count as a possible data loss.
    */
   shrinkAcceptedUpTo: isoTime.optional(),
+  tableWatch: tableWatchSchema.optional(),
+  /** The earlier restores in place, if they have replaced a recovery point that still existed. */
+  repairs: z.array(repairSchema).optional(),
   gap: gapSchema.optional(),
   artifacts: z.array(artifactSchema),
   /** The index from which later backups compute their deltas. Only a full backup has one, and no restore needs it. */
@@ -311,6 +366,8 @@ export const holdSchema = defineRecord('hold', {
   acceptsGap: z.literal(true).optional(),
   /** The timeline that a restore in place has started. `held` is then ignored. */
   sighting: timelineSightingSchema.optional(),
+  /** A repair of the source since this backup. `held` is then ignored. */
+  repair: repairSchema.optional(),
   actor: z.string(),
   reason: z.string(),
   at: isoTime,
@@ -355,6 +412,10 @@ export type AuditRecord = z.infer<typeof auditRecordSchema>
 export interface PointSummary
   extends Pick<Manifest, 'source' | 'id' | 'kind' | 'driver' | 'createdAt' | 'completedAt' | 'description' | 'schemaVersion' | 'tags'>,
     Pick<Manifest, 'sizeBytes' | 'storedBytes' | 'fileCount' | 'counts' | 'parents' | 'gap'> {
+  /** The repairs that the records of this recovery point name. */
+  repairs?: Repair[]
+  /** The shrunken tables that held a backup when this one was published. Use `listTableShrinks`. */
+  tableShrinks?: TableShrink[]
   /** The time (ISO 8601) of the last hold record with `acceptsGap`. */
   gapAcceptedAt?: string
   /**

@@ -4,7 +4,7 @@ import { IMPORTED_TAG, type PointKind } from './ids.ts'
 import { isFutureDated, newestFirst } from './select-point.ts'
 import { describeVerificationFailure, getDepthRank } from './verification-failures.ts'
 import type { PointSummary } from './records.ts'
-import { findDeclineReference, findShrinkHold } from './shrink.ts'
+import { findDeclineReference, findShrinkHold, listShrinkHolds } from './shrink.ts'
 import { getBranchKey, isAbandonedPoint } from './forked-history.ts'
 
 /** Count and age rules for keeping recovery points. An absent rule keeps nothing. */
@@ -134,7 +134,9 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
     }
   const shrinkHold = findShrinkHold(all)
   keep(shrinkHold, 'held until the shrink of the source is accepted')
-  for (const point of points) if (point.held && point !== shrinkHold) keep(point, 'held')
+  const tableHolds = listShrinkHolds(all).filter((point) => point !== shrinkHold)
+  for (const point of tableHolds) keep(point, 'held because a table shrank')
+  for (const point of points) if (point.held && point !== shrinkHold && !tableHolds.includes(point)) keep(point, 'held')
   for (const point of points) if (rules.awaitingReturn?.includes(point.id)) keep(point, "not yet copied to the source's own repository")
   for (const point of points)
     if (point.kind === 'pre_restore' && ageSeconds(point.createdAt, now) <= SAFETY_BACKUP_DAYS * 86_400)

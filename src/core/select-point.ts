@@ -1,8 +1,10 @@
 /** Orders recovery points by age, and selects one by `latest`, `random` or id, or as the default for a restore. */
-import type { PointSummary } from './records.ts'
+import { getDataTime, type PointSummary } from './records.ts'
 import { describeVerificationFailure } from './verification-failures.ts'
 import { errors } from './errors.ts'
 import { describeFork, isAbandonedPoint } from './forked-history.ts'
+import { formatTimeSpan } from './format.ts'
+import { findReplacedPoints, warnIfLacksRepair } from './repairs.ts'
 import { toWarnings, type Warning } from './warnings.ts'
 
 /** Comparator that sorts recovery points from newest to oldest. For equal times, the greater ID comes first. */
@@ -64,8 +66,56 @@ export function selectDefaultPoint(points: readonly PointSummary[], now = Number
   const future = sorted.find(isFuture)
   const wrongClock = future ? [`${future.id} is dated in the future. Check this machine's clock, and specify a recovery point`] : []
   const [forked] = abandoned.filter((point) => newestFirst(point, chosen) < 0).sort(newestFirst)
-  if (forked) skipped.push(`${forked.id} is newer, but was not used: it is on the abandoned timeline ${forked.position?.timeline}`)
+  if (forked?.fork?.state === 'replaced')
+    skipped.push(`${forked.id} is newer, but was not used: the restore in place at ${forked.fork.at} replaced its data`)
+  else if (forked) skipped.push(`${forked.id} is newer, but was not used: it is on the abandoned timeline ${forked.position?.timeline}`)
   return { id: chosen.id, warnings: [...toWarnings('point-choice', ...wrongClock, ...skipped), ...listPointWarnings(chosen, points)] }
+}
+
+/** Returns the backups of one source as they were at `time` (ISO 8601): without the later ones, and without the later repairs. */
+function listPointsAt(points: readonly PointSummary[], time: string): PointSummary[] {
+  if (isFutureDated({ createdAt: time }, Date.now()))
+    throw errors.targetOutOfRange(`Cannot restore the state at ${time}: that time is in the future`, {
+      object: time,
+      next: 'check the time and its offset from UTC',
+    })
+  const isPast = (at: string) => Date.parse(at) <= Date.parse(time)
+  const known = points.map((point) => ({ ...point, repairs: point.repairs?.filter(({ at }) => isPast(at)) }))
+  const replaced = findReplacedPoints(known)
+  return known
+    .map((point) => ({ ...point, fork: replaced.get(point) ?? (point.fork?.state === 'replaced' ? undefined : point.fork) }))
+    .filter((point) => point.kind !== 'pre_restore' && isPast(getDataTime(point)))
+}
+
+/**
+ * Selects the newest usable backup at or before `time` (ISO 8601), for a source whose later writes cannot be replayed.
+ *
+ * @param requested - `latest`, or the ID that an earlier call returned.
+ * @throws TARGET_OUT_OF_RANGE if no backup is that old, or if the time is in the future.
+ * @throws INPUT_INVALID if `requested` is another recovery point.
+ */
+export function choosePointAt(points: readonly PointSummary[], time: string, requested = 'latest'): PointSelection & { note: string } {
+  const earlier = listPointsAt(points, time)
+  requireDefaultPoint(earlier)
+  const choice = selectDefaultPoint(earlier)
+  const point = points.find(({ id }) => id === choice?.id)
+  if (!choice || !point) {
+    const oldest = points
+      .filter(({ kind }) => kind !== 'pre_restore')
+      .sort(newestFirst)
+      .at(-1)
+    throw errors.targetOutOfRange(`There is no backup at or before ${time}${oldest ? `. The oldest is from ${oldest.createdAt}` : ''}`, {
+      object: time,
+      next: `choose a later time, or a recovery point: holdfast point list ${points[0]?.source}`,
+    })
+  }
+  if (requested !== 'latest' && requested !== point.id)
+    throw errors.inputInvalid(`Cannot restore ${requested} to ${time}: without WAL, a time only selects a backup, which is ${point.id}`, {
+      object: requested,
+      next: 'name either the time or the recovery point',
+    })
+  const distance = formatTimeSpan(getDataTime(point), time)
+  return { ...choice, note: `${point.id} is the newest backup at or before ${time}. It lacks the writes of the ${distance} in between` }
 }
 
 /** Returns the newest verified recovery point, if the selected recovery point `id` is newer and not verified. */
@@ -135,4 +185,11 @@ export function choosePoint(points: PointSummary[], source: string, requested: s
       : `${source} has no recovery point "${requested}"; its newest is ${sorted[0]?.id}`,
     { object: requested, next: sorted.length === 0 ? `holdfast backup ${source}` : `holdfast point list ${source}` },
   )
+}
+
+/** Like {@link choosePoint}, for a restore. Also warns if the recovery point is the newest, but lacks a repair. */
+export function chooseNamedPoint(points: PointSummary[], source: string, requested: string): PointSelection {
+  const { id, warnings } = choosePoint(points, source, requested)
+  const newest = findNewestPoint(points)
+  return { id, warnings: newest?.id === id ? [...warnings, ...warnIfLacksRepair(newest, points)] : warnings }
 }

@@ -75,3 +75,11 @@ export const RESTORE_ROLE = 'a superuser, or an owner of the database with CREAT
 export const formatRestoreLoginHint = (role: string, source = 'SOURCE'): string =>
   `set sources.${source}.restore.connection in holdfast.yaml to the login of ${role}, like "user=NAME password='\${file:/path}'". ` +
   `For one run, write user=NAME password=… to the file credentials/${source} next to holdfast.yaml, and pass the credentials '\${file:${source}}'`
+
+/** Returns the command that restores a table from a recovery point, and shows what a copy-back would change. */
+export const formatTableRestoreCommand = (source: string, id: string, table: string): string =>
+  `holdfast restore ${source} ${id} --table ${quoteShellArg(table)}`
+
+/** Returns the command that shows a table in all recovery points. */
+export const formatTableHistoryCommand = (source: string, table: string): string =>
+  `holdfast point history ${source} ${quoteShellArg(table)}`

@@ -8,24 +8,25 @@
 import { type PointSelection, isFutureDated, newestFirst, selectDefaultPoint } from './select-point.ts'
 import { describeVerificationFailure } from './verification-failures.ts'
 import { formatBytes } from './format.ts'
-import type { Manifest, PointSummary, Shrink } from './records.ts'
+import { isAbandonedPoint } from './forked-history.ts'
+import type { Manifest, PointSummary, Shrink, TableShrink } from './records.ts'
+import { listRepairs, warnIfLacksRepair } from './repairs.ts'
+import { formatTableRestoreCommand } from './shell.ts'
+import type { RowCounts } from './table-history.ts'
+import { describeTableLoss, listTableShrinks, NEARLY_COMPLETE, selectHoldingShrinks } from './table-shrinks.ts'
+import { toWarnings, type Warning } from './warnings.ts'
 
 const HOUR_MS = 3_600_000
 const DAY_MS = 24 * HOUR_MS
 /** A new backup's size is compared with a backup from the previous day. That earlier backup must be between 24 hours and this age. */
 const MAX_REFERENCE_AGE_MS = 36 * HOUR_MS
 /**
- * A backup counts as complete if it has at least this fraction of the largest recent backup's size. After a large drop in a source's size,
- * the newest complete backup is protected from deletion.
- */
-const NEARLY_COMPLETE = 0.9
-/**
  * The smallest decrease in a source's size, as a fraction, that is not ignored as normal fluctuation. After a larger decrease, retention
  * keeps an earlier backup for later size comparisons.
  */
 const MIN_DECLINE = 0.01
 
-type MeasuredPoint = Pick<PointSummary, 'id' | 'kind' | 'driver' | 'label' | 'createdAt' | 'sizeBytes' | 'counts'>
+export type MeasuredPoint = Pick<PointSummary, 'id' | 'kind' | 'driver' | 'label' | 'createdAt' | 'sizeBytes' | 'counts'>
 type Loss = Pick<Shrink, 'unit' | 'before' | 'after'> & { reference: PointSummary; fraction: number }
 
 /** Converts the setting `shrinkThreshold`, such as `50%`, to a fraction. Returns undefined for `off`. */
@@ -42,20 +43,43 @@ export function checkShrink(
   point: MeasuredPoint,
   points: readonly PointSummary[],
   threshold: number | undefined,
+  tables?: TableFindings,
 ): Pick<Manifest, 'shrink' | 'shrinkAcceptedUpTo'> {
+  const open = findUnacceptedShrink(points)
+  if (open && !isRepaired(open, point, points, tables)) return { shrink: open, shrinkAcceptedUpTo: findLastAcceptance(points) }
+
   // Do not check the safety backup before a restore: the user is about to replace that data, often because it was deleted.
   const isChecked = threshold !== undefined && point.kind !== 'pre_restore'
-  const shrink = findUnacceptedShrink(points) ?? (isChecked ? detectShrink(point, points, threshold) : undefined)
-  return { shrink, shrinkAcceptedUpTo: findLastAcceptance(points) }
+  const ofSource = isChecked && !open ? detectShrink(point, points, threshold) : undefined
+
+  // A table that shrank during an earlier alarm raises its own when that one ends.
+  const table = selectHoldingShrinks(tables?.shrinks ?? []).find(({ verdict }) => verdict === 'unusual')
+  const shrink = ofSource ?? (table && { ...toShrink(table), at: point.createdAt })
+  return { shrink, shrinkAcceptedUpTo: open?.at ?? findLastAcceptance(points) }
+}
+
+/** The tables of a new backup, and the result of `watchTables`. */
+export interface TableFindings {
+  rows: RowCounts
+  shrinks: readonly TableShrink[]
+}
+
+const toShrink = ({ verdict: _verdict, isClosed: _isClosed, ...shrink }: TableShrink): Shrink => ({ ...shrink, unit: 'rows' })
+
+/** Returns true if the data is back after a repair. The size alone is no evidence, because new data may have replaced the lost data. */
+function isRepaired({ at, table, unit, before }: Shrink, point: MeasuredPoint, points: readonly PointSummary[], tables?: TableFindings) {
+  const followsRepair = point.kind === 'post_restore' || listRepairs(points).some((repair) => Date.parse(repair.at) > Date.parse(at))
+  const size = table === undefined ? getSizesByUnit(point)[unit] : tables?.rows.get(table)
+  return followsRepair && point.kind !== 'pre_restore' && size !== undefined && size >= before * NEARLY_COMPLETE
 }
 
 /**
  * Returns the oldest shrink (a large drop in a source's size) that no person has accepted yet, if any. `points` are the recovery points of
- * one source, in any order.
+ * one source, in any order. A restore in place of an earlier backup ends a shrink.
  */
 export function findUnacceptedShrink(points: readonly PointSummary[]): Shrink | undefined {
   const accepted = findLastAcceptance(points)
-  return points
+  return listCurrentBackups(points)
     .flatMap(({ shrink }) => (shrink && (accepted === undefined || Date.parse(shrink.at) > Date.parse(accepted)) ? [shrink] : []))
     .sort((a, b) => Date.parse(a.at) - Date.parse(b.at))[0]
 }
@@ -68,8 +92,20 @@ export function findUnacceptedShrink(points: readonly PointSummary[]): Shrink | 
 export function findShrinkHold(points: readonly PointSummary[]): PointSummary | undefined {
   const shrink = findUnacceptedShrink(points)
   if (!shrink) return undefined
-  const earlier = withoutSafetyBackups(points).filter(({ createdAt }) => Date.parse(createdAt) < Date.parse(shrink.at))
+  const earlier = listCurrentBackups(points).filter(({ createdAt }) => Date.parse(createdAt) < Date.parse(shrink.at))
   return points.find(({ id }) => id === shrink.heldId) ?? earlier[0]
+}
+
+/** Returns the backups of one source in one repository that are held because the source or one of its tables shrank. */
+export function listShrinkHolds(points: readonly PointSummary[]): PointSummary[] {
+  const ids = [findShrinkHold(points)?.id, ...listTableShrinks(points).map(({ heldId }) => heldId)]
+  return points.filter(({ id }) => ids.includes(id))
+}
+
+/** Returns the shrunken tables that hold a backup, apart from one that is the subject of the alarm. */
+export function listOtherTableShrinks(points: readonly PointSummary[]): TableShrink[] {
+  const alarm = findUnacceptedShrink(points)
+  return listTableShrinks(points).filter(({ table, id }) => table !== alarm?.table || id !== alarm.id)
 }
 
 /**
@@ -79,7 +115,7 @@ export function findShrinkHold(points: readonly PointSummary[]): PointSummary | 
  * While a large drop in size awaits an operator's acceptance, searches all backups since the drop instead of the last day.
  */
 export function findDeclineReference(points: readonly PointSummary[]): PointSummary | undefined {
-  const [newest, ...earlier] = withoutSafetyBackups(points)
+  const [newest, ...earlier] = listCurrentBackups(points)
   if (!newest) return undefined
   const shrink = findUnacceptedShrink(points)
   const references = shrink
@@ -99,8 +135,13 @@ export function findDeclineReference(points: readonly PointSummary[]): PointSumm
  * @returns The second drop, if any. Its `heldId` identifies the largest backup between the two drops.
  */
 export function findSecondShrink(points: readonly PointSummary[], threshold: number): Shrink | undefined {
-  const [newest] = withoutSafetyBackups(points)
-  const reference = findUnacceptedShrink(points) && findDeclineReference(points)
+  const first = findUnacceptedShrink(points)
+  const isSecond = ({ verdict, at }: TableShrink) => first && verdict === 'unusual' && Date.parse(at) > Date.parse(first.at)
+  const table = listTableShrinks(points).find(isSecond)
+  if (table) return toShrink(table)
+
+  const [newest] = listCurrentBackups(points)
+  const reference = first && findDeclineReference(points)
   const [loss] = newest && reference ? listLosses(newest, [reference]) : []
   if (!newest || !loss || loss.fraction <= threshold) return undefined
   const { unit, before, after } = loss
@@ -111,21 +152,31 @@ export function findSecondShrink(points: readonly PointSummary[], threshold: num
  * Returns a message that states how much a source shrank, and which earlier backup is protected from deletion until an operator accepts the
  * change. The message has no final period.
  */
-export function describeShrink({ unit, before, after, id, heldId }: Shrink): string {
+export function describeShrink(shrink: Shrink): string {
+  const { table, unit, before, after, id, heldId } = shrink
   const amounts = unit === 'bytes' ? `${formatBytes(before)} to ${formatBytes(after)}` : `${before} to ${after} ${unit}`
-  return `The source shrank from ${amounts} in ${id}. ${heldId} is held until you accept the change`
+  const loss = table === undefined ? `The source shrank from ${amounts}` : `The table ${describeTableLoss({ ...shrink, table })}`
+  return `${loss} in ${id}. ${heldId} is held until you accept the change`
 }
 
 /**
  * Returns the CLI command with which an operator confirms that a large drop in a source's size was intended. Until then, a backup from
  * before the drop is protected from deletion.
  */
-export const acceptShrinkCommand = (source: string, { heldId }: Shrink): string =>
+export const acceptShrinkCommand = (source: string, { heldId }: Pick<Shrink, 'heldId'>): string =>
   `holdfast point accept-shrink ${source} ${heldId} --reason "…"`
 
 /** Returns the warning that a source shrank, including the commands to accept the change and to restore the earlier data. */
 export const shrinkWarning = (source: string, shrink: Shrink): string =>
-  `${describeShrink(shrink)}: ${acceptShrinkCommand(source, shrink)}. If the loss was an accident: holdfast restore ${source} ${shrink.heldId}`
+  `${describeShrink(shrink)}: ${acceptShrinkCommand(source, shrink)}. If the loss was an accident: ${formatUndoCommand(source, shrink)}`
+
+/** Returns the command that restores the data from before a shrink, without changing the source. */
+export const formatUndoCommand = (source: string, { table, heldId }: Pick<Shrink, 'table' | 'heldId'>): string =>
+  table === undefined ? `holdfast restore ${source} ${heldId}` : formatTableRestoreCommand(source, heldId, table)
+
+/** Describes a shrunken table that raises no alarm, with the command that restores it. */
+export const describeTableShrink = (source: string, shrink: TableShrink): string =>
+  `${describeTableLoss(shrink)} in ${shrink.id}, so ${shrink.heldId} is held. If that was an accident: ${formatUndoCommand(source, shrink)}`
 
 /**
  * Selects the recovery point to restore if the user names none. Adds a warning if that backup was taken after a large drop in the source's
@@ -133,12 +184,24 @@ export const shrinkWarning = (source: string, shrink: Shrink): string =>
  */
 export function chooseForRestore(points: readonly PointSummary[], now: number): PointSelection | undefined {
   const choice = selectDefaultPoint(points, now)
-  const shrink = findUnacceptedShrink(points)
   const chosen = points.find(({ id }) => id === choice?.id)
-  if (!choice || !shrink || !chosen || Date.parse(chosen.createdAt) < Date.parse(shrink.at)) return choice
-  const { id: heldId = shrink.heldId } = findShrinkHold(points) ?? {}
-  const message = `${choice.id} was taken after the source shrank. If that loss was an accident: holdfast restore ${chosen.source} ${heldId}`
-  return { ...choice, warnings: [...choice.warnings, { id: 'source-shrank', message }] }
+  if (!choice || !chosen) return choice
+  return { ...choice, warnings: [...choice.warnings, ...warnIfLacksRepair(chosen, points), ...warnIfAfterShrink(chosen, points)] }
+}
+
+/** Returns one warning if the backup was taken after the source shrank, or after a table shrank for the first time. */
+function warnIfAfterShrink({ source, id, createdAt }: PointSummary, points: readonly PointSummary[]): Warning[] {
+  const alarm = findUnacceptedShrink(points)
+  const tables = listTableShrinks(points)
+  const isFirst = ({ table }: TableShrink) => !tables.some((other) => other.table === table && other.verdict === 'repeated')
+  const candidates = [...(alarm ? [{ ...alarm, heldId: findShrinkHold(points)?.id ?? alarm.heldId }] : []), ...tables.filter(isFirst)]
+  const shrink = candidates.find(({ at }) => Date.parse(createdAt) >= Date.parse(at))
+  if (!shrink) return []
+  const loss = shrink.table === undefined ? 'the source shrank' : describeTableLoss({ ...shrink, table: shrink.table })
+  return toWarnings(
+    'source-shrank',
+    `${id} was taken after ${loss}. If that loss was an accident: holdfast restore ${source} ${shrink.heldId}`,
+  )
 }
 
 function detectShrink(point: MeasuredPoint, points: readonly PointSummary[], threshold: number): Shrink | undefined {
@@ -178,12 +241,18 @@ function listLosses(point: MeasuredPoint, references: readonly PointSummary[]): 
  */
 function selectReferences(point: MeasuredPoint, points: readonly PointSummary[]): PointSummary[] {
   const since = findLastAcceptance(points)
-  const earlier = withoutSafetyBackups(points)
-    .filter((other) => other.id !== point.id && isComparable(other, point) && !isFutureDated(other, Date.parse(point.createdAt)))
-    .filter(({ createdAt }) => since === undefined || Date.parse(createdAt) >= Date.parse(since))
+  const earlier = listComparableBackups(point, points).filter(
+    ({ createdAt }) => since === undefined || Date.parse(createdAt) >= Date.parse(since),
+  )
   const dayAgo = earlier.find((other) => ageMs(other, point) >= DAY_MS && ageMs(other, point) <= MAX_REFERENCE_AGE_MS)
   return earlier.filter((other, index) => index === 0 || other === dayAgo || ageMs(other, point) < DAY_MS)
 }
+
+/** Returns the other backups of the current history whose sizes are comparable with that of `point`, newest first. */
+export const listComparableBackups = (point: MeasuredPoint, points: readonly PointSummary[]): PointSummary[] =>
+  listCurrentBackups(points).filter(
+    (other) => other.id !== point.id && isComparable(other, point) && !isFutureDated(other, Date.parse(point.createdAt)),
+  )
 
 /**
  * Returns true if two backups were made by the same driver and tool, so that their sizes are comparable. `label` distinguishes the tools:
@@ -196,8 +265,9 @@ const ageMs = (earlier: MeasuredPoint, later: MeasuredPoint): number => Date.par
 
 const getSizesByUnit = ({ counts, sizeBytes }: MeasuredPoint): Record<string, number> => ({ ...counts, bytes: sizeBytes })
 
-const withoutSafetyBackups = (points: readonly PointSummary[]): PointSummary[] =>
-  points.filter(({ kind }) => kind !== 'pre_restore').sort(newestFirst)
+/** Returns the regular backups of the current history, newest first. */
+const listCurrentBackups = (points: readonly PointSummary[]): PointSummary[] =>
+  points.filter((point) => point.kind !== 'pre_restore' && !isAbandonedPoint(point)).sort(newestFirst)
 
 function findLastAcceptance(points: readonly PointSummary[]): string | undefined {
   return points.flatMap(({ shrinkAcceptedUpTo }) => shrinkAcceptedUpTo ?? []).sort((a, b) => Date.parse(b) - Date.parse(a))[0]

@@ -14,7 +14,7 @@ export type WarningId =
   | 'source-changed'
   /** The source is a standby that is behind its primary, so the backup may lack recent writes. */
   | 'source-behind'
-  /** The source is much smaller than at an earlier backup. */
+  /** The source, or one of its tables, is much smaller than at an earlier backup. */
   | 'source-shrank'
   /** The backup found no data in the source. */
   | 'source-empty'
@@ -46,6 +46,8 @@ export type WarningId =
   | 'verification-failed'
   /** The selected recovery point may not be the expected one: newer ones were skipped, or it is a safety backup. */
   | 'point-choice'
+  /** The recovery point is from before a restore in place or a copy-back, and no later backup exists. */
+  | 'lacks-repair'
   /** Damaged items were skipped on request. */
   | 'damaged-skipped'
   /** Rows, files or other objects of the backup were not restored. */

@@ -1,26 +1,32 @@
 /**
- * Compares a live database with the inventory of a recovery point, for the preview of a restore in place. Reads only the catalog and the
- * statistics, so it neither scans nor locks a table.
+ * Compares a live database with the inventory of a recovery point, for the preview of a restore in place. Reads the catalog and the
+ * statistics. Only small tables without valid statistics are counted, and no lock is awaited.
  */
 import { errors } from '../core/errors.ts'
-import { plural } from '../core/format.ts'
+import { plural, printable } from '../core/format.ts'
 import type { Manifest } from '../core/records.ts'
 import type { RestoreDiff } from '../driver-kit/driver.ts'
 import type { DriverRestoreOptions } from '../driver-kit/job.ts'
 import { recordChange } from '../driver-kit/confirm-in-place.ts'
-import { queryRows, withClient } from './client.ts'
+import { diffColumns } from '../core/table-history.ts'
+import { type Client, queryRows, withClient } from './client.ts'
+import { countLiveRows, readColumnTypes } from './live-tables.ts'
 import { describeConnection } from './conninfo.ts'
 
 const TIMEOUT_MS = 15_000
+const MAX_ALTERED_TABLES = 10
+/** A table of up to 64 MB is counted if its statistics are doubtful. */
+const MAX_COUNTED_PAGES = 8192
 
 /**
- * A crash resets `n_live_tup` together with the times of the last VACUUM and ANALYZE, so the planner's estimate is the fallback.
+ * A crash or a promotion resets `n_live_tup` together with the times of the last VACUUM and ANALYZE, so the planner's estimate is the fallback.
  *
  * @see https://www.postgresql.org/docs/current/monitoring-stats.html#MONITORING-PG-STAT-ALL-TABLES-VIEW
  */
 const LIVE_TABLES_SQL = `select format('%I.%I', s.schemaname, s.relname) as name,
     case when c.reltuples > 0 and coalesce(s.last_vacuum, s.last_autovacuum, s.last_analyze, s.last_autoanalyze) is null
       then round(c.reltuples) else s.n_live_tup end::float8 as rows,
+    coalesce(s.last_vacuum, s.last_autovacuum, s.last_analyze, s.last_autoanalyze) is null as "isDoubtful", c.relpages as pages,
     exists (select from pg_depend where (classid, objid, deptype) = ('pg_class'::regclass, c.oid, 'e')) as "isExtensionMember",
     exists (select from pg_extension, unnest(extconfig, extcondition) marked (oid, condition)
       where marked.oid = c.oid and condition <> '') as "hasBuiltInRows"
@@ -30,6 +36,10 @@ interface LiveTable {
   name: string
   /** An estimate. */
   rows: number
+  /** True if the statistics may have been reset since the table was last analyzed. */
+  isDoubtful: boolean
+  /** The size at the last VACUUM or ANALYZE. */
+  pages: number
   isExtensionMember: boolean
   /** True if an extension keeps some rows out of dumps, such as the standard rows of `spatial_ref_sys`. */
   hasBuiltInRows: boolean
@@ -62,7 +72,7 @@ export async function estimateLoss({ connection, manifest, options, signal, isDu
   if (!manifest.content) throw refuse(`${manifest.id} does not record its tables`)
   const backedUp = new Map(Object.entries(manifest.content.tables).map(([name, { rows }]) => [name, rows]))
   const limited = { signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]) }
-  const all = await withClient(connection, limited, (client) => queryRows<LiveTable>(client, LIVE_TABLES_SQL))
+  const { tables: all, columns } = await withClient(connection, limited, readLiveTables)
   // A dump has no rows of most extension tables, because CREATE EXTENSION fills them again.
   const omitted = new Set(manifest.omissions?.flatMap(({ names }) => names))
   const isComparable = ({ name, hasBuiltInRows }: LiveTable) => !hasBuiltInRows || !backedUp.has(name) || !isDump
@@ -77,8 +87,10 @@ export async function estimateLoss({ connection, manifest, options, signal, isDu
   for (const { name, rows } of removed) recordChange(diff, 'removed', name, `about ${plural(rows, 'row')} now, not in the backup`)
   for (const table of changed) {
     const { name, rows } = table
+    const isOutdated = table.isDoubtful && table.pages > 0
     const builtIn = isComparable(table) ? '' : ", plus the extension's own rows"
-    recordChange(diff, 'changed', name, `about ${plural(rows, 'row')} now, ${backedUp.get(name)} in the backup${builtIn}`)
+    const now = isOutdated ? `an unknown number of rows now (${rows} at the last ANALYZE)` : `about ${plural(rows, 'row')} now`
+    recordChange(diff, 'changed', name, `${now}, ${backedUp.get(name)} in the backup${builtIn}`)
   }
   for (const [name, rows] of backedUp) if (!liveNames.has(name)) recordChange(diff, 'added', name, `${plural(rows, 'row')} in the backup`)
 
@@ -88,7 +100,10 @@ export async function estimateLoss({ connection, manifest, options, signal, isDu
       tables.reduce((sum, { growth }) => sum + growth, 0),
       'row',
     )
+  const altered = diffColumns(columns, manifest.content.columns)
   const estimate = [
+    ...altered.slice(0, MAX_ALTERED_TABLES).map(({ table, changes }) => `The restore changes ${printable(table)}: ${changes.join('; ')}.`),
+    ...(altered.length > MAX_ALTERED_TABLES ? [`It changes the columns of ${altered.length - MAX_ALTERED_TABLES} more tables.`] : []),
     ...(removed.length > 0
       ? [`${plural(removed.length, 'table')} that the backup does not contain, with about ${sumGrowth(removed)}.`]
       : []),
@@ -96,4 +111,19 @@ export async function estimateLoss({ connection, manifest, options, signal, isDu
     `The row counts of ${diff.target} are estimates from its statistics. They do not show updates, or changes in other databases.`,
   ]
   return { ...diff, estimate }
+}
+
+async function readLiveTables(client: Client) {
+  const estimated = await queryRows<LiveTable>(client, LIVE_TABLES_SQL)
+  const doubtful = estimated.filter(({ isDoubtful, pages }) => isDoubtful && pages <= MAX_COUNTED_PAGES).sort((a, b) => a.pages - b.pages)
+  const counts = await countLiveRows(
+    client,
+    doubtful.map(({ name }) => name),
+  )
+  const tables = estimated.map((table) => ({
+    ...table,
+    rows: counts.get(table.name) ?? table.rows,
+    isDoubtful: table.isDoubtful && !counts.has(table.name),
+  }))
+  return { tables, columns: await readColumnTypes(client) }
 }

@@ -1,4 +1,5 @@
 /** Opens the sessions on the restored instance and the live database, and transfers rows between them as text. */
+import { normalizeQuoting } from '../core/table-history.ts'
 import { randomBytes } from 'node:crypto'
 import { pipeline } from 'node:stream/promises'
 import { from as copyFrom, to as copyTo } from 'pg-copy-streams'
@@ -96,10 +97,6 @@ async function alignQuoting({ restored, live }: TableRestoreSessions): Promise<v
   if (changed.length === 0 || !(await queryValue<boolean>(restored, USES_NAME_SQL, changed))) return
   for (const client of [restored, live]) await client.query('set quote_all_identifiers = on')
 }
-
-/** Removes the quotes around lowercase names, because sessions and versions differ in those. The result is only for comparisons. */
-export const normalizeQuoting = (sql: string): string =>
-  sql.replace(/"(?:[^"]|"")*"/g, (quoted) => (/^"[a-z_][a-z0-9_]*"$/.test(quoted) ? quoted.slice(1, -1) : quoted))
 
 /** Returns true if the restored instance has the rows of a table, given by its qualified name. */
 export const hasRestoredRows = ({ restoredTables }: Pick<TableRestoreDatabases, 'restoredTables'>, table: string): boolean =>

@@ -10,7 +10,7 @@ import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import { formatDuration, formatTimeSpan, parseDurationSeconds, plural } from '../core/format.ts'
 import { describeViolation } from '../core/page-report.ts'
 import { quoteShellArg } from '../core/shell.ts'
-import { acceptShrinkCommand, describeShrink } from '../core/shrink.ts'
+import { acceptShrinkCommand, describeShrink, formatUndoCommand } from '../core/shrink.ts'
 import { describeSites } from '../failover/watch/observe.ts'
 import { runName } from '../temporal/runs/format.ts'
 import { SCHEDULE_PREFIX } from '../temporal/schedules.ts'
@@ -253,7 +253,10 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
     remedy: { type: 'verifyRestore', input: { source, recoveryPoint: newest } },
   } as const
   const { shrink } = facts
-  if (shrink) yield { code: 'sourceShrank', text: describeShrink(shrink), command: acceptShrinkCommand(source, shrink) }
+  if (shrink) {
+    const detail = `if the loss was an accident, run ${formatUndoCommand(source, shrink)}`
+    yield { code: 'sourceShrank', text: describeShrink(shrink), detail, command: acceptShrinkCommand(source, shrink) }
+  }
   if (run !== undefined) yield { ...backUp, code: 'backupFailed', text: 'The last backup failed', command: showRun(run), run }
   const showPoint = (id: string) => `holdfast point show ${source} ${id}`
   // Only a verification clears the failure, and a source may not verify every backup.

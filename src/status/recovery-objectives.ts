@@ -9,8 +9,8 @@ import type { PageViolation } from '../core/page-report.ts'
 import { getWindowEnd, type RecoveryWindows } from '../core/pitr-plan.ts'
 import { findNewestPoint, findNewestVerified, newestFirst } from '../core/select-point.ts'
 import { findUnclearedFailures } from '../core/verification-failures.ts'
-import { getDataTime, type PointSummary, type Shrink } from '../core/records.ts'
-import { findUnacceptedShrink } from '../core/shrink.ts'
+import { getDataTime, type PointSummary, type Shrink, type TableShrink } from '../core/records.ts'
+import { findUnacceptedShrink, listOtherTableShrinks } from '../core/shrink.ts'
 
 /** The status of one source. `newest` and `newestVerified` are the IDs of the newest and the newest verified recovery point. */
 export interface SourceStatus extends ObjectiveStatus {
@@ -26,6 +26,8 @@ export interface SourceStatus extends ObjectiveStatus {
   failed?: string[]
   /** A sudden drop in the size of the source, if an operator has not yet accepted it as intended. */
   shrink?: Shrink
+  /** The tables that have lost most of their rows without an alarm. Each holds a recovery point. */
+  tableShrinks?: TableShrink[]
   /** Set while skipping pages is turned off because a full backup found it unsafe. */
   pageViolation?: PageViolation
   /** True if the newest recovery point is within the maximum age that the `freshness` setting allows. Absent without that setting. */
@@ -38,6 +40,7 @@ export function computeSourceStatus(source: string, all: readonly PointSummary[]
   const points = all.filter((point) => point.source === source).sort(newestFirst)
   const newest = findNewestPoint(points)
   const failed = findUnclearedFailures(points).map(({ id }) => id)
+  const tableShrinks = listOtherTableShrinks(points)
   const age = newest && (now - Date.parse(getDataTime(newest))) / 1000
   return {
     source,
@@ -47,6 +50,7 @@ export function computeSourceStatus(source: string, all: readonly PointSummary[]
     newestVerified: findNewestVerified(points)?.id,
     failed: failed.length > 0 ? failed : undefined,
     shrink: findUnacceptedShrink(points),
+    tableShrinks: tableShrinks.length > 0 ? tableShrinks : undefined,
     pageViolation: points.find(({ kind }) => canBeBase(kind))?.pages?.violation,
     fresh: freshness === undefined ? undefined : age !== undefined && age <= parseDurationSeconds(freshness),
   }

@@ -1,17 +1,12 @@
 /** Decides whether a restored table is recreated, merged or written to a new table. No strategy changes or deletes a live row. */
+import { normalizeQuoting } from '../core/table-history.ts'
 import { errors } from '../core/errors.ts'
 import { formatRestoreLoginHint } from '../core/shell.ts'
 import { type Client, queryColumn, queryRow } from '../postgres/client.ts'
 import { withTablesOnly } from '../postgres/session-settings.ts'
 import { appendIdentifierSuffix } from '../postgres/sql.ts'
 import { IS_SAFE_TO_QUERY_SQL } from '../postgres/user-code.ts'
-import {
-  buildRowTextSql,
-  generateTempName,
-  normalizeQuoting,
-  type TableRestoreSessions,
-  transferRows,
-} from '../postgres/restore-sessions.ts'
+import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows } from '../postgres/restore-sessions.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 
 /**

@@ -2,6 +2,7 @@
  * Builds the statements that create a table in the live database and grant its privileges. The statements are ordered to minimize the time
  * for which their locks block applications.
  */
+import { normalizeQuoting } from '../core/table-history.ts'
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { toWarnings, type Warning } from '../core/warnings.ts'
@@ -14,7 +15,7 @@ import { startChain } from '../process/pipeline.ts'
 import { buildInheritedCheckSql } from './constraints.ts'
 import type { TableRestorePlan } from './choose-strategy.ts'
 import { buildGrantSql, GRANT_TARGET_SQL } from './privileges.ts'
-import { normalizeQuoting, type TableRestoreDatabases, type TableRestoreSessions } from '../postgres/restore-sessions.ts'
+import type { TableRestoreDatabases, TableRestoreSessions } from '../postgres/restore-sessions.ts'
 import { buildPolicySql, hasSameAccess } from './policies.ts'
 import { planPublications, type PublicationExclusion } from './publications.ts'
 import { findTable, type TableColumn, type TableInfo } from './table-info.ts'

@@ -17,9 +17,11 @@ export interface PointLocation {
   isFixed: boolean
 }
 
-/** Selects a recovery point and its repository. Only the database host can tell which of several pgBackRest repositories answers. */
-export const resolvePoint = ({ host, isBackedUpSeparately }: ResolvedSource, query: PointQuery) =>
-  isBackedUpSeparately ? dataWorker(host, 'restore').resolvePoint({ ...query, host }) : control.resolvePoint(query)
+/** Selects a recovery point and its repository. Only the database host can tell which of several pgBackRest repositories answers, and the proposal for a table restore reads the live database. */
+export function resolvePoint({ host, isBackedUpSeparately }: ResolvedSource, query: PointQuery) {
+  if (isBackedUpSeparately) return dataWorker(host, 'restore').resolvePoint({ ...query, host })
+  return (query.tables && query.recoveryPoint === 'latest' ? dataWorker(host, 'restore') : control).resolvePoint(query)
+}
 
 interface RepositoryFault {
   problem: string

@@ -5,7 +5,7 @@ import type { ItemsAtRisk } from '../../src/contract/decisions.ts'
 import type { ParsedInput } from '../../src/contract/inputs.ts'
 import type { RestoreDestination } from '../../src/contract/restore-sequence.ts'
 import { control } from '../lib/activity-options.ts'
-import type { Run } from '../lib/run-state.ts'
+import { type Run, unlessEmpty } from '../lib/run-state.ts'
 
 /** A restore whose destination is known. */
 export interface RestoreRequest extends Partial<Omit<ParsedInput<'restore'>, 'target'>> {
@@ -16,6 +16,8 @@ export interface RestoreRequest extends Partial<Omit<ParsedInput<'restore'>, 'ta
   safetyBackup: boolean
   /** Set for a point-in-time recovery. Its target selects the recovery point. */
   replay?: ReplayRequest & { switchWal?: boolean }
+  /** The requested time (ISO 8601), if it only selects the backup. */
+  notAfter?: string
   /** Set if a person has confirmed a preview. `atRisk` has the items that it showed. */
   confirmedPreview?: { atRisk?: ItemsAtRisk }
 }
@@ -31,7 +33,15 @@ export async function resolveRestoreJob(run: Run, request: RestoreRequest): Prom
   const { source, scenario, destination } = request
   const inPlace = destination.kind === 'in-place'
   const server = destination.kind === 'server' ? destination.server.name : undefined
-  return { ...(await control.resolveSource({ source, scenario, inPlace, repositoryOnly: !inPlace, server })), run, request }
+  const resolved = await control.resolveSource({ source, scenario, inPlace, repositoryOnly: !inPlace, server })
+  return { ...resolved, run, request: resolved.lacksReplay ? withoutReplay(request) : request }
+}
+
+/** Converts a restore to a time into a restore of the last backup before that time. */
+function withoutReplay(request: RestoreRequest): RestoreRequest {
+  const { time, replay, ...rest } = request
+  const notAfter = time ?? replay?.target.time
+  return notAfter === undefined ? request : { ...rest, notAfter, tables: rest.tables ?? (replay && unlessEmpty(replay.tables)) }
 }
 
 /** Returns the input that all activities of a restore take. `options` is undefined if the request sets none. */

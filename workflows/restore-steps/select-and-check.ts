@@ -21,13 +21,13 @@ export interface RestorePoint extends PointLocation, RestorePreconditions {
 /** Selects the requested recovery point or, for a point-in-time recovery, the base backup that leads to the target. */
 export async function selectPoint(job: RestoreJob): Promise<RestorePoint> {
   const { run, request, host } = job
-  const { source, recoveryPoint, repository, time, endOfLog, replay } = request
+  const { source, recoveryPoint, repository, time, endOfLog, replay, notAfter, tables } = request
   const selection: Promise<ResolvedPoint> = replay
     ? dataWorker(host, 'restore').planRecovery(
         { source, repository, target: replay.target, switchWal: replay.switchWal },
         JSON.stringify(replay.target),
       )
-    : resolvePoint(job, { source, recoveryPoint, usable: true, repository, replaysWal: endOfLog ?? time !== undefined })
+    : resolvePoint(job, { source, recoveryPoint, usable: true, repository, replaysWal: endOfLog ?? time !== undefined, notAfter, tables })
   const { fallbackWarning, warnings, note, ...selected } = await selection
   await requireReadable({ source, ...selected })
 

@@ -7,7 +7,7 @@ import { Option } from 'commander'
 import { getSourceConfig } from '../../config/lookup.ts'
 import { errors } from '../../core/errors.ts'
 import { createSilentContext } from '../../core/progress.ts'
-import { formatBytes } from '../../core/format.ts'
+import { formatBytes, printable } from '../../core/format.ts'
 import type { PointDifference } from '../../core/manifest-diff.ts'
 import { type PointSelection, requireDefaultPoint, selectDefaultPoint } from '../../core/select-point.ts'
 import type { Warning } from '../../core/warnings.ts'
@@ -110,7 +110,7 @@ const MAX_CHANGES_SHOWN = 100
 
 /** Formats the differences between two recovery points: files, and recorded values such as row counts. */
 export function formatPointDifference(difference: PointDifference & { warnings?: Warning[] }): string[] {
-  const { source, from, to, files, unknown, facts, warnings } = difference
+  const { source, from, to, files, unknown, facts, columns, warnings } = difference
   const { added, changed, removed, same } = files
   const counts = `${added.length} files added, ${changed.length} changed, ${removed.length} removed, ${same} the same`
   return [
@@ -119,6 +119,7 @@ export function formatPointDifference(difference: PointDifference & { warnings?:
     ...formatTruncated(changed, ({ name, before = 0, after = 0 }) => `~ ${name}  ${formatBytes(before)}, then ${formatBytes(after)}`),
     ...formatTruncated(removed, ({ name, before = 0 }) => `- ${name}  ${formatBytes(before)}`),
     ...formatTruncated(unknown, (name) => `? ${name}  stored as a stream: compare the recorded values below`),
+    ...formatTruncated(columns, ({ table, changes }) => `  table ${printable(table)}: ${changes.join('; ')}`),
     ...formatTruncated(facts, ({ item, metric, before = 'none', after = 'none' }) => `  ${item}: ${metric} ${before}, then ${after}`),
     ...formatWarnings(warnings),
   ]

@@ -17,7 +17,7 @@ import {
   type VerificationRecord,
 } from '../../core/records.ts'
 import { choosePoint } from '../../core/select-point.ts'
-import { findShrinkHold, findUnacceptedShrink, shrinkWarning } from '../../core/shrink.ts'
+import { describeTableShrink, findShrinkHold, findUnacceptedShrink, listOtherTableShrinks, shrinkWarning } from '../../core/shrink.ts'
 import { listOwnerIds } from '../../repository/catalog/layout.ts'
 import { suggestUndelete } from '../../storage/undelete.ts'
 import { listRecoveryPoints, type LocatedPoint, openPoint, type PointListing } from '../../status/list-points.ts'
@@ -38,6 +38,7 @@ import {
 import { formatReplicas, formatSourceStats, formatUntrustedRecords } from '../format-status.ts'
 import { formatColumns } from '../output.ts'
 import { addDiffCommand } from './diff.ts'
+import { addHistoryCommand } from './history.ts'
 import { describeFork, FORK_LABELS } from '../../core/forked-history.ts'
 import { formatWarning } from '../../core/warnings.ts'
 
@@ -61,6 +62,7 @@ export function addPointCommands(program: CliCommand): void {
     .handle(showPoint)
   point.command('stats <source>').description('show the number, size, age and verification of recovery points').handle(showStats)
   addDiffCommand(point)
+  addHistoryCommand(point)
   point
     .command('hold <source> <recovery-point>')
     .description('protect a recovery point from deletion')
@@ -153,6 +155,7 @@ function showPoint(context: CommandContext, { source, recoveryPoint, repository:
         others.length > 0 ? `in ${repository}; also in ${others.join(', ')}` : undefined,
         ...readers.map((recipient) => `readable with the key ${abbreviateRecipient(recipient)}`),
         shrink && findShrinkHold(points)?.id === id ? shrinkWarning(source, shrink) : undefined,
+        ...listOtherTableShrinks(points).flatMap((table) => (table.heldId === id ? describeTableShrink(source, table) : [])),
         ...verifications.flatMap(formatVerificationRecord),
         ...holds.map(formatHold),
       ],
@@ -258,7 +261,8 @@ function formatVerificationRecord({ depth, ok, completedAt, checks }: Verificati
   ]
 }
 
-function formatHold({ acceptsShrink, acceptsGap, sighting, held, actor, at, reason }: Hold): string {
+function formatHold({ acceptsShrink, acceptsGap, sighting, repair, held, actor, at, reason }: Hold): string {
+  if (repair) return `the source was repaired at ${at}: ${reason}${repair.from === undefined ? '' : ` from ${repair.from}`}`
   if (sighting) return `the cluster was on timeline ${sighting.timeline} at ${at}: ${reason}`
   const action = held ? 'held' : 'released'
   return `${acceptsShrink ? 'shrink accepted' : acceptsGap ? 'gap accepted' : action} by ${actor} at ${at}: ${reason}`

@@ -3,12 +3,14 @@ import { resolve } from 'node:path'
 import { Option } from 'commander'
 import { resolveServerConnection, resolveServerDestination } from '../../config/server-destination.ts'
 import { errors, EXIT } from '../../core/errors.ts'
+import { resolveRelativeTime } from '../../core/format.ts'
 import type { Progress } from '../../core/progress.ts'
 import { SQL_FORMATS, type SqlFormat } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { isAccessiblePath } from '../../filesystem/missing-files.ts'
 import { formatAddress } from '../../postgres/login-rights.ts'
 import { resolveSecret } from '../../schema/secrets.ts'
+import { recordRepair, toRepair } from '../../storage/record-repair.ts'
 import { validateWorkflowInput } from '../../temporal/runs/control.ts'
 import { formatProgress } from '../../temporal/runs/describe.ts'
 import { formatCopyBackResult, formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
@@ -70,6 +72,7 @@ interface RestoreCommandOptions {
 const RESTORE_EXAMPLES = `
 Examples:
   holdfast restore orders                               # to a new instance
+  holdfast restore orders --table public.invoices       # from before it shrank
   holdfast restore orders --in-place                    # over the live data
   holdfast restore orders --server staging --into copy  # to a server
   holdfast restore orders --offline --into /srv/orders  # to a folder`
@@ -92,7 +95,9 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--skip-damaged', 'restore the intact files or objects of a damaged backup; list the rest')
     .option('--skip-unrestorable', 'go on without the objects that a PostgreSQL server rejects; list them')
     .optionsGroup('Point-in-time recovery (choose one target):')
-    .option('--time <time>', 'recover to this time, such as 2026-01-15T12:00:00Z')
+    .option('--time <time>', 'like 2026-01-15T12:00:00Z or "20m ago"; without WAL, the last backup by then', (text) =>
+      resolveRelativeTime(text),
+    )
     .option('--lsn <lsn>', 'recover to this WAL position, such as 16/B374D848')
     .option('--xid <xid>', 'recover to this transaction')
     .option('--restore-point <name>', 'recover to this named restore point')
@@ -174,7 +179,7 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, options: Re
       'use --offline to restore into a folder, or --in-place to replace live data',
     )
   if (used.has('--server')) {
-    const walFlags = TARGET_FLAGS.filter((flag) => flag !== '--sequence')
+    const walFlags = TARGET_FLAGS.filter((flag) => flag !== '--sequence' && flag !== '--time')
     refuseCombination('--server', ['--in-place', '--table', '--credentials', '--format', ...DRIVER_FLAGS, ...walFlags])
     if (used.has('--sql-file') && !isConnectionString(server ?? ''))
       throw refuse(
@@ -201,9 +206,11 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, options: Re
     const start = used.has('--in-place') ? '--in-place' : 'a recovery point'
     refuseCombination(start, NEW_INSTANCE_FLAGS, '. Such a restore can stop at --time, --sequence or --end-of-log')
     const flag = ['--table', '--offline'].find((candidate) => used.has(candidate))
-    if (flag) throw refuse(target, `cannot be combined with both a recovery point and ${flag}`, `leave ${recoveryPoint} out`)
+    if (flag && recoveryPoint !== undefined)
+      throw refuse(target, `cannot be combined with both a recovery point and ${flag}`, `leave ${recoveryPoint} out`)
   } else if (target) {
-    refuseCombination(target, table || used.has('--offline') ? DRIVER_FLAGS : [...DRIVER_FLAGS, '--into'])
+    // Without WAL, a time only selects a backup, and the driver decides which options fit.
+    if (target !== '--time') refuseCombination(target, table || used.has('--offline') ? DRIVER_FLAGS : [...DRIVER_FLAGS, '--into'])
   } else if (used.has('--timeline')) throw refuse('--timeline', 'needs --time', 'add --time or another target, or leave --timeline out')
 
   for (const [flag, required] of Object.entries(REQUIRED_FLAGS))
@@ -236,7 +243,8 @@ const getServerOptions = ({ server, role, createRoles, skipUnrestorable }: Resto
 function selectRestoreWorkflow(options: RestoreCommandOptions) {
   const { source, repository, asOf, scenario, table: tables } = options
   const recoveryTarget = getRecoveryTarget(options)
-  if (recoveryTarget && options.recoveryPoint === undefined && !options.inPlace && !options.server)
+  const hasDriverOption = !tables && [options.into, options.part, options.mode, options.skipDamaged].some((value) => value !== undefined)
+  if (recoveryTarget && options.recoveryPoint === undefined && !options.inPlace && !options.server && !hasDriverOption)
     return ['pointInTimeRecovery', { source, repository, asOf, scenario, tables, target: recoveryTarget }] as const
 
   const { recoveryPoint = 'latest', requestedBy, reason, confirm, safetyBackup, part: parts, mode, skipDamaged } = options
@@ -301,6 +309,7 @@ async function runOfflineRestore(context: CommandContext, options: RestoreComman
   }
 
   const target = getRecoveryTarget(options)
+  if (target) validateWorkflowInput('pointInTimeRecovery', { source, target })
   const settings = {
     ...configured?.engineSettings,
     ...parseNameValuePairs(options.engineSetting ?? [], '--engine-setting', 'repo1-path=/mnt/backups'),
@@ -312,7 +321,7 @@ async function runOfflineRestore(context: CommandContext, options: RestoreComman
   const request = {
     source,
     point,
-    hasTarget: target !== undefined,
+    target,
     repository,
     location: configured?.location,
     identityFile,
@@ -320,7 +329,12 @@ async function runOfflineRestore(context: CommandContext, options: RestoreComman
     asOf,
   }
   const onProgress = (progress: Progress) => output.progress(output.live ? formatProgress(progress) : progress.phase)
-  const result = await withInterruptSignal((signal) => restoreOffline({ ...request, signal, onProgress }, steps))
+  const { createdAt, ...result } = await withInterruptSignal((signal) => restoreOffline({ ...request, signal, onProgress }, steps))
+  if (steps.destination.kind === 'in-place') {
+    const repair = toRepair({ id: result.id, createdAt }, {})
+    result.warnings.push(...(await withServices(context, ({ catalog }, config) => recordRepair({ config, catalog }, source, repair))))
+    result.next.push(`holdfast backup ${source}`)
+  }
 
   output.result(result, [
     `restored ${result.id}`,

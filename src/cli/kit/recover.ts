@@ -10,6 +10,7 @@ import { errors, EXIT, HoldfastError, messageOf } from '../../core/errors.ts'
 import { formatBytes } from '../../core/format.ts'
 import { sortByDependencies } from '../../core/sets.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { markForks } from '../../core/forked-history.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { describeConnection, formatConnection, parseConnection, queryValue } from '../../postgres/client.ts'
@@ -137,7 +138,12 @@ async function planRecovery(services: OpenedServices, config: Config, requested:
         .filter((point) => point.source === name)
         .map((point) => ({ repository, point })),
     )
-    const points = [...Map.groupBy(stored, ({ point }) => point.id).values()].flatMap((copies) => copies[0]?.point ?? [])
+    // Only one of the repositories may have the record of a repair. A cluster replays its WAL, which has every repair.
+    const points = markForks(
+      [...Map.groupBy(stored, ({ point }) => point.id).values()].flatMap(([first, ...others]) =>
+        first ? { ...first.point, repairs: first.point.label ? [] : [first, ...others].flatMap(({ point }) => point.repairs ?? []) } : [],
+      ),
+    )
     const id = new Map(Object.entries(requested)).get(name) ?? record?.members.find((member) => member.source === name)?.id
     const choice = id === undefined ? chooseForRestore(points, Date.now()) : { id, warnings: [] }
     const copies = stored.filter(({ point }) => point.id === choice?.id)

@@ -31,6 +31,8 @@ export interface OpenedPoint {
   manifest: Manifest
   artifacts: ArtifactSource
   warnings: Warning[]
+  /** Set if a time has selected the recovery point: says how it relates to that time. */
+  note?: string
 }
 
 /** The result of a step that writes data. */
@@ -137,7 +139,7 @@ export function createUnpackSteps(request: UnpackRequest): DestinationSteps {
     destination: { kind: 'folder', path: into },
     async check(point) {
       const { source, reference } = point.manifest
-      if (!target || reference) return point
+      if (!target || reference || point.note) return point
       throw errors.inputInvalid(`Cannot recover ${source} to a point in time with --offline: it was not backed up with pgBackRest`, {
         object: source,
         next: 'leave the target out, and follow the commands that the restore prints',
@@ -168,7 +170,7 @@ async function unpackPoint(
   const options = { ...folder, ...context }
 
   // A point-in-time recovery chooses its base backup among all recovery points.
-  const points = target ? await catalog.listPoints(source) : []
+  const points = target && manifest.reference ? await catalog.listPoints(source) : []
   const manifests = await mapConcurrently(points, async ({ id }) => (await catalog.readManifest(source, id)).manifest)
 
   // The data of a pgBackRest backup is not in Holdfast's repository.

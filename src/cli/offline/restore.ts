@@ -10,7 +10,8 @@ import { readKeyFile } from '../../repository/key-files.ts'
 import { getSourceConfig, listEngineRepositories, selectRepositories } from '../../config/lookup.ts'
 import type { Config, RepositoryConfig } from '../../config/schema.ts'
 import { readStanzaSettings } from '../../drivers/postgres-physical/pgbackrest/config-file.ts'
-import { requireDefaultPoint } from '../../core/select-point.ts'
+import type { ReplayStopTarget } from '../../driver-kit/job.ts'
+import { choosePointAt, requireDefaultPoint } from '../../core/select-point.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
 import { amendError, errors, hasErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
@@ -18,7 +19,7 @@ import type { Manifest } from '../../core/records.ts'
 import { createArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { openStore } from '../../repository/stores/open.ts'
 import { describeFork } from '../../core/forked-history.ts'
-import { toWarnings, type Warning } from '../../core/warnings.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import type { DestinationSteps, OpenedPoint } from './destinations.ts'
 
 /** Names a recovery point, and the key that decrypts it. */
@@ -26,8 +27,8 @@ export interface PointRequest extends DriverContext {
   source: string
   /** A recovery point ID, or `latest`. */
   point: string
-  /** True for a point-in-time recovery, whose target determines the recovery point later. */
-  hasTarget?: boolean
+  /** The target of a point-in-time recovery, which determines the recovery point later. Without pgBackRest, a time selects a backup. */
+  target?: ReplayStopTarget
   /** The URL of the repository, or its name in the configuration. */
   repository: string
   /** Reads the repository as it was at this time (ISO 8601). */
@@ -84,7 +85,7 @@ export async function restoreOffline(request: OfflineRequest, steps: Destination
 /**
  * Runs the restore sequence in this process. A failed restore is rolled back.
  *
- * @returns The ID of the recovery point, the written files, notes, warnings, and in `next` the commands to run, in order.
+ * @returns The ID and the time of the recovery point, the written files, notes, warnings, and in `next` the commands to run, in order.
  * @throws NOT_FOUND if the recovery point does not exist.
  * @throws SIGNATURE_INVALID if the trusted keys signed no recovery point of the source.
  * @throws INTEGRITY if an artifact is missing or damaged.
@@ -105,7 +106,14 @@ export async function restoreDirectly(
 
   const { files = [], notes = [], next = committed.notes ?? [] } = staged
   const { id, warnings } = staged.base ?? { id: point.manifest.id, warnings: point.warnings }
-  return { id, files, notes, next, warnings: [...warnings, ...(staged.warnings ?? []), ...(committed.warnings ?? [])] }
+  return {
+    id,
+    createdAt: point.manifest.createdAt,
+    files,
+    notes: point.note ? [point.note, ...notes] : notes,
+    next,
+    warnings: [...warnings, ...(staged.warnings ?? []), ...(committed.warnings ?? [])],
+  }
 }
 
 /** Runs `undo` if `body` fails. If that fails too, the error says so, because staged data may remain. */
@@ -186,17 +194,26 @@ const MAX_SUGGESTED_IDS = 5
  * Reads the manifest of the requested recovery point, given as an ID or as `latest`. `latest` considers only recovery points that are
  * signed with a trusted key, and `chooseForRestore` picks among them.
  */
-async function selectManifest(catalog: Catalog, store: Store, request: PointRequest): Promise<{ manifest: Manifest; warnings: Warning[] }> {
-  const { source, point, repository } = request
+async function selectManifest(
+  catalog: Catalog,
+  store: Store,
+  request: PointRequest,
+): Promise<Pick<OpenedPoint, 'manifest' | 'warnings' | 'note'>> {
+  const { source, point, repository, target } = request
   if (point !== 'latest') {
     const manifest = await readManifestById(catalog, request)
     // A key that can read the recovery point may be unable to list the repository.
-    const points = manifest.consistency.position ? await catalog.listPoints(source).catch(() => []) : []
+    const points = await catalog.listPoints(source).catch(() => [])
     return { manifest, warnings: toWarnings('forked-history', ...points.filter(({ id }) => id === point).map(describeFork)) }
   }
   const { points, problems } = await catalog.scan(source)
+  if (target?.time !== undefined && points.length > 0 && !points.some(({ label }) => label)) {
+    const { id, ...choice } = choosePointAt(points, target.time)
+    return { ...choice, manifest: (await catalog.readManifest(source, id)).manifest }
+  }
+
   // A point-in-time recovery selects its own base backup, and needs this one only to find the pgBackRest repository.
-  const candidates = request.hasTarget ? points.map((listed) => ({ ...listed, fork: undefined })) : points
+  const candidates = target ? points.map((listed) => ({ ...listed, fork: undefined, repairs: undefined })) : points
   requireDefaultPoint(candidates)
   const found = chooseForRestore(candidates, Date.now())
   if (found) {

@@ -22,7 +22,7 @@ import type { BackupJob } from '../../driver-kit/job.ts'
 import type { BackupOutput } from '../../core/driver-results.ts'
 import { dedupeWarnings, toWarnings, type Warning } from '../../core/warnings.ts'
 import { keepDirAlive, removeAbandonedDirs } from '../../driver-kit/scratch-dir.ts'
-import { buildCorrections, buildValidations, CORRECTIONS_PART, digestColumns, VALIDATIONS_PART } from './columns.ts'
+import { buildCorrections, buildValidations, CORRECTIONS_PART, digestColumns, listColumnTypes, VALIDATIONS_PART } from './columns.ts'
 import { listParts, type LogicalSourceConfig } from './config.ts'
 import { type DatabaseInfo, readDatabaseInfo, type RecordedSource, toHistoryFields, toRecordedDatabase } from './database-info.ts'
 import { readDatabaseProperties } from './database-properties.ts'
@@ -209,7 +209,7 @@ async function backUpSnapshot(
       warnings: dedupeWarnings(warnings),
       note: describeBackup(standby?.dataTime, pageReport),
       omissions: omissions.list(),
-      content: toDatabaseContent(stats, [...skipped, ...providerOnly]),
+      content: { ...toDatabaseContent(stats, [...skipped, ...providerOnly]), columns: listColumnTypes(extras.columns) },
       inventory,
       consistency: {
         time,

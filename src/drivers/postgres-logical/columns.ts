@@ -4,6 +4,7 @@ import type { VerificationCheck } from '../../core/records.ts'
 import { type Client, queryColumn, queryRows } from '../../postgres/client.ts'
 import { digestSettingsSql } from '../../postgres/content-digests.ts'
 import { collectReachable, FIRST_USER_OID } from '../../postgres/dependencies.ts'
+import { groupColumnTypes } from '../../postgres/live-tables.ts'
 import { CATALOG_SETTINGS } from '../../postgres/session-settings.ts'
 import { matchQuoting, unquoteKeywords } from '../../postgres/sql-text.ts'
 import { equalCheck } from '../../driver-kit/checks.ts'
@@ -15,6 +16,7 @@ interface Column {
   /** Empty for a partition, which pg_dump creates with all its columns. */
   parents: string[]
   isLocal: boolean
+  isPartition: boolean
   type: string
   generated: string
   expression: string | null
@@ -24,6 +26,7 @@ interface Column {
 
 /** Without a table's OID, `pg_get_expr` takes no lock. Only a generation expression needs the OID, because it names columns. */
 const COLUMNS_SQL = `select c.oid::regclass::text as table, quote_ident(attname) as name, attislocal as "isLocal", attgenerated as generated,
+    relispartition as "isPartition",
     array(select inhparent::regclass::text from pg_inherits where inhrelid = c.oid and not relispartition order by inhseqno) as parents,
     format_type(atttypid, atttypmod) as type, pg_get_expr(adbin, case attgenerated when '' then 0 else c.oid end) as expression, attnotnull as "isNotNull",
     concat(case when not relispartition then attidentity end, (select collname from pg_collation where oid = attcollation)) as options
@@ -71,6 +74,9 @@ export function digestColumns(columns: readonly Column[]): Record<string, string
     ),
   )
 }
+
+/** Returns the names and types of the columns by table. A partition has those of its parent. */
+export const listColumnTypes = (columns: readonly Column[]) => groupColumnTypes(columns.filter(({ isPartition }) => !isPartition))
 
 /** Compares the digests of the source with a restored database. Other checks report a missing table. */
 export function compareColumns(expected: Record<string, string[]>, columns: readonly Column[], isSameVersion: boolean): VerificationCheck {

@@ -10,6 +10,7 @@ import type { DriverContext } from '../../core/progress.ts'
 import type { DatabaseContent } from '../../core/records.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { type Client, closeSession, connect, queryRow, queryValue, withClient } from '../../postgres/client.ts'
+import { readColumnTypes } from '../../postgres/live-tables.ts'
 import { measureContent, mergeSequenceReadings, readSequences } from '../../postgres/content-digests.ts'
 import { listRelations } from '../../postgres/table-selection.ts'
 import { switchWalAndAwaitArchive } from './archiver-health.ts'
@@ -132,7 +133,7 @@ async function tryBarrier(source: ContentSource, name: string): Promise<BarrierR
  */
 export async function readPhysicalContent(client: Client, source: ContentSource, lockWaitMs?: number): Promise<DatabaseContent> {
   const { connection, binDir, signal } = source
-  return measureContent(client, {
+  const content = await measureContent(client, {
     backupKind: 'physical',
     usesCopy: true,
     sequences: false,
@@ -142,6 +143,7 @@ export async function readPhysicalContent(client: Client, source: ContentSource,
     // Skip materialized views. A refresh ignores snapshots, the views cannot be locked, and their rows are derived from the tables.
     tables: ({ kind }) => kind === 'table',
   })
+  return { ...content, columns: await readColumnTypes(client) }
 }
 
 const exportSnapshot = (client: Client) => queryValue(client, 'select pg_export_snapshot()')

@@ -92,7 +92,7 @@ export async function putAnnotation(store: Store, prefix: string, at: string, by
  * point's hold and release records, oldest first.
  */
 export const hasManualHold = (holds: readonly Hold[]): boolean =>
-  holds.findLast(({ acceptsShrink, acceptsGap, sighting }) => !acceptsShrink && !acceptsGap && !sighting)?.held ?? false
+  holds.findLast(({ acceptsShrink, acceptsGap, sighting, repair }) => !acceptsShrink && !acceptsGap && !sighting && !repair)?.held ?? false
 
 /**
  * Creates a function that finds the additional age encryption headers of an artifact. A key rotation does not re-encrypt the data, but

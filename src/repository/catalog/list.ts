@@ -3,7 +3,7 @@
  * stored index only save reading records that have not changed.
  */
 import type { PointSummary } from '../../core/records.ts'
-import { findShrinkHold } from '../../core/shrink.ts'
+import { listShrinkHolds } from '../../core/shrink.ts'
 import { compareKeys, type ObjectInfo } from '../stores/store.ts'
 import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { type IndexEntry, readGeneration, writeGeneration } from './index-cache.ts'
@@ -140,7 +140,7 @@ export async function rebuildIndex(context: CatalogContext): Promise<CatalogList
 }
 
 /** The version of the summary format. Increment it whenever the output of `summarizePoint` changes, to invalidate existing indexes. */
-const SUMMARY_VERSION = 9
+const SUMMARY_VERSION = 10
 
 async function findPoints(objects: ObjectListing['objects']): Promise<{ points: ListedPoint[]; reservations: PointObject[] }> {
   const folders = new Map<string, { records: PointObject[]; classes: Set<string | undefined> }>()
@@ -211,11 +211,12 @@ export function toCatalogListing(sources: { points: { values(): Iterable<CachedP
   })
   // If a source suddenly shrinks, an earlier recovery point is held automatically. That hold depends on other recovery points, so it is
   // computed here and not stored in the index.
-  const shrinkHolds = new Set([...Map.groupBy(summaries, ({ source }) => source).values()].map(findShrinkHold))
-  const points: PointSummary[] = summaries
+  const marked = markForks(summaries)
+  const shrinkHolds = new Set([...Map.groupBy(marked, ({ source }) => source).values()].flatMap(listShrinkHolds))
+  const points: PointSummary[] = marked
     .map((point) => (shrinkHolds.has(point) ? { ...point, held: true } : point))
     .sort((a, b) => compareKeys(formatPointName(a), formatPointName(b)))
-  return { points: markForks(points), problems: [...indexProblems, ...cached.flatMap(({ problems }) => problems)] }
+  return { points, problems: [...indexProblems, ...cached.flatMap(({ problems }) => problems)] }
 }
 
 const formatPointName = ({ source, id }: { source: string; id: string }): string => `${source}/${id}`

@@ -2,6 +2,7 @@
 import { clearsFailure, getDepthRank, type VerificationOutcome } from '../../core/verification-failures.ts'
 import { type Hold, isRestoreDepth, type Manifest, type Omission, type PointSummary, type VerificationRecord } from '../../core/records.ts'
 import { SKIPPED_PAGES_CHECK } from '../../core/page-report.ts'
+import { selectHoldingShrinks } from '../../core/table-shrinks.ts'
 import { hasManualHold } from './annotations.ts'
 
 /** Matches the ID of a run that a schedule started, and of its children. Temporal appends the due time. The API cannot choose such an ID. */
@@ -12,6 +13,8 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
   const { omissions = [] } = manifest
   const { pages, position, rival } = manifest.consistency
   const sightings = [rival, ...holds.map(({ sighting }) => sighting)].filter((sighting) => sighting !== undefined)
+  const repairs = [...(manifest.repairs ?? []), ...holds.flatMap(({ repair }) => repair ?? [])]
+  const tableShrinks = selectHoldingShrinks(manifest.tableWatch?.shrinks ?? [])
   const verification = combineVerifications(verifications)
   return {
     source: manifest.source,
@@ -39,6 +42,8 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     counts: manifest.counts,
     shrink: manifest.shrink,
     shrinkAcceptedUpTo: holds.some(({ acceptsShrink }) => acceptsShrink) ? manifest.createdAt : manifest.shrinkAcceptedUpTo,
+    tableShrinks: tableShrinks.length > 0 ? tableShrinks : undefined,
+    repairs: repairs.length > 0 ? repairs : undefined,
     gap: manifest.gap,
     gapAcceptedAt: holds.findLast(({ acceptsGap }) => acceptsGap)?.at,
     held: hasManualHold(holds),

@@ -11,6 +11,7 @@ const DURATION_STEPS = [0.01, 0.05, 0.1, 0.5, 1, 2, 5, 10, 30, 60, 120, 300, 600
 const darkMode = matchMedia('(prefers-color-scheme: dark)')
 
 function formatValue(value, unit) {
+  if (unit === 'rows') return value.toLocaleString('en')
   const units = Object.entries(UNITS[unit])
   const [name, size] = units.find(([, size]) => value >= size) ?? units.at(-1)
   return `${Number((value / size).toPrecision(3))} ${name}`
@@ -44,7 +45,7 @@ function buildOptions(element, { unit, timeZone, series }) {
       { ...axis, size: 32, gap: 10, space: 70, values: (_plot, ticks, _axis, _space, step) => ticks.map((tick) => formatTick(tick, step)) },
       {
         ...axis,
-        size: 60,
+        size: unit === 'rows' ? 90 : 60,
         ...(unit === 'seconds' && { incrs: DURATION_STEPS }),
         values: (_plot, ticks) => ticks.map((tick) => formatValue(tick, unit)),
       },

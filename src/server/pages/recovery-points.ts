@@ -28,6 +28,7 @@ export const KIND_LABELS: Record<PointKind, string> = {
   differential: 'Differential',
   pre_migration: 'Before a migration',
   pre_restore: 'Safety backup',
+  post_restore: 'After a repair',
   post_failover: 'After a failover',
   imported: 'Imported',
 }
@@ -110,28 +111,37 @@ const HOLD_ACTIONS = {
 }
 
 /** Renders a button that asks for the reason of a hold or release. */
-function renderHoldDialog({ source, id, held }: LocatedPoint, { shrink }: SourceOverview, context: FormContext): string {
-  const { label, input, effect } = HOLD_ACTIONS[shrink?.heldId === id ? 'acceptShrink' : held ? 'release' : 'hold']
+function renderHoldDialog({ source, id, held }: LocatedPoint, { shrink, tableShrinks = [] }: SourceOverview, context: FormContext): string {
+  const isShrinkHold = [shrink, ...tableShrinks].some((found) => found?.heldId === id)
+  const { label, input, effect } = HOLD_ACTIONS[isShrinkHold ? 'acceptShrink' : held ? 'release' : 'hold']
   const reason = inputField('reason', 'Reason', { required: true })
   const form = startForm(context, 'holdRecoveryPoint', `${label} the recovery point`, { source, recoveryPoint: id, ...input }, reason)
   return formDialog(`hold-${id}`, label, `${label} ${id}`, effect, form)
 }
 
-/** Renders the size and duration of the newest backups, with one series per kind. assets/plots.js draws the element `holdfast-plot`. */
+/** Renders the size and duration of the newest backups, with one series per kind. */
 export function pointPlots(all: readonly LocatedPoint[]): string {
   const points = all.slice(0, MAX_PLOTTED_POINTS).reverse()
   if (points.length < 2) return ''
   const plot = (title: string, unit: 'bytes' | 'seconds', getValue: (point: LocatedPoint) => number) => {
     const series = [...Map.groupBy(points, ({ kind }) => kind)].map(([kind, ofKind]) => ({
       label: KIND_LABELS[kind],
-      data: [ofKind.map(({ createdAt }) => Date.parse(createdAt) / 1000), ofKind.map(getValue)],
+      points: ofKind.map((point) => ({ createdAt: point.createdAt, value: getValue(point) })),
     }))
-    const label = `${title} of the last ${plural(points.length, 'backup')}`
-    const data = JSON.stringify({ unit, timeZone: getLocalTimeZone(), series })
-    return panel(
-      title,
-      html`<holdfast-plot role="img" aria-label="${label}" data-plot="${data}">This plot needs JavaScript.</holdfast-plot>`,
-    )
+    return renderPlot(title, `${title} of the last ${plural(points.length, 'backup')}`, unit, series)
   }
   return html`<div class="columns">!${plot('Size', 'bytes', ({ sizeBytes }) => sizeBytes)}!${plot('Duration', 'seconds', getBackupSeconds)}</div>`
+}
+
+/** One line of a plot, oldest first. */
+type PlotSeries = { label: string; points: { createdAt: string; value: number }[] }
+
+/** Renders a panel with a plot over time. assets/plots.js draws the element `holdfast-plot`. `label` is for screen readers. */
+export function renderPlot(title: string, label: string, unit: 'bytes' | 'seconds' | 'rows', lines: PlotSeries[]): string {
+  const series = lines.map(({ label, points }) => ({
+    label,
+    data: [points.map(({ createdAt }) => Date.parse(createdAt) / 1000), points.map(({ value }) => value)],
+  }))
+  const data = JSON.stringify({ unit, timeZone: getLocalTimeZone(), series })
+  return panel(title, html`<holdfast-plot role="img" aria-label="${label}" data-plot="${data}">This plot needs JavaScript.</holdfast-plot>`)
 }

@@ -1,7 +1,7 @@
 /** Renders the results of restores to a new instance and of copy-backs, with the forms for the next steps. */
 import { html } from 'ghtml'
 import type { CopyBackResult, LostDependents, RecoveryReport, RestoreReport } from '../../contract/results.ts'
-import { formatStopPosition, plural } from '../../core/format.ts'
+import { formatRowCount, formatStopPosition, plural } from '../../core/format.ts'
 import { formatMeasurement, type RecoveryMeasurement } from '../../core/measurement.ts'
 import { formatConnectCommand } from '../../core/shell.ts'
 import { formatWarning, type Warning } from '../../core/warnings.ts'
@@ -10,7 +10,6 @@ import { describeCopiedObjects } from '../../temporal/runs/format.ts'
 import { badge, bulletList, figureList, notice, panel, paragraphs, renderTime } from './components.ts'
 import { type FormContext, inputField, optionalCredentials, selectField, startForm } from './forms.ts'
 import { renderConnectCommand, renderDestinationNote, renderInstanceActions } from './instances.ts'
-import { formatRowCount } from './restore-tables.ts'
 
 type InstanceReport = (RestoreReport | RecoveryReport) & { measurement?: RecoveryMeasurement }
 

@@ -7,8 +7,9 @@ import { errors } from '../../core/errors.ts'
 import { formatBytes, formatLocalTime, formatTimeSpan, getLocalTimeZone, plural } from '../../core/format.ts'
 import type { RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { PointSummary } from '../../core/records.ts'
-import { choosePoint, findVerifiedAlternative, newestFirst, type PointSelection } from '../../core/select-point.ts'
+import { chooseNamedPoint, findVerifiedAlternative, newestFirst, type PointSelection } from '../../core/select-point.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
+import { listTableShrinks } from '../../core/table-shrinks.ts'
 import { formatWarning } from '../../core/warnings.ts'
 import { listRecoveryPoints } from '../../status/list-points.ts'
 import type { WebContext } from '../api.ts'
@@ -42,9 +43,9 @@ interface RestorePageData {
   windowProblem?: string | undefined
 }
 
-type RestoreRequest = { Params: { name: string }; Querystring: { point?: string; time?: string } }
+type RestoreRequest = { Params: { name: string }; Querystring: { point?: string; time?: string; table?: string } }
 
-/** Registers the restore page. `?point=ID` selects a recovery point, and `?time` switches to point-in-time recovery. */
+/** Registers the restore page. `?point=ID` selects a recovery point, `?table=NAME` a table, and `?time` switches to point-in-time recovery. */
 export function addRestorePage(server: FastifyInstance, context: WebContext): void {
   const { config, services } = context
   server.get<RestoreRequest>('/sources/:name/restore', async ({ params: { name: source }, query, person }, reply) => {
@@ -53,9 +54,11 @@ export function addRestorePage(server: FastifyInstance, context: WebContext): vo
     const [listing, choices] = await Promise.all([listRecoveryPoints(services, config, source), readDriverChoices(context, source)])
     const points = listing.points.toSorted(newestFirst)
     const { point = 'latest' } = query
-    const selected = point === 'latest' ? chooseForRestore(points, Date.now()) : choosePoint(points, source, point)
-    const tables =
-      selected && isPostgres(settings) && canRestore(form) ? await readTableChoices(context, { source, id: selected.id }) : undefined
+    const selected = point === 'latest' ? chooseForRestore(points, Date.now()) : chooseNamedPoint(points, source, point)
+    const shrinks = point === 'latest' ? listTableShrinks(points) : []
+    const hasTables = selected && isPostgres(settings) && canRestore(form)
+    const listed = hasTables ? await readTableChoices(context, { source, id: selected.id }, shrinks) : undefined
+    const tables = listed && { ...listed, selected: query.table, canPropose: point === 'latest' }
     const servers = isDump(settings) ? Object.keys(config.servers) : []
     return sendHtml(
       reply,
@@ -169,15 +172,15 @@ function renderForm({ source, selected, isPointInTime, partsHint, tables, server
       undefined,
       html`<p>Restoring needs the role operator. The command is: !${commandSnippet(`holdfast restore ${source} ${selected.id}`)}</p>`,
     )
-  const hasMissingTables = tables?.tables.some(({ isMissing }) => isMissing) === true
+  const isTableRepair = tables?.tables.some(({ isMissing, shrankFrom }) => isMissing || shrankFrom || tables.selected) === true
   const choices = [
-    renderScope('new-instance', 'To a new instance', 'A private copy next to the live system, which is not changed.', !hasMissingTables),
+    renderScope('new-instance', 'To a new instance', 'A private copy next to the live system, which is not changed.', !isTableRepair),
     tables
       ? renderScope(
           'tables',
           'Some tables',
           'You see which rows, views and keys were lost, also by cascade, and then copy them back.',
-          hasMissingTables,
+          isTableRepair,
           renderTablePicker(tables, isPointInTime === true),
         )
       : '',
@@ -230,10 +233,16 @@ const renderScope = (value: string, title: string, explanation: string, isSelect
  */
 export function applyRestoreScope({ scope, ...input }: Record<string, unknown>): Record<string, unknown> {
   if (scope === undefined) return input
-  const { tables, relatedTables, credentials, server, into, ...shared } = input
+  const { tables, relatedTables, proposesPoint, credentials, server, into, ...shared } = input
   if (scope === 'server') return { ...shared, parts: undefined, server, into }
   if (scope === 'in-place') return { ...shared, target: 'in-place', credentials }
   if (scope !== 'tables') return shared
   if (tables === undefined) throw errors.inputInvalid('No table is selected', { object: 'tables', next: 'go back and select a table' })
-  return { ...shared, parts: undefined, tables, ...(relatedTables === false && { relatedTables }) }
+  return {
+    ...shared,
+    ...(proposesPoint !== undefined && { recoveryPoint: 'latest' }),
+    parts: undefined,
+    tables,
+    ...(relatedTables === false && { relatedTables }),
+  }
 }

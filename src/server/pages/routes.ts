@@ -22,6 +22,7 @@ import { addRestorePage, applyRestoreScope } from './restore.ts'
 import { addRunPage } from './run.ts'
 import { addRunsPage } from './runs.ts'
 import { addSourcePage } from './source.ts'
+import { addTableHistoryPage } from './table-history.ts'
 import { toKebabCase, runPagePath } from '../../contract/urls.ts'
 
 /** Registers the routes that render pages. */
@@ -29,6 +30,7 @@ export function addPageRoutes(server: FastifyInstance, context: WebContext): voi
   addOverviewPage(server, context)
   addSourcePage(server, context)
   addRestorePage(server, context)
+  addTableHistoryPage(server, context)
   addKeptDatabasesPage(server, context)
   addScheduleRoutes(server, context)
   addGroupPages(server, context)

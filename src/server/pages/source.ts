@@ -27,6 +27,7 @@ import { parseQuery, withQuery } from './lists.ts'
 import { retentionPanel, schedulesPanel } from './policies.ts'
 import { pointPlots, type PointQuery, pointQuerySchema, pointsPanel, pointsUrl } from './recovery-points.ts'
 import { latestRunsPanel } from './runs.ts'
+import { renderTableShrinks, tableHistoryUrl } from './table-history.ts'
 import { getFormat } from '../../drivers/registry.ts'
 
 interface SourcePageData {
@@ -90,10 +91,12 @@ function sourcePage(data: SourcePageData, context: FormContext): string {
     actions: renderActions(source, context),
   })
   const keptDatabases = html`<p class="quiet"><a href="${sourcePagePath(name)}/kept-databases">Databases that restores in place have kept</a></p>`
+  const tables = html`<p class="quiet"><a href="${tableHistoryUrl(name)}">Tables, and their rows over time</a></p>`
+  const hasTables = points.some(({ counts }) => counts?.['rows'] !== undefined)
   const unreadable = problem && panel('Recovery points', emptyState('The recovery points cannot be read', html`${problem}`))
   const main = html`!${heading}!${reasons.length === 0 ? '' : notice(tone, undefined, renderReasons(reasons, context))}
-!${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
-!${panel(undefined, [figureList(listSourceFigures(source, now)), renderLocations(source, config), getFormat(source) === 'dump' ? keptDatabases : ''])}
+!${renderTableShrinks(name, source.tableShrinks)}!${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
+!${panel(undefined, [figureList(listSourceFigures(source, now)), renderLocations(source, config), hasTables ? tables : '', getFormat(source) === 'dump' ? keptDatabases : ''])}
 !${unreadable ?? pointsPanel(source, points, data.query, context)}!${omissionsPanel(data.omissions)}
 !${pointPlots(points)}!${points.length === 0 ? '' : calendarPanel(source, points, now)}
 <div class="columns">!${data.schedules}!${settings && retentionPanel(settings)}</div>

@@ -122,6 +122,7 @@ function formatRestoreReport(report: RestoreReport | RecoveryReport): Lines {
     connection && `connect${formatHostSuffix(host)}: ${formatConnectCommand({ connect, connection })}`,
     ...formatRestoredTables(report),
     isRecovery ? undefined : report.safetyBackup && `safety backup ${report.safetyBackup}`,
+    isRecovery ? undefined : formatClosingBackup(report),
     ...notes,
     formatKeepHint(report),
     isRecovery || report.target === 'new-instance' ? formatDiscardHint(report) : undefined,
@@ -161,11 +162,16 @@ export function formatCopyBackResult(result: CopyBackResult): Lines {
   return [
     ...describeCopiedObjects(result),
     ...formatWarnings(warnings),
+    formatClosingBackup(result),
+    ...(result.notes ?? []),
     ...formatDependents(result),
     relatedTables && `to copy back the related rows: ${formatCopyBackCommand(source, instance, relatedTables)}`,
     dependents && names.length > 0 ? `to create them: ${formatCopyBackCommand(source, instance, names, '--only-dependents')}` : undefined,
   ]
 }
+
+const formatClosingBackup = ({ closingBackup }: { closingBackup?: string }): string | undefined =>
+  closingBackup && `the repaired data is backed up in ${closingBackup}`
 
 /** Returns one line for each table that a copy-back wrote and each dependent object that it created. */
 export const describeCopiedObjects = ({ tables, createdDependents = [] }: CopyBackResult): string[] => [
