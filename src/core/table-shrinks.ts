@@ -149,7 +149,7 @@ function judge(
 
 /**
  * Returns true if tables that are known to fluctuate explain why the source is smaller than in the backup `reference`, while its other
- * tables are intact. Otherwise a large queue would make the whole source seem to shrink.
+ * tables have most of their rows. Otherwise a large queue would make the whole source seem to shrink.
  */
 export function isRoutineDecline(reference: RowCounts, current: RowCounts, { shrinks, volatile }: TableWatch, threshold: number): boolean {
   const fluctuates = (table: string) => {
@@ -157,8 +157,12 @@ export function isRoutineDecline(reference: RowCounts, current: RowCounts, { shr
     const isExpected = ({ verdict }: TableShrink) => verdict !== 'unusual' && verdict !== 'unknown'
     return own.some(isExpected) || (own.length === 0 && Object.hasOwn(volatile, table))
   }
-  const shrunk = [...reference].flatMap(([table, rows]) => (rows - (current.get(table) ?? 0) > rows * threshold ? table : []))
-  return shrunk.length > 0 && shrunk.every(fluctuates) && [...current].some(([table, rows]) => rows > 0 && !shrunk.includes(table))
+  const hasShrunk = (tables: string[]) => {
+    const sum = (counts: RowCounts) => tables.reduce((total, table) => total + (counts.get(table) ?? 0), 0)
+    return sum(current) < sum(reference) * (1 - threshold)
+  }
+  const { queues = [], others = [] } = Object.groupBy(reference.keys(), (table) => (fluctuates(table) ? 'queues' : 'others'))
+  return queues.some((table) => hasShrunk([table])) && !hasShrunk(others) && others.some((table) => current.get(table))
 }
 
 /** Selects the shrinks that hold a backup, within {@link TABLE_HOLDS}. The unusual ones come first, and then the largest. */

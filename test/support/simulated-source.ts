@@ -10,11 +10,11 @@ import type { PointKind } from '../../src/core/ids.ts'
 import { computeSourceStatus } from '../../src/status/recovery-objectives.ts'
 import { createMemoryStore } from './memory-store.ts'
 import { inActivity } from './activity.ts'
-import { catalogOn, buildTestVerificationRecord, putArtifact } from './catalog.ts'
+import { cachingCatalogOn, buildTestVerificationRecord, putArtifact } from './catalog.ts'
 
 export const source = 'orders'
 
-interface BackupOptions extends Partial<StagedBackup> {
+export interface BackupOptions extends Partial<StagedBackup> {
   kind?: PointKind
   hoursLater?: number
   passes?: boolean
@@ -25,7 +25,7 @@ export function openRepository(settings: object = {}) {
   vi.useFakeTimers({ toFake: ['Date'], now: new Date().setUTCHours(0, 0, 0, 0) })
   onTestFinished(() => void vi.useRealTimers())
   const store = createMemoryStore()
-  const catalog = catalogOn(store)
+  const catalog = cachingCatalogOn(store)
   const base = { driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', retention: { keepLast: 2 } }
   const services = {
     config: { sources: { orders: logicalSource.parse({ ...base, ...settings }) }, repositories: {}, encryption: { recipients: ['age1'] } },

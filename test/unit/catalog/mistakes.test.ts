@@ -5,7 +5,7 @@ import { TABLE_HOLDS } from '../../../src/core/table-shrinks.ts'
 import { computeSourceStatus } from '../../../src/status/recovery-objectives.ts'
 import { readTableReport } from '../../../src/status/table-report.ts'
 import { recordRepair, toRepair } from '../../../src/storage/record-repair.ts'
-import { openRepository, source } from '../../support/simulated-source.ts'
+import { type BackupOptions, openRepository, source } from '../../support/simulated-source.ts'
 
 type Rows = Record<string, number>
 
@@ -41,7 +41,7 @@ function openDatabase(settings: object = { retention: { keepWithin: '2d', daily:
     },
   }
 }
-type BackupDetails = NonNullable<Parameters<ReturnType<typeof openRepository>['backUp']>[1]> & {
+type BackupDetails = BackupOptions & {
   columns?: Record<string, Record<string, string>>
   partitionParents?: Record<string, string>
 }

@@ -2,7 +2,7 @@
 import { describe, expect, it, vi } from 'vitest'
 import { inActivity } from '../../support/activity.ts'
 
-import { openRepository, source } from '../../support/simulated-source.ts'
+import { type BackupOptions, openRepository, source } from '../../support/simulated-source.ts'
 
 it('retention counts recovery points whose verification failed', async () => {
   const { backUp, ids } = openRepository({ retention: { keepLast: 7 } })
