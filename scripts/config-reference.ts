@@ -95,6 +95,8 @@ function extractSharedRows(tables: Map<string, Map<string, string>>): Map<string
  * can say "required in `group`".
  */
 function collectRows(shape: JsonSchemaNode, path: string, required: boolean, group?: string): ReferenceRow[] {
+  // The settings of a database repeat those of its source.
+  if (path.endsWith('allDatabases.settings')) return [buildRow(shape, path, required, group)]
   const variants = listVariants(shape)
   if (variants?.every(discriminatorLabel))
     return variants.flatMap((variant) => collectRows(variant, path + discriminatorLabel(variant), required, group))

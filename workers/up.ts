@@ -1,6 +1,7 @@
 /** Implements `holdfast up`: an embedded Temporal server, a worker with all local roles, the web UI and the schedules, in one process tree. */
 import { once } from 'node:events'
 import type { UpOptions } from '../src/cli/context.ts'
+import { createSemaphore, type Semaphore } from '../src/concurrency/semaphore.ts'
 import { loadConfigOrLastValid, loadConfigVersion, saveLastValid } from '../src/config/last-valid.ts'
 import type { Config } from '../src/config/schema.ts'
 import { watchConfigFile } from '../src/config/watch.ts'
@@ -10,14 +11,15 @@ import { redact } from '../src/observability/redaction.ts'
 import { lockStateDir } from '../src/process/state-lock.ts'
 import { ensureBackupPrograms } from '../src/programs/required-programs.ts'
 import { checkListenAddress, type RunningWebServer, startWebServer } from '../src/server/listen.ts'
-import { listRecoveryPoints } from '../src/status/list-points.ts'
 import { describeLostState } from '../src/status/lost-state.ts'
 import { type EmbeddedServer, startEmbeddedServer } from '../src/temporal/embedded-server.ts'
-import { createFirstBackupQueue } from '../src/temporal/first-backups.ts'
+import { DISCOVERY_INTERVAL_MS, loadInventories } from '../src/storage/load-inventories.ts'
+import { syncDatabaseSchedules } from '../src/temporal/database-schedules.ts'
 import { readNotices, writeNotice } from '../src/temporal/notices.ts'
 import { toFailure } from '../src/temporal/runs/convert-failure.ts'
 import { planSchedules, reconcileSchedules } from '../src/temporal/schedules.ts'
 import { ignoreOutputErrors, keepLivenessProbe, repeat } from './background-tasks.ts'
+import { openFirstBackupQueue, runDiscovery } from './database-watch.ts'
 import { listLocalRoles } from './local-roles.ts'
 import { createSelfCheck, SELF_CHECK_INTERVAL_MS } from './self-check.ts'
 import { openServices } from './services.ts'
@@ -61,7 +63,8 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
   const stopped = once(signal, 'abort')
   // Watch before loading, so that a change during start-up is not missed.
   const changes = await watchConfigFile(configFile, signal)
-  const { config, text, rejection } = await loadConfigOrLastValid(configFile, stateDir)
+  const { config: written, text, rejection } = await loadConfigOrLastValid(configFile, stateDir)
+  const config = await loadInventories(written)
   const lock = await lockStateDir(stateDir)
   cleanups.push(lock.release)
   await checkListenAddress(options.page)
@@ -92,31 +95,68 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
 
   const checking = Promise.all([keepLivenessProbe(config, signal), repeat('check itself', SELF_CHECK_INTERVAL_MS, signal, check)])
   cleanups.push(async () => void (await checking))
-  const hasRecoveryPoint = async (source: string) => (await countRecoveryPoints(getConfig(), source)) > 0
-  const queueFirstBackups = createFirstBackupQueue({ client, getConfig, hasRecoveryPoint, report, signal })
+  const queueFirstBackups = openFirstBackupQueue({ client, getConfig, report, signal })
   const backUpNewSources = () => options.hasSchedules && queueFirstBackups()
   // Not awaited, because an unreachable repository must not delay a reload.
-  void checkForLostState(installation, report)
+  const stateChecked = checkForLostState(installation, report)
     .catch((error: unknown) => signal.aborted || report(describeFailure("Cannot check whether Temporal's state was lost", error)))
     .then(backUpNewSources)
+
+  // The file and the servers both change the configuration, one change at a time.
+  const changing = createSemaphore(1)
+  const discover = async () => queueFirstBackups(await followDatabases(installation, options, changing, signal))
+  void stateChecked.then(() => repeat('discover databases', DISCOVERY_INTERVAL_MS, signal, discover))
   const applying = (async () => {
-    for await (const _ of changes) if (await reload(installation, options)) backUpNewSources()
+    for await (const _ of changes) {
+      if (!(await changing.run(() => reload(installation, options)))) continue
+      backUpNewSources()
+      // The next periodic discovery repeats a failed one, and logs its error.
+      discover().catch(() => {})
+    }
   })()
-  cleanups.push(() => applying)
+  cleanups.push(() => applying.then(() => changing.run(async () => {})))
   await Promise.race([stopped, applying, worker.ended, temporal.ended])
+}
+
+/** Applies the new and dropped databases of the server sources to the running parts. Returns the sources that need a first backup. */
+async function followDatabases(
+  installation: Installation,
+  options: UpOptions,
+  changing: Semaphore,
+  signal: AbortSignal,
+): Promise<string[]> {
+  const { client } = installation.temporal
+  const before = installation.config
+  if (!before.serverSources) return []
+  // A silent server must not delay a reload of the file, so only the result waits for its turn.
+  const config = await runDiscovery(client, before)
+  return changing.run(async () => {
+    if (signal.aborted || installation.config !== before) return []
+    if (config !== before) await applyConfig(installation, config, options.report)
+    if (!options.hasSchedules) return []
+    const scheduled = await syncDatabaseSchedules(client, config)
+    // Other schedules depend on the databases too, such as the jitter and the one for pings.
+    if (config !== before) await reconcileSchedules(client, config, { dryRun: false })
+    return [...scheduled, ...Object.keys(config.sources).filter((source) => !Object.hasOwn(before.sources, source))]
+  })
+}
+
+async function applyConfig(installation: Installation, config: Config, report: UpOptions['report']): Promise<void> {
+  const { temporal, worker, page, listProblems } = installation
+  // The web server goes first, because it can refuse a configuration.
+  await page.reload({ ...openPageContext(config, temporal.uiUrl), listProblems })
+  await worker.reload(config, await listLocalRoles(config, report))
+  installation.config = config
 }
 
 /** Applies the configuration file to the running parts, and reports the outcome. Returns false if the old configuration stays. */
 async function reload(installation: Installation, options: UpOptions): Promise<boolean> {
   const { configFile, hasSchedules, report } = options
-  const { temporal, worker, page, listProblems } = installation
+  const { temporal } = installation
   try {
     const { config, text } = await loadConfigVersion(configFile)
     requireSameServer(installation.config, config)
-    // The web server goes first, because it can refuse a configuration.
-    await page.reload({ ...openPageContext(config, temporal.uiUrl), listProblems })
-    await worker.reload(config, await listLocalRoles(config, report))
-    installation.config = config
+    await applyConfig(installation, await loadInventories(config, { known: installation.config }), report)
     await recordAppliedConfig(installation, options, text)
   } catch (error) {
     await recordRejection(installation, options, error)
@@ -166,15 +206,6 @@ function describeFailure(consequence: string, error: unknown): string {
 function openPageContext(config: Config, uiUrl: string | undefined) {
   const services = openServices(config)
   return { services, config: { ...config, temporal: { ui: uiUrl, ...config.temporal } }, onClose: services.close }
-}
-
-async function countRecoveryPoints(config: Config, source: string): Promise<number> {
-  const services = openServices(config)
-  try {
-    return (await listRecoveryPoints(services, config, source)).points.length
-  } finally {
-    await services.close()
-  }
 }
 
 /**

@@ -3,16 +3,20 @@ import type { WorkerCommandOptions } from '../src/cli/context.ts'
 import { loadConfig } from '../src/config/load.ts'
 import { hasErrorCode } from '../src/core/errors.ts'
 import { logger } from '../src/observability/logger.ts'
+import { DISCOVERY_INTERVAL_MS, loadInventories } from '../src/storage/load-inventories.ts'
+import { syncDatabaseSchedules } from '../src/temporal/database-schedules.ts'
 import { requireOwnNamespace } from '../src/temporal/schedules.ts'
-import { ignoreOutputErrors, keepLivenessProbe, withNewClient } from './background-tasks.ts'
-import { installRuntime, parseRoles, startWorker } from './worker.ts'
+import { ignoreOutputErrors, keepLivenessProbe, repeat, withNewClient } from './background-tasks.ts'
+import { openFirstBackupQueue, runDiscovery } from './database-watch.ts'
+import { installRuntime, parseRoles, type RunningWorker, startWorker } from './worker.ts'
 
 const log = logger('worker')
 
 /** Runs a worker until SIGINT or SIGTERM, then shuts it down gracefully. */
 export async function serve({ configFile, roles, onReady }: WorkerCommandOptions): Promise<void> {
-  const config = await loadConfig(configFile)
+  const written = await loadConfig(configFile)
   const { control, data } = parseRoles(roles)
+  const config = control || data ? await loadInventories(written) : written
   // A host's worker does not wait for this, because it may have to fence its server. A Temporal that does not answer is reported below.
   if (control || data)
     await withNewClient(config, (client) => requireOwnNamespace(client, config)).catch((error: unknown) => {
@@ -26,6 +30,8 @@ export async function serve({ configFile, roles, onReady }: WorkerCommandOptions
   })
   const stopping = new AbortController()
   const probing = control && keepLivenessProbe(config, stopping.signal)
+  // Not awaited, because a silent server must not delay the shutdown.
+  if (config.serverSources) void followDatabases(worker, control, stopping.signal)
   try {
     log.info({ roles, address: config.temporal.address }, 'serving')
     await onReady({ address: config.temporal.address, roles })
@@ -34,4 +40,15 @@ export async function serve({ configFile, roles, onReady }: WorkerCommandOptions
     stopping.abort()
     await Promise.all([worker.stop(), probing])
   }
+}
+
+/** Keeps the sources of a worker up to date. A control worker also discovers the databases, and schedules their backups. */
+function followDatabases(worker: RunningWorker, isControl: boolean, signal: AbortSignal): Promise<void> {
+  const { client, getConfig } = worker
+  const queueFirstBackups = openFirstBackupQueue({ client, getConfig, signal, report: (message) => log.info(message) })
+  return repeat('discover databases', DISCOVERY_INTERVAL_MS, signal, async () => {
+    if (isControl) await runDiscovery(client, getConfig())
+    await worker.refreshSources()
+    if (isControl && !signal.aborted) queueFirstBackups(await syncDatabaseSchedules(client, getConfig()))
+  })
 }

@@ -45,6 +45,7 @@ import type { SiteOutage } from '../src/contract/drills.ts'
 import { logger } from '../src/observability/logger.ts'
 import { findSandboxProblem } from '../src/process/sandbox.ts'
 import { createSemaphore, type Semaphore } from '../src/concurrency/semaphore.ts'
+import { loadInventories } from '../src/storage/load-inventories.ts'
 import { explainHiddenObjects } from '../src/storage/undelete.ts'
 import { NO_SANDBOX_RISK, NO_SANDBOX_SUFFIX } from '../src/temporal/task-queues.ts'
 import { connectionSettings, missingNamespace, temporalUnreachableError } from '../src/network/temporal-connection.ts'
@@ -68,6 +69,11 @@ export interface RunningWorker {
    * not interrupted. The Temporal address and namespace cannot change.
    */
   reload(config: Config, roles: WorkerRoles): Promise<void>
+  /** Reads the inventories of the server sources again, and applies them as `reload` does. */
+  refreshSources(): Promise<void>
+  getConfig(): Config
+  /** Usable until the worker stops. */
+  client: Client
   stop(): Promise<void>
 }
 
@@ -149,10 +155,21 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
     shutdown.abort()
     for (const { worker } of workers.values()) if (worker.getState() === 'RUNNING') worker.shutdown()
   }
+  const { reload, refreshSources } = createReloader(generations, roles, async (next, nextRoles) => {
+    if (shutdown.signal.aborted) return
+    const previous = generations.current.services
+    // Transfers of old and new runs must count against the same bandwidth and concurrency limits.
+    const keptLimits = isDeepStrictEqual(previous.config.repositories, next.repositories) && { limits: previous.limits }
+    const generation = await openGeneration({ ...createServices(next, client), ...keptLimits }, nextRoles)
+    await pollQueues(listQueues(nextRoles, generation, dataSlots, identity))
+    generations.replace(generation)
+    await stopGroupWatch()
+    if (!shutdown.signal.aborted) stopGroupWatch = startGroupWatch(next, nextRoles)
+  })
   const pollQueues = async (queues: TaskQueue[]) => {
     const shared = { ...WORKER_SETTINGS, connection, identity, namespace: config.temporal.namespace }
     const create = async (queue: TaskQueue) => {
-      const { activities, ...options } = await buildQueueOptions(queue, generations, tracing)
+      const { activities, ...options } = await buildQueueOptions(queue, generations, tracing, refreshSources)
       return Worker.create({ ...shared, ...options, activities: { ...activities, ...watchActivities } })
     }
     const missing = queues.filter(({ name, identity = name }) => !workers.has(identity))
@@ -194,21 +211,33 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
   ended.catch(() => {})
   return {
     ended,
-    async reload(next, nextRoles) {
-      const previous = generations.current.services
-      // Transfers of old and new runs must count against the same bandwidth and concurrency limits.
-      const keptLimits = isDeepStrictEqual(previous.config.repositories, next.repositories) && { limits: previous.limits }
-      const generation = await openGeneration({ ...createServices(next, client), ...keptLimits }, nextRoles)
-      await pollQueues(listQueues(nextRoles, generation, dataSlots, identity))
-      generations.replace(generation)
-      await stopGroupWatch()
-      if (!shutdown.signal.aborted) stopGroupWatch = startGroupWatch(next, nextRoles)
-    },
+    reload,
+    refreshSources,
+    getConfig: () => generations.current.services.config,
+    client,
     async stop() {
       stop()
       await ended
     },
   }
+}
+
+/** Returns the two functions that replace the configuration of a worker. They call `apply` one at a time. */
+function createReloader(generations: ConfigGenerations<Generation>, initialRoles: WorkerRoles, apply: RunningWorker['reload']) {
+  const reloading = createSemaphore(1)
+  let roles = initialRoles
+  const reload: RunningWorker['reload'] = (config, nextRoles) =>
+    reloading.run(async () => {
+      await apply(config, nextRoles)
+      roles = nextRoles
+    })
+  const refreshSources = () =>
+    reloading.run(async () => {
+      const { config } = generations.current.services
+      const next = await loadInventories(config)
+      if (next !== config) await apply(next, roles)
+    })
+  return { reload, refreshSources }
 }
 
 interface TaskQueue {
@@ -310,6 +339,7 @@ async function buildQueueOptions(
   { name, role, slots, identity }: TaskQueue,
   generations: ConfigGenerations<Generation>,
   tracing: Tracing | undefined,
+  refreshSources: () => Promise<void>,
 ): Promise<WorkerOptions> {
   const delegate = (type: string) => async (input: never, outage?: SiteOutage, asOf?: string) => {
     const generation = generations.get(identifyRun(Context.current()))
@@ -332,7 +362,7 @@ async function buildQueueOptions(
       workerDeploymentOptions: { version: { deploymentName: name, buildId: identity }, useWorkerVersioning: false as const },
     }),
     activities: Object.fromEntries(Object.keys(generations.current.activities[role]).map((type) => [type, delegate(type)])),
-    interceptors: { activity: listInterceptors(tracing, generations, slots) },
+    interceptors: { activity: listInterceptors(tracing, generations, refreshSources, slots) },
     ...(name === BULK_QUEUE && { maxConcurrentActivityTaskExecutions: BULK_TASK_LIMIT }),
   }
   // Few pollers, because each open poll of a suspended worker can receive a task that then has to time out.
@@ -345,10 +375,22 @@ async function buildQueueOptions(
 function listInterceptors(
   tracing: Tracing | undefined,
   generations: ConfigGenerations<Generation>,
+  refreshSources: () => Promise<void>,
   semaphore?: Semaphore,
 ): ActivityInterceptorsFactory[] {
   return [
     ...(tracing?.activity ?? []),
+    // Another worker may have discovered the database of this activity just now. This must precede the choice of the run's generation.
+    () => ({
+      inbound: {
+        async execute(input, next) {
+          const { source } = (input.args[0] ?? {}) as { source?: unknown }
+          const { sources, serverSources } = generations.current.services.config
+          if (serverSources && typeof source === 'string' && !Object.hasOwn(sources, source)) await refreshSources()
+          return next(input)
+        },
+      },
+    }),
     (context) => ({
       inbound: { execute: (input, next) => generations.hold(identifyRun(context), (scope) => runScope.run(scope, next, input)) },
     }),

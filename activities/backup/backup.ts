@@ -10,6 +10,7 @@ import { reservationKey } from '../../src/repository/catalog/layout.ts'
 import { type StagedBackup, writeStagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/repository/key-files.ts'
 import { getConfigEntry, listReplicaTargets, listSourceRepositories, listStanzaCatalogs } from '../../src/config/lookup.ts'
+import { createSemaphore, type Semaphore } from '../../src/concurrency/semaphore.ts'
 import { isCluster, type SourceConfig } from '../../src/config/schema.ts'
 import { findGroupOfPhysicalSource, findSourceGroup } from '../../src/config/sites.ts'
 import type { WalCatchUp } from '../../src/contract/results.ts'
@@ -28,7 +29,7 @@ import { readWithReplicaFallback } from '../../src/storage/select-readable-repli
 import { type ArtifactSink, createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { measureTransfer } from '../runtime/estimate-completion.ts'
-import { type AttemptContext, withContext, withProgress } from '../runtime/heartbeat-context.ts'
+import { type AttemptContext, reportProgress, withContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { getSlotRequest } from '../runtime/concurrency-limit.ts'
 import { resolveLiveHost, resolveRestoreHost, findPrimarySite, resolveRepositoryHost } from './source-host.ts'
 import { countStoredBytes, createPublishActivities } from './publish.ts'
@@ -148,7 +149,9 @@ export function createBackupActivities(services: Services) {
       return { id: await catalog.reserveId(source, kind, new Date(at), Context.current().info.workflowExecution?.runId) }
     },
 
-    preflight: withContext((input: PreflightInput, context) => runPreflight(services, context, input)),
+    preflight: withContext((input: PreflightInput, context) =>
+      limitPreflights(services, input, () => runPreflight(services, context, input)),
+    ),
 
     /** Tells the database engine to write a snapshot or dump file. A retry with the same id reuses the existing snapshot. */
     async snapshot({ source, id, kind }: RecoveryPointRef & { kind: PointKind }): Promise<{ snapshot: SnapshotHandle; host?: string }> {
@@ -198,6 +201,22 @@ function createDueCheck(services: Services) {
     newestBySource.set(source, { manifest, readAt: Date.now() })
     return ask(manifest)
   }
+}
+
+const PREFLIGHTS_PER_SERVER = 4
+const preflightSlots = new Map<string, Semaphore>()
+
+/** After an outage, the schedules of all databases of a server source start at once. Their preflights must not use up its connections. */
+function limitPreflights<T>({ config }: Services, { source }: PreflightInput, preflight: () => Promise<T>): Promise<T> {
+  const server = config.discovered?.get(source)?.server
+  if (server === undefined) return preflight()
+  const slots = preflightSlots.get(server) ?? createSemaphore(PREFLIGHTS_PER_SERVER)
+  preflightSlots.set(server, slots)
+  const activity = Context.current()
+  return slots.run(preflight, {
+    ...getSlotRequest(activity),
+    onWait: (behind) => reportProgress(activity, { phase: 'waiting for a free slot', behind }),
+  })
 }
 
 /**

@@ -108,9 +108,12 @@ export async function withClientOf<T>(endpoint: TemporalEndpoint, use: (client: 
   }
 }
 
-/** Loads the configuration of a command. The parser is imported here, so that `holdfast backup` can start without it. */
-export const loadCommandConfig = async ({ options }: Pick<CommandContext, 'options'>): Promise<Config> =>
-  viewConfigAsOf(await (await import('../config/load.ts')).loadConfig(options.config), options.asOf)
+/** Loads the configuration of a command, with its discovered databases. The parser is imported here, so that `holdfast backup` can start without it. */
+export async function loadCommandConfig({ options: { config: file, asOf } }: Pick<CommandContext, 'options'>): Promise<Config> {
+  const config = await (await import('../config/load.ts')).loadConfig(file)
+  if (!config.serverSources) return viewConfigAsOf(config, asOf)
+  return viewConfigAsOf(await (await import('../storage/load-inventories.ts')).loadInventories(config, { asOf }), asOf)
+}
 
 /** Opens the repositories and drivers, runs the callback `use`, and closes them afterwards. Does not need Temporal. */
 export async function withServices<T>(

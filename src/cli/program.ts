@@ -3,6 +3,7 @@ import { buildProgram, type CommandGroups, type Program } from './global-options
 import { addAccessCommands } from './commands/access.ts'
 import { addAuditCommands } from './commands/audit.ts'
 import { addBackupCommands } from './commands/backup-verify-migrate.ts'
+import { addDatabaseCommands } from './commands/databases.ts'
 import { addDrillCommands } from './commands/drill.ts'
 import { addFailoverCommands } from './commands/failover.ts'
 import { addInitCommands } from './commands/init.ts'
@@ -28,7 +29,15 @@ import type { Streams } from './output.ts'
 const COMMAND_GROUPS: CommandGroups = {
   'Setup:': [addInitCommands, addSetupCommands, addKeyCommands, addAccessCommands],
   'Services:': [addServerCommands, addServiceCommands],
-  'Backup:': [addBackupCommands, addPruneCommand, addPointCommands, addSetCommands, addWalCommands, addPgbackrestCommands],
+  'Backup:': [
+    addBackupCommands,
+    addPruneCommand,
+    addPointCommands,
+    addDatabaseCommands,
+    addSetCommands,
+    addWalCommands,
+    addPgbackrestCommands,
+  ],
   'Restore:': [addRestoreCommands, addRecoverCommand, addKeptDatabaseCommands],
   'Failover:': [addFailoverCommands, addDrillCommands],
   'Monitoring:': [addStatusCommand, addRunCommands, addReportCommand, addAuditCommands, addNotifyCommand],

@@ -8,11 +8,12 @@ import { validateSemantics } from './validate.ts'
 import { type ConfigProblem, findLine, formatConfigPath, type LocatedProblem } from './locate-problems.ts'
 import { DEFAULT_CONFIG_FILE, readConfigFile } from './read-file.ts'
 import { type Config, configSchema } from './schema.ts'
+import { separateServerSources } from './server-sources.ts'
 import { mapFileReferences } from '../schema/secrets.ts'
 import { isPath, isVerbatim, mapSettings, type Setting } from '../schema/setting-kinds.ts'
 
 /**
- * Reads a configuration file and makes its local paths absolute.
+ * Reads a configuration file and makes its local paths absolute. `loadInventories` adds the databases of its server sources.
  *
  * @throws CONFIG_INVALID if the file is unreadable or invalid. The message and `details.problems` list all problems with line and key.
  */
@@ -25,7 +26,7 @@ export async function loadConfigText(text: string, path: string): Promise<Config
   // Check only the relative paths that the user wrote in the file, not default values.
   const misplaced = await findMisplacedPaths(config, folder, (setting) => text.includes(setting))
   if (misplaced.length > 0) throw invalidConfigError(path, locate(misplaced))
-  return mapPaths(config, (setting) => resolve(folder, setting))
+  return separateServerSources(mapPaths(config, (setting) => resolve(folder, setting)))
 }
 
 /**

@@ -1,5 +1,6 @@
 /** Defines the schema of holdfast.yaml, from which the JSON Schema and the configuration reference are generated. */
 import { z } from 'zod'
+import type { DatabaseInventory, InventoryEntry } from '../repository/catalog/database-inventory.ts'
 import { accessSchema } from '../schema/access.ts'
 import { applicationSchema, projectionSchema } from '../schema/applications.ts'
 import { archiveSchema, repositorySchema } from '../schema/repositories.ts'
@@ -7,7 +8,7 @@ import { drillSchema, scenarioSchema } from '../schema/drills.ts'
 import { failoverGroup } from '../schema/failover-groups.ts'
 import { notificationsSchema } from '../schema/notifications.ts'
 import { serverSchema } from '../schema/servers.ts'
-import { setSchema, sourceSchema } from './sources.ts'
+import { type LogicalSourceConfig, setSchema, sourceSchema } from './sources.ts'
 import { credentialFile, name, plainUrl } from '../schema/values.ts'
 
 export * from '../schema/applications.ts'
@@ -75,5 +76,23 @@ export const configSchema = z.strictObject({
   access: accessSchema.prefault({}),
   notifications: notificationsSchema.prefault({}),
 })
+
+/** An entry of `sources` that has `allDatabases`, and so stands for all databases of its server. */
+export interface ServerSource {
+  settings: LogicalSourceConfig
+  /** The newest record of the server's databases. Absent before the first discovery, and if it was not read. */
+  inventory?: DatabaseInventory
+  /** The reason why no inventory could be read. The databases of the server are then unknown. */
+  problem?: string
+}
+
 /** A parsed configuration with defaults applied. Secret references are not resolved. Only `viewConfigAsOf` sets `asOf` and `present`. */
-export type Config = z.infer<typeof configSchema> & { asOf?: string; present?: Config }
+export type Config = z.infer<typeof configSchema> & {
+  asOf?: string
+  present?: Config
+  // These two are maps, which `mapSettings` does not enter. Names from a server are therefore never taken for settings.
+  /** The server sources by name, if there are any. `loadConfig` removes them from `sources`. */
+  serverSources?: ReadonlyMap<string, ServerSource>
+  /** The database and the server source of each source that `loadInventories` has added to `sources`. */
+  discovered?: ReadonlyMap<string, InventoryEntry & { server: string }>
+}

@@ -51,6 +51,9 @@ export async function resolveServerDestination(
   const destination = { name: server, database, isSource }
   if (isSource) return { destination, roles: {} }
   const { roles, sqlFiles } = getConfigEntry('server', services.config.servers, server)
+  // A misspelled name would leave the copy unmasked. With a server source, the validation of the file cannot notice that.
+  if (services.config.serverSources)
+    for (const name of Object.keys(sqlFiles)) getConfigEntry('source', services.config.sources, name, `correct servers.${server}.sqlFiles`)
   return { destination: { ...destination, script: sqlFiles[source] }, roles }
 }
 

@@ -46,14 +46,14 @@ export function validateSemantics(config: unknown, report: Report): void {
     checkReference(['failoverGroups', key, 'primary'], group.primary, 'site', group.sites, report)
     for (const [index, fence] of asList(group.fence).entries())
       checkReference(['failoverGroups', key, 'fence', index, 'site'], asFields(fence).site, 'site', group.sites, report)
-    checkReference(['failoverGroups', key, 'source'], group.source, 'source', sources, report)
+    checkReference(['failoverGroups', key, 'source'], group.source, 'source', omitServerSources(sources), report)
     checkPlanSteps(group, sections, prefixPaths(report, 'failoverGroups', key, 'steps'))
   }
   for (const [key, scenario] of asEntries(sections.scenarios)) checkScenario(scenario, sections, prefixPaths(report, 'scenarios', key))
   // A misspelled name would leave a copy unmasked.
   for (const [key, server] of asEntries(sections.servers))
     for (const source of Object.keys(asFields(server.sqlFiles)))
-      checkReference(['servers', key, 'sqlFiles', source], source, 'source', sections.sources, report)
+      checkSourceName(['servers', key, 'sqlFiles', source], source, sources, report)
   for (const [key, drill] of asEntries(sections.drills)) checkDrill(drill, sections, prefixPaths(report, 'drills', key))
   const { channels, severities } = asFields(notifications)
   for (const [severity, rule] of asEntries(severities))
@@ -118,6 +118,17 @@ function checkSource(key: string, source: Fields, sections: Fields, report: Repo
   checkScheduleRules(key, source, report)
   for (const name of Object.keys(asFields(asFields(source.retention).repositories)))
     checkReference(['retention', 'repositories', name], name, 'repository', repositories, report)
+
+  for (const [database, overrides] of asEntries(asFields(source.allDatabases).settings))
+    checkSource(key, overrides, sections, prefixPaths(report, 'allDatabases', 'settings', database))
+}
+
+const omitServerSources = (sources: unknown): Fields =>
+  Object.fromEntries(asEntries(sources).filter(([, { allDatabases }]) => !allDatabases))
+
+/** A server source can create a source of any name. `listUnknownSourceReferences` checks such names against its inventory. */
+function checkSourceName(path: ConfigPath, name: unknown, sources: unknown, report: Report): void {
+  if (asEntries(sources).every(([, { allDatabases }]) => !allDatabases)) checkReference(path, name, 'source', sources, report)
 }
 
 function checkProjection({ watermark, rebuild, body }: Fields, sources: unknown, report: Report): void {
@@ -143,7 +154,7 @@ function checkSet(path: ConfigPath, set: Fields, sources: unknown, report: Repor
   const members = asList(set.sources).map((entry) => (typeof entry === 'string' ? { name: entry, after: [] } : asFields(entry)))
   const membersByName = Object.fromEntries(members.map((entry) => [String(entry.name), entry]))
   for (const [index, { name, after }] of members.entries()) {
-    checkReference([...path, 'sources', index], name, 'source', sources, report)
+    checkSourceName([...path, 'sources', index], name, sources, report)
     for (const other of asList(after)) checkReference([...path, 'sources', index, 'after'], other, 'member', membersByName, report)
   }
   for (const [index, check] of asList(set.checks).entries())
@@ -189,7 +200,7 @@ function checkScenario({ people, questions }: Fields, sections: Fields, report: 
 
 function checkDrill(drill: Fields, sections: Fields, report: Report): void {
   const { sources, sets, failoverGroups, scenarios } = sections
-  checkReference(['source'], drill.source, 'source', sources, report)
+  checkSourceName(['source'], drill.source, sources, report)
   checkReference(['set'], drill.set, 'set', sets, report)
   checkReference(['server'], drill.server, 'server', sections.servers, report)
   checkReference(['group'], drill.group, 'failover group', failoverGroups, report)

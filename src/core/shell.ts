@@ -73,5 +73,5 @@ export const RESTORE_ROLE = 'a superuser, or an owner of the database with CREAT
 
 /** Returns the advice for a restore whose PostgreSQL role lacks privileges. `role` describes a sufficient role, like `a superuser`. */
 export const formatRestoreLoginHint = (role: string, source = 'SOURCE'): string =>
-  `set sources.${source}.restore.connection in holdfast.yaml to the login of ${role}, like "user=NAME password='\${file:/path}'". ` +
+  `set sources.${source}.restore.connection in holdfast.yaml (for a discovered database, in the source with allDatabases) to the login of ${role}, like "user=NAME password='\${file:/path}'". ` +
   `For one run, write user=NAME password=… to the file credentials/${source} next to holdfast.yaml, and pass the credentials '\${file:${source}}'`

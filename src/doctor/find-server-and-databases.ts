@@ -16,6 +16,7 @@ import {
   withClient,
 } from '../postgres/client.ts'
 import { addEnvironmentParameters } from '../postgres/connection-parameters.ts'
+import { OWN_DATABASE } from '../postgres/list-databases.ts'
 import { detectProvider, type Provider } from '../postgres/providers.ts'
 import { isPortOpen } from '../concurrency/wait.ts'
 import { quoteIdentifier } from '../postgres/sql.ts'
@@ -122,6 +123,8 @@ export interface DiscoveredDatabase {
   bytes?: number
   /** The reason why the database is not backed up, if any. */
   leftOut?: string
+  /** True if the database is left out only because the role cannot read it. */
+  isUnreadable?: true
 }
 
 /** A PostgreSQL server and its databases, as `init` inspected them. */
@@ -200,8 +203,10 @@ async function inspectServer(params: ConnectionParams): Promise<DiscoveredServer
   const postgresIsEmpty = (named ?? 'postgres') === 'postgres' ? contents.empty : await isPostgresDatabaseEmpty(server)
   const databases: DiscoveredDatabase[] = []
   for (const row of rows) {
-    const leftOut = reasonToLeaveOut(row, facts, postgresIsEmpty) ?? (row.current ? undefined : await findLoginRefusal(server, row.name))
-    databases.push({ name: row.name, bytes: row.bytes === null ? undefined : Number(row.bytes), leftOut })
+    const skipped = reasonToSkip(row, facts, postgresIsEmpty)
+    const leftOut = skipped ?? findMissingPrivilege(row, facts) ?? (row.current ? undefined : await findLoginRefusal(server, row.name))
+    const isUnreadable = leftOut !== skipped || undefined
+    databases.push({ name: row.name, bytes: row.bytes === null ? undefined : Number(row.bytes), leftOut, isUnreadable })
   }
   if (databases.every(({ leftOut }) => leftOut !== undefined)) throw noDatabaseError(address, databases, facts)
   const warnings = listServerWarnings(facts, contents.unreadable)
@@ -257,13 +262,14 @@ export async function isPostgresDatabaseEmpty(server: ConnectionParams): Promise
   )
 }
 
-function reasonToLeaveOut(database: DatabaseRow, { role, readsAll, provider }: ServerFacts, postgresIsEmpty: boolean): string | undefined {
-  const { name, current, own, mayConnect } = database
+function reasonToSkip({ name }: DatabaseRow, { provider }: ServerFacts, postgresIsEmpty: boolean): string | undefined {
   if (provider?.databases.includes(name)) return `it belongs to ${provider.name}`
+  if (OWN_DATABASE.test(name)) return 'a restore or drill of Holdfast has created it'
+  return name === 'postgres' && postgresIsEmpty ? 'it is empty' : undefined
+}
+
+function findMissingPrivilege({ current, own, mayConnect }: DatabaseRow, { role, readsAll }: ServerFacts): string | undefined {
   if (!mayConnect) return `${role} may not connect to it`
-  if (name === 'postgres' && postgresIsEmpty) return 'it is empty'
-  // The configuration syntax cannot escape this sequence.
-  if (name.includes('$' + '{')) return 'its name looks like a reference to a secret'
   return readsAll || own || current ? undefined : `${role} may not read everything in it`
 }
 

@@ -1,5 +1,6 @@
 /** Implements `doctor --bare`, which lists the keys, secrets, programs and services that a recovery from a total loss requires. */
 import { type Config, configSchema, type RepositoryConfig } from '../config/schema.ts'
+import { listWrittenSources } from '../config/server-sources.ts'
 import { abbreviateRecipient } from '../core/format.ts'
 import type { RequiredProgram } from '../driver-kit/driver.ts'
 import { findBinDir } from '../postgres/programs.ts'
@@ -34,7 +35,7 @@ interface ReferencedItem {
 
 /** Lists the environment variables and the files that a configuration refers to. */
 export function listSecretsAndFiles(config: Config): ReferencedItem[] {
-  return listSettings(configSchema, config).flatMap(({ at, kind: settingKind, value }) => {
+  return listSettings(configSchema, { ...config, sources: listWrittenSources(config) }).flatMap(({ at, kind: settingKind, value }) => {
     if (isVerbatim(settingKind)) return []
     const toItem = (kind: ReferencedItem['kind'], name: string) => ({ kind, name, setting: at.join('.'), settingKind })
     const secrets = Array.from(value.matchAll(SECRET_REFERENCE), ([, scheme, name = '']) =>
@@ -73,7 +74,7 @@ export async function listRecoveryPrerequisites(config: Config, configFile: stri
   for (const { roles } of listRequiredQueues(config))
     if (roles.startsWith('host:')) add('host', roles.slice('host:'.length), `holdfast worker --roles ${roles}`)
   add('service', `a Temporal server at ${config.temporal.address}, which may be new and empty`, 'temporal.address')
-  for (const name of Object.keys(config.sources)) add('service', `an empty system for ${name}`, `sources.${name}`)
+  for (const name of Object.keys(listWrittenSources(config))) add('service', `an empty system for ${name}`, `sources.${name}`)
   return prerequisites
 }
 

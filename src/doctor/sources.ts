@@ -4,6 +4,7 @@ import { TLSSocket } from 'node:tls'
 import { listArchiveOwners, listPostgresSources } from '../config/lookup.ts'
 import { type Config, type FailoverGroupConfig, isCluster, type PostgresSourceConfig, usesPgbackrest } from '../config/schema.ts'
 import { applyRestoreLogin } from '../config/restore-credentials.ts'
+import { isDropped } from '../config/server-sources.ts'
 import { findSourceGroup } from '../config/sites.ts'
 import { resolveSecret } from '../schema/secrets.ts'
 import { createSilentContext } from '../core/progress.ts'
@@ -11,6 +12,8 @@ import { formatRestoreLoginHint, RESTORE_ROLE } from '../core/shell.ts'
 import type { HealthCheckResult } from '../core/driver-results.ts'
 import { type Client, type ConnectionParams, formatConnection, parseConnection, queryRow, withClient } from '../postgres/client.ts'
 import { resolveParameters } from '../postgres/connection-parameters.ts'
+import { listDatabases, OWN_DATABASE } from '../postgres/list-databases.ts'
+import { adviseOnUnlisted } from '../status/database-reasons.ts'
 import { detectProvider } from '../postgres/providers.ts'
 import { run } from '../process/run.ts'
 import { parseMajorVersion, findBinDir, readProgramVersion } from '../postgres/programs.ts'
@@ -37,6 +40,7 @@ export async function checkSources(config: Config, recorder: DoctorRecorder, ser
   checkArchiveOwners(config, recorder)
   await checkSites(config, recorder, services)
   for (const [name, source] of Object.entries(config.sources)) {
+    if (isDropped(config, name)) continue
     // A source whose backups Holdfast stores has one preflight, for its own repository.
     const engines: (EngineRepository | undefined)[] = getTraits(source).engineRepositories ?? [undefined]
     // The checks of the server are the same for every repository, and are reported once.
@@ -103,10 +107,8 @@ interface SourceCoverage {
   covered: string[]
 }
 
-/** Leaves out the old databases that restores in place keep, because they need no source. */
 const DATABASES_QUERY = `select system_identifier::text as server, current_database()::text as own,
-  array(select datname::text from pg_database where datallowconn and not datistemplate and datconnlimit <> -2
-    and datname !~ '_pre_restore_[0-9_]+$|_restore_[0-9]{8}_[0-9]{6}_|^holdfast_drill_' order by 1) as databases
+  array(select datname::text from pg_database where datallowconn and not datistemplate and datconnlimit <> -2 order by 1) as databases
   from pg_control_system()`
 
 /**
@@ -117,23 +119,23 @@ async function checkDatabaseCoverage(config: Config, recorder: DoctorRecorder): 
   for (const [name, source] of listPostgresSources(config)) {
     // The connection check has already reported an unreachable server.
     const isUnreachable = recorder.all.some(({ object, name: check, ok }) => object === name && check === 'connection' && !ok)
-    if (isUnreachable) continue
+    if (isUnreachable || isDropped(config, name)) continue
     // A failover group has no fixed server, and its physical source covers all databases.
     if (findSourceGroup(config, name)) continue
     await recorder.guard(name, 'other databases', async () => {
       const connection = await resolveSecret(source.connection)
       const { server, own, databases } = await queryRow<{ server: string; own: string; databases: string[] }>(connection, DATABASES_QUERY)
       const reserved = (await detectProvider(connection))?.databases ?? []
-      const covered = isCluster(source) ? databases : [own, ...reserved, ...(source.ignoreDatabases ?? [])]
+      const covered = isCluster(source) || config.discovered?.has(name) ? databases : [own, ...reserved, ...(source.ignoreDatabases ?? [])]
       coverages.push({ source: name, params: parseConnection(connection), server, databases, covered })
     })
   }
   for (const sameServer of Map.groupBy(coverages, ({ server }) => server).values()) {
     const [{ source, params, databases }] = sameServer as [SourceCoverage]
-    let uncovered = databases.filter((name) => !sameServer.some(({ covered }) => covered.includes(name)))
+    let uncovered = databases.filter((name) => !OWN_DATABASE.test(name) && !sameServer.some(({ covered }) => covered.includes(name)))
     if (uncovered.includes('postgres') && (await isPostgresDatabaseEmpty(params)))
       uncovered = uncovered.filter((name) => name !== 'postgres')
-    const next = `add a source for each, or add to ${source}: ignoreDatabases: ${JSON.stringify(uncovered)}`
+    const next = adviseOnUnlisted(source, uncovered)
     if (uncovered.length === 0) recorder.pass(source, 'other databases', 'each database of its server has a source, or is ignored')
     else recorder.fail(source, 'other databases', `no source backs up ${uncovered.join(', ')}`, next)
   }
@@ -161,7 +163,14 @@ const MAX_CLOCK_OFFSET_MS = 1_000
 
 /** Connects to the PostgreSQL server of each source and site, and checks its TLS, clock, version and privileges. */
 export async function checkServers(config: Config, recorder: DoctorRecorder): Promise<void> {
+  for (const [name, { settings, inventory }] of config.serverSources ?? [])
+    await recorder.guard(name, 'databases', async () => {
+      const fallbacks = (inventory?.databases ?? []).flatMap(({ database, droppedAt }) => (droppedAt ? [] : database))
+      await listDatabases(await resolveSecret(settings.connection), { fallbacks, signal: AbortSignal.timeout(PREFLIGHT_MS) })
+      recorder.pass(name, 'databases', 'the login can list the databases of the server')
+    })
   for (const [name, source] of listPostgresSources(config)) {
+    if (isDropped(config, name)) continue
     await recorder.guard(name, 'connection', async () => {
       for (const server of await listSourceServers(config, name, source)) await checkServer(server, recorder)
       // A whole cluster is restored without a superuser, and the sites of a failover group have their own addresses.

@@ -23,8 +23,20 @@ export function parseConnection(connection: string): ConnectionParams {
 }
 
 /** Like {@link parseConnection}, but accepts every parameter. Use it for a string that only PostgreSQL connects with. */
-export const parseAnyConnection = (connection: string): Record<string, string> =>
-  /^postgres(ql)?:\/\//.test(connection) ? parseUrl(connection) : parseKeywordValues(connection)
+export function parseAnyConnection(connection: string): Record<string, string> {
+  if (!/^postgres(ql)?:\/\//.test(connection)) return parseKeywordValues(connection)
+  const [, url = connection, appended = ''] = APPENDED_DATABASE.exec(connection) ?? []
+  return { ...parseUrl(url), ...parseKeywordValues(appended) }
+}
+
+/** Matches a connection string that {@link appendDatabase} has extended. */
+const APPENDED_DATABASE = /^(.*?) (dbname='(?:[^'\\]|\\.)*')$/s
+
+/**
+ * Adds a database to a configured connection string, which may be a URL or contain secret references. The name is escaped so that no part
+ * of it looks like a reference or a parameter. Only {@link parseConnection} understands a URL with this addition.
+ */
+export const appendDatabase = (connection: string, dbname: string): string => `${connection} dbname='${dbname.replace(/[\\'{=]/g, '\\$&')}'`
 
 /** Formats parameters as a libpq keyword/value string. Entries in `change` override them, and an undefined entry removes the parameter. */
 export function formatConnection(params: ConnectionParams, change: Record<string, string | undefined> = {}): string {

@@ -2,6 +2,7 @@
 import { mapConcurrently } from '../concurrency/parallel.ts'
 import { isUnscheduled, listSourceRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
+import { listUnknownSourceReferences } from '../config/server-sources.ts'
 import { getMaxBackupAge } from '../schema/source-common.ts'
 import { listGroupSources } from '../config/sites.ts'
 import { hasErrorCode, messageOf } from '../core/errors.ts'
@@ -18,6 +19,7 @@ import { combineInspections, createWalInspector, probeSourceHosts, type Collecto
 import { addSiteLoss, assessSiteLoss } from './site-loss.ts'
 import { createTemporalInspector, emptyTemporalState } from './read-temporal.ts'
 import { createMissingRecordFinder } from './missing-records.ts'
+import { createUnlistedDatabaseFinder } from './unlisted-databases.ts'
 import { createKeyedCache } from '../concurrency/cache.ts'
 
 export type { CollectorOptions }
@@ -38,27 +40,14 @@ export function createOverviewCollector({ config, services, client }: CollectorO
   const inspectWal = createWalInspector({ config, services, client }, hostCacheMs)
   const inspectDrills = createDrillInspector(services, config)
   const findMissing = createMissingRecordFinder(services, config)
-
-  /** Returns the error of each repository whose ID cannot be read or does not match the configuration. */
-  const checkIds = async () => {
-    // A machine that only reads the repositories needs no IDs in its configuration.
-    const checked = Object.entries(config.repositories).filter(([, { id }]) => client || id !== undefined)
-    const failures = await mapConcurrently(checked, async ([repository]) => {
-      try {
-        await (await services.catalog(repository)).checkRepositoryId(ID_CHECK_INTERVAL_MS)
-        return []
-      } catch (error) {
-        return [{ repository, message: messageOf(error), isMismatch: hasErrorCode(error, 'REPOSITORY_MISMATCH') }]
-      }
-    })
-    return failures.flat()
-  }
+  const findUnlisted = createUnlistedDatabaseFinder(config)
 
   return async () => {
     const now = Date.now()
     const unreachable = new Map<string, string>()
     // Starts now, so that the waits for a silent repository and for a silent Temporal server overlap.
-    const idFailures = checkIds()
+    const idFailures = checkRepositoryIds({ config, services, client })
+    const unlistedDatabases = client && findUnlisted()
     // Temporal is read first, so that the listing includes the changes of every run that the overview shows as ended.
     const [{ next, firstDrillStarts, ...temporalState }, certificates] = await Promise.all([
       inspectTemporal(now),
@@ -110,6 +99,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
         ...(problem !== undefined && !wal && { lossSeconds: undefined }),
         withoutSite: assessSiteLoss(config, source, { listing, inspections, unusable, now }),
         repositories,
+        dropped: describeDrop(config, source),
         ...(isUnscheduled(config, source) && { isUnscheduled: true }),
         replicas: listing.replicas[source]?.filter(({ repository }) => !unreachable.has(repository)),
         notInPrimary: isOnlyInReplica ? repository : undefined,
@@ -118,7 +108,9 @@ export function createOverviewCollector({ config, services, client }: CollectorO
     })
     return assessHealth({
       at: new Date(now).toISOString(),
-      sources,
+      sources: sources.filter(({ dropped, points, isUnknown }) => !dropped?.isAccepted || points > 0 || isUnknown),
+      unlistedDatabases: await unlistedDatabases,
+      ...inspectServerSources(config),
       repositories: listing.repositories.filter(({ repository }) => !unreachable.has(repository)),
       unreachable: Object.fromEntries(unreachable),
       mismatched,
@@ -132,6 +124,34 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       isRepositoryOnly: client ? undefined : true,
     })
   }
+}
+
+/** Returns the error of each repository whose ID cannot be read or does not match the configuration. */
+async function checkRepositoryIds({ config, services, client }: CollectorOptions) {
+  // A machine that only reads the repositories needs no IDs in its configuration.
+  const checked = Object.entries(config.repositories).filter(([, { id }]) => client || id !== undefined)
+  const failures = await mapConcurrently(checked, async ([repository]) => {
+    try {
+      await (await services.catalog(repository)).checkRepositoryId(ID_CHECK_INTERVAL_MS)
+      return []
+    } catch (error) {
+      return [{ repository, message: messageOf(error), isMismatch: hasErrorCode(error, 'REPOSITORY_MISMATCH') }]
+    }
+  })
+  return failures.flat()
+}
+
+function describeDrop({ discovered }: Config, source: string): SourceFacts['dropped'] {
+  const entry = discovered?.get(source)
+  return entry?.droppedAt ? { database: entry.database, at: entry.droppedAt, isAccepted: entry.dropAccepted !== undefined } : undefined
+}
+
+function inspectServerSources(config: Config): Pick<Overview, 'unknownDatabases' | 'unknownSources'> {
+  if (!config.serverSources) return {}
+  const unknown = [...config.serverSources].flatMap(([name, { inventory, problem = 'no worker has listed them yet' }]) =>
+    inventory ? [] : [[name, problem]],
+  )
+  return { unknownDatabases: Object.fromEntries(unknown), unknownSources: unknown.length > 0 ? [] : listUnknownSourceReferences(config) }
 }
 
 /** Returns the newest timeline that the probes of a source's failover group have seen, and the start of the group's last switch. */

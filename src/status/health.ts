@@ -14,6 +14,7 @@ import { acceptShrinkCommand, describeShrink } from '../core/shrink.ts'
 import { describeSites } from '../failover/watch/observe.ts'
 import { runName } from '../temporal/runs/format.ts'
 import { SCHEDULE_PREFIX } from '../temporal/schedules.ts'
+import { databaseReasons, dropReasons } from './database-reasons.ts'
 import { formatDiskProblem } from './disks.ts'
 import { hasObservedProblem, isGroupReady } from './failover-groups.ts'
 import type { Observations, Remedy, SourceFacts } from './overview.ts'
@@ -45,6 +46,7 @@ export const REASONS = {
   recordsMissing: { health: 'failing', kind: 'loss', topic: 'loss' },
   pagesViolated: { health: 'failing', kind: 'loss', topic: 'pages' },
   sourceShrank: { health: 'failing', kind: 'failing', topic: 'source' },
+  databaseDropped: { health: 'failing', kind: 'failing', topic: 'source' },
   backupFailed: { health: 'failing', kind: 'failing', topic: 'source' },
   verificationFailed: { health: 'failing', kind: 'failing', topic: 'source' },
   neverBackedUp: { health: 'never', kind: 'never', topic: 'source' },
@@ -53,6 +55,10 @@ export const REASONS = {
   verificationStale: { health: 'stale', kind: 'stale', topic: 'source' },
   objectiveMissed: { health: 'missed', kind: 'missed', topic: 'source' },
   backupUnscheduled: { health: 'degraded', kind: 'schedule', topic: 'unscheduled' },
+  databasesUnlisted: { health: 'degraded', kind: 'schedule', topic: 'databases' },
+  databasesUnknown: { health: 'unknown', kind: 'schedule', topic: 'inventory' },
+  discoveryFailed: { health: 'degraded', kind: 'schedule', topic: 'discovery' },
+  sourcesUnknown: { health: 'degraded', kind: 'schedule', topic: 'references' },
   backupIncomplete: { health: 'degraded', kind: 'run', topic: 'omissions' },
   clockWrong: { health: 'unknown', kind: 'records', topic: 'clock' },
   walUnreadable: { health: 'unknown', kind: 'wal', topic: 'log' },
@@ -210,11 +216,12 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
     points === 0 &&
     (mismatched.some(({ repository }) => repository === repositories?.[0]) || missingRecords.some(({ scope }) => scope === source))
   for (const facts of observed.sources.filter((source) => !source.isUnknown && !isInWrongRepository(source)))
-    for (const find of [backupReasons, contentReasons, walReasons, replicaReasons, siteReasons])
+    for (const find of facts.dropped ? [dropReasons] : [backupReasons, contentReasons, walReasons, replicaReasons, siteReasons])
       for (const reason of find(facts, observedAt)) yield { ...reason, subject: facts.source, isAboutSource: true, affects: [facts.source] }
   yield* repositoryReasons(observed)
   yield* temporalReasons(observed, all)
   yield* noticeReasons(observed)
+  yield* databaseReasons(observed)
   yield* scheduleReasons(observed)
   if (observed.temporal === undefined && !observed.isRepositoryOnly) yield* groupReasons(observed)
   for (const { source } of listUnprotectedSources(observed)) {
@@ -231,7 +238,7 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
     }
   }
   yield* drillReasons(observed)
-  if (all.length + observed.groups.length === 0)
+  if (all.length + observed.groups.length === 0 && !observed.unknownDatabases)
     yield { code: 'noSources', text: 'The configuration has no sources', command: 'holdfast init', affects: [] }
   if (now - observedAt > MAX_AGE_MS) {
     const text = `This status is ${formatTimeSpan(observedAt, now)} old`
@@ -394,6 +401,8 @@ function* temporalReasons(observed: Observations, all: readonly string[]): Gener
   // A person who starts a run sees its failure. A failed scheduled run would go unnoticed.
   for (const failed of failedRuns(observed).filter((run) => !isManualRun(run))) {
     const { workflowId: run, subject } = failed
+    // No later run of a dropped database would clear the failure.
+    if (observed.sources.some(({ source, dropped }) => dropped && source === subject)) continue
     const affects = all.filter((source) => source === subject)
     const text = `${runName(failed)} ${failed.outcome === 'failed' ? 'failed' : 'is incomplete'}`
     yield { code: 'runFailed', subject: getRunSeriesKey(failed), text, command: showRun(run), run, affects }

@@ -19,6 +19,7 @@ import type { Notices } from '../temporal/notices.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 import { findUnresolvedBackupFailure } from './failed-runs.ts'
 import type { SiteLoss } from './site-loss.ts'
+import type { UnlistedDatabases } from './unlisted-databases.ts'
 
 /** The backup activity of one day. If several states apply, the precedence is `failed`, `verified`, `backup`, `none`. */
 export type DayState = 'none' | 'backup' | 'verified' | 'failed'
@@ -37,6 +38,8 @@ export interface SourceFacts extends SourceStatus {
   maxVerifiedAgeSeconds?: number
   /** Set if the source has neither a backup schedule nor a limit for the age of its backups. */
   isUnscheduled?: true
+  /** Set if a server source has found that the database no longer exists. `at` is the ISO time of that finding. */
+  dropped?: { database: string; at: string; isAccepted: boolean }
   /** The source's own repository, followed by its replica repositories. */
   repositories?: string[]
   /** The state of each replica repository that answered. */
@@ -103,6 +106,12 @@ export interface Observations {
   /** The local folders whose disks are nearly full or unusable. */
   disks?: DiskStatus[]
   certificates: CertificateExpiry[]
+  /** The databases without a backup, on servers whose databases are listed one by one. */
+  unlistedDatabases?: UnlistedDatabases[]
+  /** The reason why the databases of a server source are unknown, by its name. */
+  unknownDatabases?: Record<string, string>
+  /** The settings that name a source that no server source has discovered. */
+  unknownSources?: string[]
   /** The repository records that are damaged or have an invalid signature. */
   problems: { key: string; code?: string; message: string }[]
   /** The error message if Temporal was unreachable. Runs and schedules are then unknown. */

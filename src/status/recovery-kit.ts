@@ -5,6 +5,7 @@ import { hostname } from 'node:os'
 import { setTimeout as delay } from 'node:timers/promises'
 import { listRecipients, openSigner } from '../repository/key-files.ts'
 import { type Config, configSchema } from '../config/schema.ts'
+import { listWrittenSources } from '../config/server-sources.ts'
 import { resolveSecret } from '../schema/secrets.ts'
 import { formatList } from '../core/format.ts'
 import type { KitFingerprint } from '../repository/catalog/kit-records.ts'
@@ -25,7 +26,7 @@ export async function fingerprintInstallation(config: Config): Promise<KitFinger
   return {
     keys: digest([listRecipients(config.encryption).sort(), Object.entries(config.signing.publicKeys).sort()]),
     repositories: digest(locations.sort()),
-    sources: digest(Object.keys(config.sources).sort()),
+    sources: digest(Object.keys(listWrittenSources(config)).sort()),
     credentials: await digestCredentials(config).catch(() => undefined),
     machine: digest([hostname(), config.signing.keyId]),
   }

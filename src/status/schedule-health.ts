@@ -6,7 +6,14 @@ import { parseDurationSeconds } from '../core/format.ts'
 import { shiftCalendar } from '../core/calendar-shift.ts'
 import { findLastDueTime } from '../core/schedule-calendar.ts'
 import { getWindowState, parseWindows } from '../core/time-windows.ts'
-import { type DesiredSchedule, ignoreMissingSchedule, planSchedules, SCHEDULE_PREFIX } from '../temporal/schedules.ts'
+import {
+  CREATED_MEMO_KEY,
+  type DesiredSchedule,
+  ignoreMissingSchedule,
+  planSchedules,
+  SCHEDULE_PREFIX,
+  SPREAD_JITTER_MS,
+} from '../temporal/schedules.ts'
 
 export interface ScheduleStatus {
   /** The name of the schedule, such as `orders/full`: a source, recovery set or failover group, followed by the task. */
@@ -38,13 +45,14 @@ export async function inspectSchedules(
   const found = new Map(summaries.map((summary) => [summary.scheduleId, summary]))
   const dueAt = createLastDueLookup(now - GRACE_MS)
   const backupDueAt = createLastDueLookup(now - BACKUP_GRACE_MS)
+  const spreadDueAt = createLastDueLookup(now - SPREAD_JITTER_MS)
   return Promise.all(
     planSchedules(config).map(async (desired): Promise<ScheduleStatus> => {
       const status = { schedule: desired.id.slice(SCHEDULE_PREFIX.length), sources: listScheduledSources(config, desired) }
       const due = dueAt(desired)
-      const lastDueAt = BACKUP_WORKFLOWS.includes(desired.workflowType) ? backupDueAt(desired) : due
+      const lastDueAt = BACKUP_WORKFLOWS.includes(desired.workflowType) ? (desired.isSpread ? spreadDueAt : backupDueAt)(desired) : due
       const listed = found.get(desired.id)
-      if (listed && !listed.state.paused && ranSince(listed, lastDueAt)) return status
+      if (listed && !listed.state.paused && (ranSince(listed, lastDueAt) || isCreatedAfter(listed, lastDueAt))) return status
       // The listing is cheap but lags behind, so a problem is confirmed with the schedule itself.
       const described = await client.schedule.getHandle(desired.id).describe().catch(ignoreMissingSchedule)
       if (!described) return { ...status, isMissing: true, ...missedAt(due) }
@@ -70,6 +78,9 @@ export function listScheduledSources(config: Config, { input: { source, set } }:
   if (set !== undefined) return (config.sets[set]?.sources ?? []).map((member) => (typeof member === 'string' ? member : member.name))
   return source === undefined ? [] : [source]
 }
+
+/** Only the schedules of discovered databases record their creation. There may be hundreds, and describing each one would be slow. */
+const isCreatedAfter = ({ memo }: ScheduleSummary, due = 0): boolean => Date.parse(String(memo?.[CREATED_MEMO_KEY])) > due
 
 function ranSince({ info }: Pick<ScheduleSummary, 'info'>, due: number | undefined): boolean {
   const last = info.recentActions.at(-1)

@@ -1,6 +1,7 @@
 /** Takes and verifies the first backup of each source that has no recovery point. */
 import type { Client } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
+import { isDropped } from '../config/server-sources.ts'
 import type { WorkflowInput } from '../contract/inputs.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import type { BackupResult } from '../contract/results.ts'
@@ -14,7 +15,7 @@ import { toFailure } from './runs/convert-failure.ts'
 
 const CONCURRENCY = 2
 
-interface FirstBackupOptions {
+export interface FirstBackupOptions {
   client: Client
   /** Returns the current configuration, which may change while sources wait for their turn. */
   getConfig(): Config
@@ -26,10 +27,10 @@ interface FirstBackupOptions {
 }
 
 /**
- * Returns a function that queues the first backups of the current configuration. It is idempotent, also across restarts, because each
+ * Returns a function that queues the first backups of the given sources, by default of all. It is idempotent, also across restarts, because each
  * source's run has a fixed workflow ID. A failed backup is retried at the next call.
  */
-export function createFirstBackupQueue(options: FirstBackupOptions): () => void {
+export function createFirstBackupQueue(options: FirstBackupOptions): (sources?: string[]) => void {
   const { getConfig, report, signal } = options
   const slots = createSemaphore(CONCURRENCY)
   const queued = new Set<string>()
@@ -44,14 +45,14 @@ export function createFirstBackupQueue(options: FirstBackupOptions): () => void 
       queued.delete(source)
     }
   }
-  return () => {
-    for (const source of Object.keys(getConfig().sources)) if (!queued.has(source)) void enqueue(source)
+  return (sources = Object.keys(getConfig().sources)) => {
+    for (const source of sources) if (!queued.has(source)) void enqueue(source)
   }
 }
 
 async function backUpIfNew(source: string, { client, getConfig, hasRecoveryPoint, report, signal }: FirstBackupOptions): Promise<void> {
   const settings = getConfig().sources[source]
-  if (!settings || signal.aborted) return
+  if (!settings || isDropped(getConfig(), source) || signal.aborted) return
   if (settings.awaitingRecovery) return report(`${source}: not backed up until you remove awaitingRecovery from its configuration`)
   const workflowId = `backup/${source}/first`
   // Check the run before the repository. In the opposite order, a run that finishes between the checks would be repeated.
@@ -59,7 +60,7 @@ async function backUpIfNew(source: string, { client, getConfig, hasRecoveryPoint
     if (await hasRecoveryPoint(source)) return
     if (settings.windows && !getWindowState(parseWindows(settings.windows), new Date()).open)
       return report(`${source}: its backup window is closed, so its schedule will take the first backup`)
-    const input: WorkflowInput<'backup'> = { source, description: 'first backup', verify: 'full' }
+    const input: WorkflowInput<'backup'> = { source, description: 'first backup', verify: 'full', wait: true }
     await client.workflow.start('backup', { taskQueue: CONTROL_QUEUE, workflowId, args: [input], memo: { startedBy: 'holdfast up' } })
   }
   report(`${source}: taking and verifying the first backup`)

@@ -1,5 +1,5 @@
 /**
- * Stores the problems that only `holdfast up` can observe in the metadata of the Temporal namespace. The status reads them from there in any
+ * Stores the problems that only `holdfast up` or a worker can observe in the metadata of the Temporal namespace. The status reads them from there in any
  * process, so they reach the command line, the web UI, the metrics and the notifications.
  */
 import type { Client } from '@temporalio/client'
@@ -12,6 +12,8 @@ export interface Notices {
   configRejected?: string
   /** Names the state folder if its disk is nearly full. */
   stateDiskLow?: string
+  /** Explains why a control worker cannot look for the new databases of a server source. */
+  discoveryFailed?: string
 }
 
 const KEY_PREFIX = 'holdfast.'
@@ -19,7 +21,9 @@ const KEY_PREFIX = 'holdfast.'
 /** Returns the notices of the client's namespace. */
 export async function readNotices({ workflowService, options: { namespace } }: Client): Promise<Notices> {
   const data = (await workflowService.describeNamespace({ namespace })).namespaceInfo?.data
-  return Object.fromEntries(['stateLost', 'configRejected', 'stateDiskLow'].map((name) => [name, data?.[KEY_PREFIX + name]]))
+  return Object.fromEntries(
+    ['stateLost', 'configRejected', 'stateDiskLow', 'discoveryFailed'].map((name) => [name, data?.[KEY_PREFIX + name]]),
+  )
 }
 
 /** Sets one notice. Temporal keeps the other keys of the metadata. */

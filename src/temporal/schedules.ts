@@ -5,6 +5,7 @@ import type { Client, ScheduleDescription, ScheduleOptions, ScheduleOptionsStart
 import canonicalize from 'canonicalize'
 import { listReplicaTargets } from '../config/lookup.ts'
 import type { Config, SourceConfig } from '../config/schema.ts'
+import { isDropped } from '../config/server-sources.ts'
 import { type Calendar, parseCalendar, findClockChanges, findMovedRuns, longestInterval } from '../core/schedule-calendar.ts'
 import { shiftCalendar } from '../core/calendar-shift.ts'
 import { errors } from '../core/errors.ts'
@@ -32,6 +33,10 @@ export interface DesiredSchedule {
   catchupWindow: Duration
   /** The maximum random delay of a run, which keeps sources with the same calendar from starting at the same moment. */
   jitter: Duration
+  /** The server source that has discovered the source of this schedule, if any. */
+  server?: string
+  /** True if the schedule shares its calendar with many others, and so has the jitter {@link SPREAD_JITTER_MS}. */
+  isSpread?: true
 }
 
 /** The prefix of all Holdfast schedule IDs. `holdfast apply` deletes schedules with this prefix if they are no longer configured. */
@@ -55,6 +60,10 @@ const POLICY = {
   notify: { catchupWindow: '1 minute', jitter: '1 second' },
 } as const
 
+/** The jitter of the backups of a server source with more than {@link MAX_UNSPREAD_DATABASES} databases. */
+export const SPREAD_JITTER_MS = 600_000
+const MAX_UNSPREAD_DATABASES = 20
+
 const READINESS_CALENDAR = 'every 30m'
 /** How often to check whether a source has enough new log entries for its next backup. */
 const DUE_CHECK_CALENDAR = 'every 1m'
@@ -75,12 +84,22 @@ interface ScheduleDraft extends Pick<DesiredSchedule, 'workflowType' | 'input' |
 
 /** Returns all schedules that the configuration requires, sorted by ID. */
 export function planSchedules(config: Config): DesiredSchedule[] {
-  return [...draftSchedules(config)].map(completeDraft).sort((a, b) => (a.id < b.id ? -1 : 1))
+  return [...draftSchedules(config)].map((draft) => addServer(config, completeDraft(draft))).sort((a, b) => (a.id < b.id ? -1 : 1))
 }
 
-function* draftSchedules({ sources, sets, failoverGroups, drills, encryption, notifications }: Config): Generator<ScheduleDraft> {
+function addServer({ discovered, serverSources }: Config, schedule: DesiredSchedule): DesiredSchedule {
+  const server = discovered?.get(schedule.input['source'] ?? '')?.server
+  if (server === undefined) return schedule
+  const count = serverSources?.get(server)?.inventory?.databases.filter(({ droppedAt }) => !droppedAt).length ?? 0
+  const isSpread = schedule.workflowType === 'backup' && count > MAX_UNSPREAD_DATABASES
+  return { ...schedule, server, ...(isSpread && { isSpread, jitter: SPREAD_JITTER_MS }) }
+}
+
+function* draftSchedules(config: Config): Generator<ScheduleDraft> {
+  const { sources, serverSources, sets, failoverGroups, drills, encryption, notifications } = config
   const isWaiting = (member: string | { name: string }) => sources[typeof member === 'string' ? member : member.name]?.awaitingRecovery
-  for (const [name, source] of Object.entries(sources)) if (!isWaiting(name)) yield* draftSourceSchedules(name, source)
+  for (const [name, source] of Object.entries(sources))
+    if (!isWaiting(name) && !isDropped(config, name)) yield* draftSourceSchedules(name, source)
   for (const [set, { schedule, sources: members }] of Object.entries(sets))
     if (schedule && !members.some(isWaiting))
       yield { subject: set, name: 'set', workflowType: 'backupSet', input: { set, kind: 'scheduled' }, ...schedule }
@@ -91,7 +110,7 @@ function* draftSchedules({ sources, sets, failoverGroups, drills, encryption, no
     if (schedule)
       yield { subject: drill, name: 'drill', workflowType: 'drill', input, leadSeconds: parseDurationSeconds(notice), ...schedule }
   }
-  if (encryption.check !== false && Object.keys(sources).length > 0)
+  if (encryption.check !== false && (serverSources || Object.keys(sources).length > 0))
     yield { subject: 'keys', workflowType: 'checkKeys', input: {}, calendar: encryption.check }
 
   const hasPings = notifications.heartbeat !== undefined || Object.values(sources).some(({ ping }) => ping !== undefined)
@@ -160,6 +179,10 @@ const HASH_MEMO_KEY = 'holdfastSchedule'
 /** The memo key for the installation that a schedule belongs to: short hashes of its repository IDs and signing keys. */
 const OWNER_MEMO_KEY = 'holdfastOwner'
 
+/** The keys of a schedule's own memo, which the listing includes: the server source of its database, and the ISO time of its creation. */
+export const SERVER_MEMO_KEY = 'holdfastServer'
+export const CREATED_MEMO_KEY = 'holdfastCreatedAt'
+
 /** An installation may replace its keys or its repositories, so it counts as the same while any of these values remains. */
 const identifyInstallation = ({ repositories, signing }: Config): string[] =>
   [...Object.values(repositories).flatMap(({ id }) => id ?? []), ...Object.values(signing.publicKeys)]
@@ -193,7 +216,10 @@ export async function reconcileSchedules(
     existing.set(id, found)
   }
   const remove = (id: string) => client.schedule.getHandle(id).delete().catch(ignoreMissingSchedule)
-  const changes: ScheduleChanges = { create: [], update: [], delete: [...existing.keys()].filter((id) => !desired.has(id)), unchanged: [] }
+  // While an inventory is unreadable, the schedules of its databases only seem obsolete.
+  const isComplete = [...(config.serverSources?.values() ?? [])].every(({ problem }) => problem === undefined)
+  const obsolete = [...existing.keys()].filter((id) => isComplete && !desired.has(id))
+  const changes: ScheduleChanges = { create: [], update: [], delete: obsolete, unchanged: [] }
   for (const [id, schedule] of desired) {
     const { definition, digest } = buildDefinition(schedule, owner)
     const found = existing.get(id)
@@ -201,11 +227,25 @@ export async function reconcileSchedules(
     changes[change].push(id)
     if (dryRun) continue
     if (replaced.includes(id)) await remove(id)
-    if (!found) await client.schedule.create({ scheduleId: id, ...definition })
+    if (!found) await createSchedule(client, config, schedule)
     else if (change === 'update' || getOwner(found).join() !== owner.join()) await updateSchedule(client, id, definition)
   }
   if (!dryRun) for (const id of changes.delete) await remove(id)
   return changes
+}
+
+/** Creates a schedule. Returns false if it is the schedule of a discovered database, and another process has just created it. */
+export async function createSchedule(client: Client, config: Config, schedule: DesiredSchedule): Promise<boolean> {
+  const { id: scheduleId, server } = schedule
+  const { definition } = buildDefinition(schedule, identifyInstallation(config))
+  const memo = server && { memo: { [SERVER_MEMO_KEY]: server, [CREATED_MEMO_KEY]: new Date().toISOString() } }
+  try {
+    await client.schedule.create({ scheduleId, ...definition, ...memo })
+    return true
+  } catch (error) {
+    if (server && error instanceof Error && error.name === 'ScheduleAlreadyRunning') return false
+    throw error
+  }
 }
 
 function refuseForeignSchedule(schedule: ScheduleDescription, config: Config): void {

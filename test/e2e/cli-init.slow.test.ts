@@ -108,7 +108,7 @@ describe('holdfast init', () => {
   })
 
   it('doctor reports a later database without a source, unless it is in ignoreDatabases', async () => {
-    await answer(['init', '--connection', url('backup', PASSWORD), '--config', config])
+    await answer(['init', '--one-by-one', '--connection', url('backup', PASSWORD), '--config', config])
     const doctor = (code: number) => answer<{ checks: DoctorCheck[] }>(['doctor', '--only', 'servers', '--config', config], code)
     await cluster.query('create database later')
     await cluster.query('create database orders_pre_restore_20260115_120000')

@@ -119,7 +119,7 @@ describe('the first run', { timeout: 400_000 }, () => {
   })
 
   it('without restore.connection, a restore names that setting, and succeeds with the credentials of one run', async () => {
-    await editConfig((config) => delete config.sources.orders.restore)
+    await editConfig((config) => delete config.sources['all-databases'].restore)
     await expect.poll(up?.output ?? String, WAIT).toMatch(/reloaded/i)
     const args = await buildInPlaceArgs()
     const refused = await refusal(args)

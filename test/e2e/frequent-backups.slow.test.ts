@@ -31,7 +31,7 @@ async function startInstallation() {
   init.type('y\n')
   expect(await init.ended, init.text()).toBe(0)
   const config = parse(await readFile(file, 'utf8'))
-  expect(config.sources.orders.schedules).toEqual({ logical: { calendar: 'every 15m' }, verify: { calendar: 'daily 03:30' } })
+  expect(config.sources['all-databases'].schedules).toEqual({ logical: { calendar: 'every 15m' }, verify: { calendar: 'daily 03:30' } })
   config.temporal.address = temporal.address
   delete config.sources['holdfast-config']
   postponeSchedules(config)

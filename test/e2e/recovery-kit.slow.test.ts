@@ -67,7 +67,7 @@ async function install(dir: string): Promise<void> {
   config.setIn(['temporal', 'address'], `127.0.0.1:${await freePort()}`)
   config.setIn(['repositories', 'cold'], { type: 'folder', path: join(home, 'cold') })
   config.setIn(['sources', 'uploads'], { driver: 'files', root: join(dir, 'uploads'), repository: 'cold' })
-  config.setIn(['sources', 'orders', 'replicas'], ['cold'])
+  config.setIn(['sources', 'all-databases', 'allDatabases', 'settings'], { orders: { replicas: ['cold'] } })
   await writeFile(file, String(config))
   await answer(['--config', file, 'repository', 'init', 'cold'])
 
@@ -120,16 +120,16 @@ it('recovers a deleted installation from its kit, and backs it up again', { time
 
   // Without the primary repository: the existing database is refused, the other sources continue, and a run in a terminal uses the replica.
   const refused = await start(join(dir, 'partial'), uid, ...recover).ended
-  expect([refused.code, refused.output]).toEqual([1, expect.stringMatching(/orders: FAILED.*is not empty.*uploads: restored/s)])
-  expect(refused.output).toContain('No schedule runs for orders, holdfast-config, uploads')
+  expect([refused.code, refused.output]).toEqual([1, expect.stringMatching(/uploads: restored.*orders: FAILED.*is not empty/s)])
+  expect(refused.output).toContain('No schedule runs for holdfast-config, uploads, orders')
   await fresh.query('drop database orders with (force)', 'postgres')
   const terminal = inTerminal(['recover', join(dir, 'kit.age'), '--into', join(dir, 'partial')])
   await converse(terminal, {
     'Passphrase of the kit:': PASSPHRASE,
     'Where is it now?': '',
-    'Where should orders go?': `host=127.0.0.1 port=${fresh.port} user=postgres`,
     'Where should uploads go?': 'keep',
+    'Where should orders go?': `host=127.0.0.1 port=${fresh.port} user=postgres`,
   })
   await terminal.ended
-  expect(terminal.text()).toMatch(/orders: restored \S+ from cold.*uploads: kept.*No schedule runs for holdfast-config\./s)
+  expect(terminal.text()).toMatch(/uploads: kept.*orders: restored \S+ from cold.*No schedule runs for holdfast-config\./s)
 })

@@ -69,7 +69,8 @@ describe('an administrator who is not a superuser', { timeout: 400_000 }, () => 
       staging: { connection: connectionOf(staging, 'stage_admin'), ...masked },
       alias: { connection: connectionOf(production, 'admin', production.socketDir), ...masked },
     }
-    config.sources.orders.verify = { checks: [{ name: 'has orders', sql: 'select count(*) = 50 from sales.orders' }] }
+    const checks = [{ name: 'has orders', sql: 'select count(*) = 50 from sales.orders' }]
+    config.sources['all-databases'].allDatabases.settings = { orders: { verify: { checks } } }
     await writeFile(file, stringify(config))
     await postponeInitSchedules(file)
     up = spawn(process.execPath, [ENTRY, ...withConfig('up', '--port', String(await freePort()))], {

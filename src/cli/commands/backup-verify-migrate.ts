@@ -87,7 +87,10 @@ async function runBackup(context: CommandContext, { all, detach, tag: tags, ...o
 
 /** Backs up every source, and returns the exit code of the first failure. Stops if Temporal is unreachable or the user presses Ctrl-C. */
 async function backUpAllSources(context: CommandContext, options: OptionValues): Promise<number> {
-  const sources = Object.keys((await loadCommandConfig(context)).sources)
+  const config = await loadCommandConfig(context)
+  const { isDropped, requireInventories } = await import('../../config/server-sources.ts')
+  requireInventories(config)
+  const sources = Object.keys(config.sources).filter((source) => !isDropped(config, source))
   if (sources.length === 0) throw errors.notFound('The configuration has no source', { next: 'add one to sources in holdfast.yaml' })
   validateWorkflowInput('backup', { ...options, source: sources[0] })
   const backups: BackupResult[] = []

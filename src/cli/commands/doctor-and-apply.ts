@@ -1,13 +1,15 @@
 /** Implements the commands that check and apply a configuration: `doctor` and `apply`. */
 import type { OptionValues } from 'commander'
-import { loadConfig } from '../../config/load.ts'
 import { listDefaultRetentionRules } from '../../config/merge-retention-settings.ts'
+import type { Config } from '../../config/schema.ts'
+import { listWrittenSources } from '../../config/server-sources.ts'
+import { discoverDatabases } from '../../storage/discover-databases.ts'
 import { EXIT, errors } from '../../core/errors.ts'
 import { readNotices, writeNotice } from '../../temporal/notices.ts'
 import { listUpcomingClockChanges, reconcileSchedules } from '../../temporal/schedules.ts'
 import { registerSearchAttributes } from '../../temporal/search-attributes.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { collectRepeated, type CommandContext, withServices, withTemporalClient } from '../context.ts'
+import { collectRepeated, type CommandContext, loadCommandConfig, withServices, withTemporalClient } from '../context.ts'
 import { DOCTOR_AREAS, type DoctorArea, type DoctorCheck, formatDoctorReport } from '../../doctor/report.ts'
 import { resolveStateDir } from '../../process/state-lock.ts'
 import { runChecks } from '../../doctor/doctor.ts'
@@ -52,13 +54,19 @@ async function checkInstallation(context: CommandContext, showAll: boolean, area
 }
 
 async function checkPrerequisites({ options, output }: CommandContext): Promise<number> {
-  const prerequisites = await listRecoveryPrerequisites(await loadConfig(options.config), options.config)
+  const prerequisites = await listRecoveryPrerequisites(await loadCommandConfig({ options }), options.config)
   output.result(prerequisites, formatRecoveryPrerequisites(prerequisites))
   return prerequisites.some(({ isPresent }) => isPresent === false) ? EXIT.degraded : EXIT.ok
 }
 
+async function discover({ wiring }: CommandContext, config: Config) {
+  const services = await wiring.openServices({ ...config, sources: listWrittenSources(config) })
+  return discoverDatabases(config, services).finally(() => services.close())
+}
+
 function applyConfig(context: CommandContext, { dryRun, schedules, takeOver }: OptionValues): Promise<void> {
-  return withTemporalClient(context, async (client, config) => {
+  return withTemporalClient(context, async (client, loaded) => {
+    const { config, problems } = schedules && !dryRun ? await discover(context, loaded) : { config: loaded, problems: [] }
     const searchAttributes = await registerSearchAttributes(client, { dryRun })
     const changes = schedules
       ? await reconcileSchedules(client, config, { dryRun, takeOver })
@@ -67,7 +75,8 @@ function applyConfig(context: CommandContext, { dryRun, schedules, takeOver }: O
     if (hasAcknowledgedStateLoss) await writeNotice(client, 'stateLost', '')
     const byDefault = listDefaultRetentionRules(config)
     const clockChanges = schedules ? listUpcomingClockChanges(config, Date.now()) : []
-    context.output.result({ searchAttributes, ...changes, byDefault, clockChanges }, [
+    context.output.result({ searchAttributes, ...changes, byDefault, clockChanges, discoveryProblems: problems }, [
+      ...problems.map((problem) => `warning: cannot look for new databases of ${problem}`),
       ...searchAttributes.map((name) => `create    search attribute ${name}`),
       ...(['create', 'update', 'delete', 'unchanged'] as const).flatMap((kind) => changes[kind].map((id) => `${kind.padEnd(9)} ${id}`)),
       ...clockChanges.map(({ schedule, description }) => `clocks    ${schedule}: ${description}`),

@@ -6,7 +6,7 @@ import { getConfigEntry } from '../../config/lookup.ts'
 import { saveRepositoryId } from '../../config/edit-repository.ts'
 import { repositoryId } from '../../schema/repositories.ts'
 import { resolveSecret } from '../../schema/secrets.ts'
-import { formatBytes } from '../../core/format.ts'
+import { formatBytes, printable } from '../../core/format.ts'
 import { errors, EXIT, messageOf } from '../../core/errors.ts'
 import { findBinDir } from '../../postgres/programs.ts'
 import { ensureBackupPrograms } from '../../programs/required-programs.ts'
@@ -43,6 +43,7 @@ export function addInitCommands(program: CliCommand): void {
     .option('--keys <folder>', 'new folder for the keys (default: "keys" next to the configuration)')
     .option('--frequent', 'back up every 15 minutes, and verify once a day (default: ask on a terminal)')
     .option('--no-frequent', 'back up once a day, and verify every backup')
+    .option('--one-by-one', 'list each database as a source; later databases then get no backup')
     .handle(runInit)
 
   const repository = program.command('repository').description('create, attach, move or undelete a repository')
@@ -79,6 +80,7 @@ interface InitOptions {
   restoreConnection?: string
   /** Undefined if the user passed neither `--frequent` nor `--no-frequent`. */
   frequent?: boolean
+  oneByOne?: boolean
 }
 
 async function runInit(context: CommandContext, options: InitOptions): Promise<void> {
@@ -95,7 +97,7 @@ async function runInit(context: CommandContext, options: InitOptions): Promise<v
   const isServerMissing = !server && connection !== false
   const isFrequent = frequent ?? (server !== undefined && (await askForFrequentBackups(context)))
   await ensureBackupPrograms()
-  const installation = await createInstallation(files, server, { isFrequent, location })
+  const installation = await createInstallation(files, server, { isFrequent, location, isOneByOne: options.oneByOne })
   const { address, version, provider, databases, warnings } = server ?? {}
   context.output.result({ ...installation, isFrequent, server: server && { address, version, provider, databases, warnings } }, [
     ...(server ? await formatServerSummary(server, installation.sources) : []),
@@ -106,6 +108,9 @@ async function runInit(context: CommandContext, options: InitOptions): Promise<v
     isFrequent
       ? 'Each database is backed up every 15 minutes. Its first backup is verified by a restore, and then one backup a day'
       : 'Each database is backed up and verified once a day. For a backup every 15 minutes, see docs/sources.md#frequent-backups',
+    server && !options.oneByOne
+      ? 'A database that is created later gets the same backups, without a change of the configuration'
+      : undefined,
     `The repository is ${installation.repository}, with the ID ${installation.repositoryId}`,
     `Wrote the keys${installation.passwordFile || installation.restorePasswordFile ? ' and passwords' : ''} to ${dirname(installation.identityFile)}, where only you can read them`,
     ...installation.keepSafe,
@@ -140,7 +145,7 @@ function describeRestoreLogin({ params, restoreLogin, superuser, canCreateDataba
 async function formatServerSummary(server: DiscoveredServer, sources: { source: string; database: string }[]): Promise<string[]> {
   const { address, version, provider, databases, warnings } = server
   const rows = databases.map(({ name, bytes: size, leftOut }) => [
-    `  ${name}`,
+    `  ${printable(name)}`,
     size === undefined ? '' : formatBytes(size),
     leftOut === undefined ? `source ${sources.find(({ database }) => database === name)?.source}` : `left out: ${leftOut}`,
   ])

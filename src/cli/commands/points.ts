@@ -162,7 +162,7 @@ function showPoint(context: CommandContext, { source, recoveryPoint, repository:
 
 async function showStats(context: CommandContext, { source }: OptionValues): Promise<number> {
   const { points, problems } = await loadPointListing(context, source)
-  const { sources } = await loadConfig(context.options.config)
+  const { sources } = await loadCommandConfig(context)
   const stats = computeSourceStats(points, sources[source])
   context.output.result({ ...stats, problems }, [...formatSourceStats(source, stats), ...formatUntrustedRecords(problems)])
   return stats.alerts.length + problems.length > 0 ? EXIT.degraded : EXIT.ok

@@ -1,6 +1,9 @@
 /** Implements the long-running commands `up`, `worker`, `serve` and `mcp`. */
 import { resolve } from 'node:path'
+import { setTimeout as delay } from 'node:timers/promises'
 import type { OptionValues } from 'commander'
+import type { Config } from '../../config/schema.ts'
+import type { RunningWebServer } from '../../server/listen.ts'
 import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { VERSION } from '../../core/version.ts'
@@ -118,9 +121,28 @@ async function runServer(context: CommandContext, values: OptionValues): Promise
   // Imported lazily, so that other commands do not load Fastify.
   const { servePage } = await import('../../server/listen.ts')
   await withServices(context, (services, config) =>
-    servePage({ services, config, ...listenOptions }, async ({ url, canAct }) => {
+    servePage({ services, config, ...listenOptions }, async (page) => {
+      const { url, canAct } = page
       context.output.result({ url, canAct }, [`${url}   Ctrl-C stops it`, canAct ? undefined : READ_ONLY_NOTICE])
       await notifyReady?.()
+      if (config.serverSources) void followInventories(context, page, config)
     }),
   )
+}
+
+/** Shows the databases that the workers discover, for as long as the process runs. A failed reload is repeated in the next round. */
+async function followInventories({ wiring }: CommandContext, page: RunningWebServer, initial: Config): Promise<never> {
+  const { DISCOVERY_INTERVAL_MS, loadInventories } = await import('../../storage/load-inventories.ts')
+  let shown = initial
+  const refresh = async () => {
+    const config = await loadInventories(shown)
+    if (config === shown) return
+    const services = await wiring.openServices(config)
+    await page.reload({ services, config, onClose: () => services.close() })
+    shown = config
+  }
+  for (;;)
+    await delay(DISCOVERY_INTERVAL_MS, undefined, { ref: false })
+      .then(refresh)
+      .catch(() => {})
 }

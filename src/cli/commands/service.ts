@@ -3,7 +3,6 @@ import { stat } from 'node:fs/promises'
 import { resolve } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { Argument, type OptionValues } from 'commander'
-import { loadConfig } from '../../config/load.ts'
 import { errors } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { resolveStateDir } from '../../process/state-lock.ts'
@@ -17,7 +16,7 @@ import {
   UNIT_NAMES,
 } from '../../service/unit-file.ts'
 import { listRequiredQueues } from '../../temporal/task-queues.ts'
-import type { CommandContext } from '../context.ts'
+import { type CommandContext, loadCommandConfig } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { ADD_SERVER_OPTIONS, parseListenOptions } from './servers.ts'
 
@@ -53,7 +52,7 @@ export function addServiceCommands(program: CliCommand): void {
 async function defineService({ options }: CommandContext, cliCommand: CliCommand, values: OptionValues): Promise<ServiceDefinition> {
   const command = cliCommand.name() as ServiceCommand
   const configFile = resolve(options.config)
-  const config = await loadConfig(options.config)
+  const config = await loadCommandConfig({ options })
   if (command !== 'worker') parseListenOptions(values)
   const roles = command === 'up' ? listRequiredQueues(config).map((queue) => queue.roles) : [values['roles']]
   return {

@@ -1,7 +1,13 @@
 /** Writes the files of a new installation: the configuration, the encryption identity and the signing key. */
 import { mkdir, rm, writeFile } from 'node:fs/promises'
 import { basename, dirname, join, resolve } from 'node:path'
-import { generateSigningKey } from '../../repository/catalog/signing.ts'
+import { loadConfig } from '../../config/load.ts'
+import { getConfigEntry } from '../../config/lookup.ts'
+import { assignSourceNames } from '../../config/server-sources.ts'
+import { appendDatabase } from '../../postgres/conninfo.ts'
+import { createCatalog } from '../../repository/catalog/catalog.ts'
+import { openSigner } from '../../repository/key-files.ts'
+import { createVerifier, generateSigningKey } from '../../repository/catalog/signing.ts'
 import { DEFAULT_CONFIG_FILE } from '../../config/read-file.ts'
 import { formatBytes } from '../../core/format.ts'
 import { errors, type HoldfastError } from '../../core/errors.ts'
@@ -14,11 +20,11 @@ import { formatRepositoryLocation } from '../../status/storage-locations.ts'
 import { formatColumns } from '../output.ts'
 import type { DiscoveredDatabase, DiscoveredServer } from '../../doctor/find-server-and-databases.ts'
 import { initNewLocation, type NewLocation, parseNewLocation, storeCredentials } from './new-location.ts'
-import { initRepository } from '../../repository/stores/open.ts'
+import { initRepository, openStore } from '../../repository/stores/open.ts'
 
 type InitPaths = Awaited<ReturnType<typeof planInitPaths>>
 
-type InstallationOptions = { isFrequent?: boolean; location?: NewLocation }
+type InstallationOptions = { isFrequent?: boolean; isOneByOne?: boolean; location?: NewLocation }
 
 /**
  * Resolves the paths of the files that `init` writes. `keys` is a directory, by default `keys` next to the configuration file.
@@ -40,23 +46,23 @@ export async function planInitPaths(options: { config: string; keys?: string }) 
 }
 
 /**
- * Creates the keys, a repository and the configuration file. If `server` is given, adds a source for each of its selected databases.
+ * Creates the keys, a repository and the configuration file. If `server` is given, adds a server source for its databases.
  * An existing repository ID is not changed.
  *
  * @param options - With `isFrequent`, the databases are backed up every 15 minutes instead of once a day. `location` replaces the
- *   folder `repository` next to the configuration file.
+ *   folder `repository` next to the configuration file. With `isOneByOne`, each database gets its own entry instead.
  * @returns The paths and public keys, the sources, and the advice to print. A password file is set only if its login has a password.
  */
 export async function createInstallation(files: InitPaths, server?: DiscoveredServer, options: InstallationOptions = {}) {
   const { config, keys, identityFile, signingKeyFile } = files
-  const { isFrequent, location = parseNewLocation(`folder:${join(dirname(config), 'repository')}`) } = options
+  const { isFrequent, isOneByOne, location = parseNewLocation(`folder:${join(dirname(config), 'repository')}`) } = options
   // This goes first, so that wrong credentials leave no files that would prevent another attempt.
   if (options.location) await initNewLocation(location)
   const identity = (await run({ program: 'age-keygen', args: [] })).stdout
   const recipient = /public key: (age1\w+)/.exec(identity)?.[1]
   if (!recipient) throw errors.processFailed('age-keygen printed no public key', { object: 'age-keygen' })
   const { privateKeyPem, publicKey } = generateSigningKey()
-  const databases = nameSources(server?.databases ?? [])
+  const databases = await nameSources(server?.databases ?? [])
   const keyId = `key-${new Date().getUTCFullYear()}`
 
   const repository = formatRepositoryLocation(location.config)
@@ -75,9 +81,12 @@ export async function createInstallation(files: InitPaths, server?: DiscoveredSe
     .map(([key, value]) => `    ${key}: ${key === 'type' ? value : JSON.stringify(value)}`)
     .join('\n')
   const policy = isFrequent ? FREQUENT_POLICY : DAILY_POLICY
-  const sources = server ? renderSourcesYaml(server, databases, files, policy) : renderSourceEntry('orders', EXAMPLE_CONNECTION, policy)
+  const sources = server
+    ? renderSourcesYaml(server, isOneByOne ? databases : undefined, files, policy)
+    : renderSourceEntry('orders', EXAMPLE_CONNECTION, policy)
   const installation = { config, repository, repositoryId, identityFile, signingKeyFile, recipient, publicKey }
   await writeNewFile(config, renderConfigTemplate({ ...installation, keyId, sources, settings }), 0o644)
+  if (server && !isOneByOne) await recordDatabases(config, databases)
   return {
     ...installation,
     passwordFile,
@@ -141,53 +150,59 @@ interface NamedDatabase extends DiscoveredDatabase {
   source: string
 }
 
+/** The names of the server source and of the source that backs up the configuration. */
+const SERVER_SOURCE = 'all-databases'
+const CONFIG_SOURCE = 'holdfast-config'
+
 /** Assigns a valid, unique source name to each database that is backed up. */
-export function nameSources(databases: readonly DiscoveredDatabase[]): NamedDatabase[] {
-  // The template uses this name for the source that backs up the configuration.
-  const taken = new Set(['holdfast-config'])
-  return databases
-    .filter(({ leftOut }) => leftOut === undefined)
-    .map((database) => {
-      const plain = toSourceName(database.name)
-      let source = plain
-      for (let count = 2; taken.has(source); count++) source = `${plain.slice(0, 58)}-${count}`
-      taken.add(source)
-      return { ...database, source }
-    })
+export async function nameSources(databases: readonly DiscoveredDatabase[]): Promise<NamedDatabase[]> {
+  const selected = databases.filter(({ leftOut }) => leftOut === undefined)
+  const isFree = (source: string) => source !== SERVER_SOURCE && source !== CONFIG_SOURCE
+  const names = await assignSourceNames(
+    selected.map(({ name }) => name),
+    isFree,
+  )
+  return selected.map((database) => ({ ...database, source: names.get(database.name) as string }))
 }
 
-function toSourceName(name: string): string {
-  const plain = name
-    .normalize('NFKD')
-    .replaceAll(/\p{M}/gu, '')
-    .toLowerCase()
-    .replaceAll(/[^a-z0-9_-]+/g, '-')
-    .replace(/^[-_]+|-+$/g, '')
-  return plain.slice(0, 63) || 'database'
+/** Writes the first inventory of the server source, so that its databases are sources before any worker has run. */
+async function recordDatabases(file: string, databases: readonly NamedDatabase[]): Promise<void> {
+  const { repositories, signing } = await loadConfig(file)
+  const store = await openStore('hot', getConfigEntry('repository', repositories, 'hot'))
+  const catalog = createCatalog({ store, signer: await openSigner(signing), verifier: createVerifier(signing.publicKeys) })
+  const entries = databases.map(({ name, source }) => ({ database: name, source }))
+  await catalog.appendInventory(SERVER_SOURCE, entries, undefined).finally(() => store.close())
 }
 
-/** Renders a connection string as YAML, with a secret reference to `passwordFile` in place of the password. */
-const renderConnection = ({ password, ...params }: ConnectionParams, passwordFile: string): string =>
-  JSON.stringify(formatConnection(params) + (password ? ` password='\${file:${passwordFile}}'` : ''))
+/** Formats a connection string with a secret reference to `passwordFile` in place of the password. */
+const formatLogin = ({ password, ...params }: ConnectionParams, passwordFile: string): string =>
+  formatConnection(params) + (password ? ` password='\${file:${passwordFile}}'` : '')
 
-/** Renders the YAML entries of the `sources` section. */
+/** Renders the YAML entries of the `sources` section: one for the server, or one for each of `listed`. */
 function renderSourcesYaml(
-  { params, restoreLogin, superuser }: DiscoveredServer,
-  databases: readonly NamedDatabase[],
+  server: DiscoveredServer,
+  listed: readonly NamedDatabase[] | undefined,
   files: InitPaths,
   policy: string,
 ): string {
-  const restore = restoreLogin && renderConnection(restoreLogin, files.restorePasswordFile)
-  return databases
-    .map(({ name, source, bytes: size }) => {
-      const sizeNote = size === undefined ? '' : `, ${formatBytes(size)} when this was written`
-      return renderSourceEntry(source, renderConnection({ ...params, dbname: name }, files.passwordFile), policy, {
-        sizeNote,
-        superuser,
-        restore,
-      })
-    })
-    .join('\n')
+  const { params, restoreLogin, superuser } = server
+  const connection = formatLogin(params, files.passwordFile)
+  const login = { superuser, restore: restoreLogin && JSON.stringify(formatLogin(restoreLogin, files.restorePasswordFile)) }
+  const unreadable = JSON.stringify(server.databases.flatMap(({ name, isUnreadable }) => (isUnreadable ? name : [])))
+  if (!listed) {
+    const selection = `    allDatabases:                # each database is a source with these settings, also one that is created later
+      exclude: ${unreadable}                # databases that need no backup; * matches any text
+#      settings:                 # settings of single databases
+#        orders: { retention: { keepLast: 30 } }
+`
+    return renderSourceEntry(SERVER_SOURCE, JSON.stringify(connection), policy, { ...login, scope: 'each database', selection })
+  }
+  const entries = listed.map(({ name, source, bytes: size }, index) => {
+    const scope = `one database${size === undefined ? '' : `, ${formatBytes(size)} when this was written`}`
+    const selection = index === 0 && unreadable !== '[]' ? `    ignoreDatabases: ${unreadable}\n` : ''
+    return renderSourceEntry(source, JSON.stringify(appendDatabase(connection, name)), policy, { ...login, scope, selection })
+  })
+  return entries.join('\n')
 }
 
 /** The connection of the placeholder source that is written if no server was found. */
@@ -212,13 +227,13 @@ function renderSourceEntry(
   source: string,
   connection: string,
   policy: string,
-  { sizeNote = '', superuser = true, restore = '' } = {},
+  { scope = 'one database', selection = '', superuser = true, restore = '' } = {},
 ): string {
   const off = restore ? '' : '#'
   return `  ${/^(?!null$)[a-z]/.test(source) ? source : `"${source}"`}:
-    driver: postgres-logical     # pg_dump of one database${sizeNote}
+    driver: postgres-logical     # pg_dump of ${scope}
     connection: ${connection}
-${off}    restore:                     # a superuser or an owner with CREATEDB, only for restores into the live database
+${selection}${off}    restore:                     # a superuser or an owner with CREATEDB, only for restores into the live database
 ${off}      connection: ${restore || `"user=postgres password='\${file:/path}'"`}
 ${superuser ? '' : '    rolePasswords: false         # only a superuser may read them\n'}    repository: hot
 ${policy}
@@ -261,7 +276,7 @@ signing:
 
 sources:
 ${values.sources}
-  holdfast-config:               # this file itself
+  ${CONFIG_SOURCE}:               # this file itself
     driver: files                # any folder; files that look like secrets are left out
     root: ${quoted(dirname(values.config))}
     include: [${quoted(`/${basename(values.config)}`)}]

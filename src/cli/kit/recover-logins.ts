@@ -15,6 +15,7 @@ import { formatAddress, readLoginRights } from '../../postgres/login-rights.ts'
 import { quoteIdentifier, unquoteIdentifier } from '../../postgres/sql.ts'
 import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { resolveSecret } from '../../schema/secrets.ts'
+import { getSettingsPath, loadWithDatabases } from './recover-databases.ts'
 import type { RecoveredConfig } from './unpack.ts'
 
 /** A database that was just restored. */
@@ -182,11 +183,23 @@ async function listRecordedRights({ manifest, artifacts, server }: LoginRecovery
 const KEYWORD_PAIR = /(\w+)\s*=\s*(?:'(?:\\.|[^'\\])*'|\S*)\s*/g
 
 /** Writes the address of the new server into the logins of the source, and returns the changed source. */
-async function reconnectSource({ name, recovered, server }: LoginRecovery) {
+async function reconnectSource({ name, config, targets, recovered, server }: LoginRecovery) {
   const { host, port = '5432' } = parseConnection(server)
   const address = formatConnection({}, { host, port })
-  for (const path of [['connection'], ['restore', 'connection']].map((keys) => ['sources', name, ...keys])) {
-    const written = recovered.get(path)
+
+  // The first recovered database takes its server source along. A later one gets its own connection if it goes to another server.
+  const { sources, discovered } = await loadWithDatabases(recovered, config)
+  const serverSource = discovered?.get(name)?.server
+  const siblings = [...(discovered?.values() ?? [])].filter((entry) => entry.server === serverSource && !entry.dropAccepted)
+  const isFirst = siblings.every(({ source }) => sources[source]?.awaitingRecovery && targets.get(source) !== 'keep')
+
+  for (const keys of [['connection'], ['restore', 'connection']]) {
+    const [own, shared] = [
+      [...getSettingsPath(config, name), ...keys],
+      ['sources', serverSource ?? name, ...keys],
+    ]
+    const path = isFirst && recovered.get(own) === undefined ? shared : own
+    const written = recovered.get(own) ?? recovered.get(shared)
     if (typeof written !== 'string') continue
     // The text is edited instead of parsed, because it may contain secret references. A single reference cannot be edited.
     let edited = written.replace(
@@ -195,7 +208,7 @@ async function reconnectSource({ name, recovered, server }: LoginRecovery) {
     )
     if (/^\s*\w+\s*=/.test(written))
       edited = `${address} ${written.replace(KEYWORD_PAIR, (pair, key) => (['host', 'hostaddr', 'port'].includes(key) ? '' : pair))}`.trim()
-    await recovered.set(path, edited)
+    if (edited !== written) await recovered.set(path, edited)
   }
-  return getSourceConfig(await recovered.load(), name)
+  return getSourceConfig(await loadWithDatabases(recovered, config), name)
 }

@@ -19,6 +19,7 @@ import { tryRepositories } from '../../repository/try-repositories.ts'
 import type { OpenedServices } from '../../status/opened-services.ts'
 import { readOfflineDefaults, restoreDirectly } from '../offline/restore.ts'
 import { createDriverFolderSteps, createServerSteps, createUnpackSteps, type DestinationSteps } from '../offline/destinations.ts'
+import { resumeSchedules } from './recover-databases.ts'
 import { recoverLogins } from './recover-logins.ts'
 import type { RecoveredConfig } from './unpack.ts'
 
@@ -59,11 +60,10 @@ type RestoredSource = Pick<SourceOutcome, 'state' | 'warnings' | 'notes'> & { lo
 /** Restores a source without replacing any data. A failure is returned, not thrown. */
 export async function recoverSource(job: SourceRecovery): Promise<SourceOutcome> {
   const { name: source, point, target, recovered } = job
-  const resumeSchedules = () => recovered.set(['sources', source, 'awaitingRecovery'], undefined)
   const end = (state: SourceOutcome['state'], summary: string, next?: string): SourceOutcome => {
     return { source, state, summary, warnings: [], notes: next ? [`next: ${next}`] : [], isBlocking: state !== 'kept' }
   }
-  if (target === 'keep') return resumeSchedules().then(() => end('kept', 'kept as it is'))
+  if (target === 'keep') return resumeSchedules(recovered, job.config, source).then(() => end('kept', 'kept as it is'))
   if (target === 'skip') return end('skipped', 'skipped')
   if (!point) {
     const next = job.id && `list its recovery points in the recovered folder: holdfast point list ${source}`
@@ -80,7 +80,7 @@ export async function recoverSource(job: SourceRecovery): Promise<SourceOutcome>
     )
     if (!found) throw failures[0]?.error
     const { state, location, repository, notes, isLive } = found
-    if (isLive) await resumeSchedules()
+    if (isLive) await resumeSchedules(recovered, job.config, source)
     const fallbacks = toWarnings('replica-used', ...failures.map(({ repository, error }) => `${repository}: ${error.message}`))
     const warnings = [...job.warnings, ...fallbacks, ...found.warnings]
     return { source, state, summary: `${state} ${point.id} from ${repository} into ${location}`, warnings, notes }

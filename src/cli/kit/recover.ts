@@ -6,6 +6,7 @@ import { getConfigEntry, getSourceConfig, listSourceRepositories } from '../../c
 import { DEFAULT_CONFIG_FILE } from '../../config/read-file.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import { type Config, isDump, isFolder } from '../../config/schema.ts'
+import { listWrittenSources, separateServerSources } from '../../config/server-sources.ts'
 import { errors, EXIT, HoldfastError, messageOf } from '../../core/errors.ts'
 import { formatBytes } from '../../core/format.ts'
 import { sortByDependencies } from '../../core/sets.ts'
@@ -22,6 +23,7 @@ import { formatColumns } from '../output.ts'
 import { formatNotHeld } from './export.ts'
 import { openKit, readPassphrase } from './kit-file.ts'
 import { locateRepositories, requireUnmovedRepositories } from './locate-repositories.ts'
+import { loadWithDatabases, prepareDatabases } from './recover-databases.ts'
 import { recoverSource, type SourceOutcome } from './recover-source.ts'
 import { unpackKit } from './unpack.ts'
 
@@ -49,7 +51,9 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
   const locations = parseNameValuePairs(options.repository ?? [], '--repository', 'hot=/mnt/backups')
   const kit = await openKit(options.kit, await readPassphrase(options.passphraseFile))
   const original = parseConfig(kit.config, kit.configFile)
-  for (const name of [...targets.keys(), ...Object.keys(points)]) getSourceConfig(original, name)
+  const named = [...targets.keys(), ...Object.keys(points)]
+  // Only the repository knows the sources of a server source.
+  if (!separateServerSources(original).serverSources) for (const name of named) getSourceConfig(original, name)
   for (const name of Object.keys(locations)) getConfigEntry('repository', original.repositories, name)
   if (options.set !== undefined) getConfigEntry('set', original.sets, options.set)
 
@@ -61,11 +65,14 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
   }
   const recovered = await unpackKit(kit, resolve(options.into ?? '.'))
   await locateRepositories(recovered, kit, locations, ask)
-  const config = viewConfigAsOf(await recovered.load(), context.options.asOf)
+  const prepared = await prepareDatabases(recovered, context.options.asOf)
+  const config = viewConfigAsOf(prepared.config, context.options.asOf)
   const services = await context.wiring.openServices(config)
   try {
     await requireUnmovedRepositories(services, config, recovered.file)
+    for (const name of named) getSourceConfig(config, name)
     const { plan, warnings } = await planRecovery(services, config, points, options.set)
+    warnings.push(...prepared.warnings)
     const rows = plan.map(({ name, point, repositories }) => [
       ...[name, getSourceConfig(config, name).driver, point?.id ?? 'NONE', point ? formatBytes(point.sizeBytes) : '-'],
       ...[point?.verified ? 'yes' : 'NO', repositories.join(', ')],
@@ -83,7 +90,10 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
         sources.push(await recoverSource({ ...step, ...shared, blocker, target: targets.get(step.name), signal, onProgress }))
       }
     })
-    const waiting = Object.entries((await recovered.load()).sources).flatMap(([name, source]) => (source.awaitingRecovery ? name : []))
+    const after = await loadWithDatabases(recovered, config)
+    const waiting = Object.entries({ ...after.sources, ...listWrittenSources(after) }).flatMap(([name, source]) =>
+      source.awaitingRecovery ? name : [],
+    )
     output.result({ config: recovered.file, sources, waiting, warnings, notHeld: kit.notHeld }, [
       ...sources.flatMap(({ source, summary, warnings, notes }) => [
         `${source}: ${summary}`,

@@ -97,58 +97,83 @@ const userCheck = z
     when: ({ value }) => typeof value === 'object' && value !== null,
   })
 
+const logicalFields = {
+  ...postgresSourceFields,
+  verify: buildVerifySchema(userCheck),
+  schedules: buildSchedulesSchema('logical'),
+  schemas: z.array(z.string()).optional().describe('back up only these schemas, as pg_dump patterns'),
+  tables: z.array(z.string()).optional().describe('back up only these tables and their partitions, as pg_dump patterns'),
+  excludeTables: z.array(z.string()).optional().describe('exclude these tables and their partitions, as pg_dump patterns'),
+  acceptOmissions: z
+    .array(z.string())
+    .optional()
+    .describe('names of objects that a backup may lack without being degraded, as its warning prints them; * matches any text'),
+  ignoreDatabases: z.array(z.string()).optional().describe('databases on this server that need no backup; the status names any others'),
+  parts: z
+    .array(z.enum([...DUMP_PARTS, ...EVENT_PARTS]))
+    .optional()
+    .describe('parts to back up, including database; by default database and globals, or with events all parts'),
+  rolePasswords: z
+    .boolean()
+    .default(true)
+    .describe('back up role passwords, which requires a superuser. Otherwise you must reset them after a total loss'),
+  jobs: z.number().int().min(1).max(32).default(2).describe('number of tables to read or load at once in a dump, restore or verification'),
+  skipPages: z
+    .boolean()
+    .optional()
+    .describe(
+      "whether a delta reads only the pages that have changed. By default it does, except in other roles' tables if the login is a superuser",
+    ),
+  compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),
+  events: eventsSchema
+    .optional()
+    .describe('treats the source as an event store, which can be restored up to an event or one lens at a time'),
+}
+type LogicalSettings = z.infer<z.ZodObject<typeof logicalFields>>
+
+/** The same fields without their defaults, which would replace the settings of the server source. */
+const overrideFields = Object.entries(logicalFields).map(([key, field]) => {
+  const inner: z.ZodType = field instanceof z.ZodDefault || field instanceof z.ZodPrefault ? field.unwrap() : field
+  return [key, inner.optional()]
+})
+const overridesSchema = z.strictObject(Object.fromEntries(overrideFields)) as z.ZodType as z.ZodType<Partial<LogicalSettings>>
+
+const allDatabasesSchema = z.strictObject({
+  exclude: z.array(verbatim).default([]).describe('databases that need no backup; * matches any text'),
+  settings: z
+    .record(z.string(), overridesSchema)
+    .default({})
+    .describe('settings of single databases, by database name. Each replaces the whole setting of the source with the same key'),
+})
+
 /** Schema of a source with `driver: postgres-logical`. */
 export const logicalSource = z
   .strictObject({
     driver: z.literal('postgres-logical'),
-    ...postgresSourceFields,
-    verify: buildVerifySchema(userCheck),
-    schedules: buildSchedulesSchema('logical'),
-    schemas: z.array(z.string()).optional().describe('back up only these schemas, as pg_dump patterns'),
-    tables: z.array(z.string()).optional().describe('back up only these tables and their partitions, as pg_dump patterns'),
-    excludeTables: z.array(z.string()).optional().describe('exclude these tables and their partitions, as pg_dump patterns'),
-    acceptOmissions: z
-      .array(z.string())
+    ...logicalFields,
+    allDatabases: allDatabasesSchema
       .optional()
-      .describe('names of objects that a backup may lack without being degraded, as its warning prints them; * matches any text'),
-    ignoreDatabases: z.array(z.string()).optional().describe('databases on this server that need no backup; doctor warns about any others'),
-    parts: z
-      .array(z.enum([...DUMP_PARTS, ...EVENT_PARTS]))
-      .optional()
-      .describe('parts to back up, including database; by default database and globals, or with events all parts'),
-    rolePasswords: z
-      .boolean()
-      .default(true)
-      .describe('back up role passwords, which requires a superuser. Otherwise you must reset them after a total loss'),
-    jobs: z
-      .number()
-      .int()
-      .min(1)
-      .max(32)
-      .default(2)
-      .describe('number of tables to read or load at once in a dump, restore or verification'),
-    skipPages: z
-      .boolean()
-      .optional()
-      .describe(
-        "whether a delta reads only the pages that have changed. By default it does, except in other roles' tables if the login is a superuser",
-      ),
-    compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),
-    events: eventsSchema
-      .optional()
-      .describe('treats the source as an event store, which can be restored up to an event or one lens at a time'),
+      .describe('makes each present and future database of the server a source with these settings; write {} to exclude none'),
   })
   .superRefine((source, context) => {
-    const refuse = (key: string, message: string) => context.addIssue({ code: 'custom', path: [key], message })
-    if (source.parts?.includes('database') === false) refuse('parts', 'add "database": no other part can be restored without it')
-    if (source.events) {
-      for (const key of ['schemas', 'tables', 'excludeTables'] as const)
-        if (source[key]) refuse(key, 'remove it: an event store is always backed up as a whole')
-      return
-    }
-    for (const part of EVENT_PARTS) if (source.parts?.includes(part)) refuse('parts', `"${part}" requires an "events" section`)
-    if (source.verify.checks.some((check) => 'run' in check)) refuse('verify', 'a check with "run" requires an "events" section')
+    const refuseAt = (path: string[]) => (key: string, message: string) =>
+      context.addIssue({ code: 'custom', path: [...path, key], message })
+    checkParts(source, refuseAt([]))
+    for (const [database, overrides] of Object.entries(source.allDatabases?.settings ?? {}))
+      checkParts({ ...source, ...overrides }, refuseAt(['allDatabases', 'settings', database]))
   })
+
+/** Calls `refuse` for each setting that contradicts the parts or the `events` section of a source. */
+function checkParts(source: LogicalSettings, refuse: (key: string, message: string) => void): void {
+  if (source.parts?.includes('database') === false) refuse('parts', 'add "database": no other part can be restored without it')
+  if (source.events) {
+    for (const key of ['schemas', 'tables', 'excludeTables'] as const)
+      if (source[key]) refuse(key, 'remove it: an event store is always backed up as a whole')
+    return
+  }
+  for (const part of EVENT_PARTS) if (source.parts?.includes(part)) refuse('parts', `"${part}" requires an "events" section`)
+  if (source.verify.checks.some((check) => 'run' in check)) refuse('verify', 'a check with "run" requires an "events" section')
+}
 
 /**
  * A parsed postgres-logical source, with defaults applied. The fields that are added here are not in the configuration schema, and only

@@ -21,6 +21,7 @@ import {
   requireComplete,
   signDeletion,
 } from './completeness.ts'
+import { appendInventory, copyInventory } from './database-inventory.ts'
 import { deletePoint, discardUnpublished } from './delete.ts'
 import { findNewestKit, recordKit } from './kit-records.ts'
 import { manifestKey } from './layout.ts'
@@ -119,6 +120,9 @@ export function createCatalog(context: CachingContext) {
 
     publishSet: bind(publishSet),
     listSets: bind(listSets),
+
+    appendInventory: bindAdding(appendInventory),
+    copyInventory: bindAdding(copyInventory),
 
     recordKit: bindAdding(recordKit),
     findNewestKit: bind(findNewestKit),

@@ -6,7 +6,7 @@ import { listObjects, type StoreReader, type ObjectInfo } from '../stores/store.
 export const CATALOG_ROOT = 'holdfast/v1/'
 export const SETS_PREFIX = `${CATALOG_ROOT}sets/`
 /** Top-level folders whose names cannot be used for sources. */
-const RESERVED_NAMES = ['sets', 'index']
+export const RESERVED_NAMES = ['sets', 'index']
 
 const NAME_PATTERN = /^[a-z0-9][a-z0-9_-]{0,62}$/
 const NUMBER_WIDTH = 12

@@ -1,11 +1,13 @@
 import { mkdtemp, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
+import { afterEach, beforeEach, describe, expect, it, vi, onTestFinished } from 'vitest'
 import { derivePublicKey } from '../../../src/repository/catalog/signing.ts'
 import { loadConfig } from '../../../src/config/load.ts'
 import { createFileSelection, walkTree } from '../../../src/drivers/files/selection.ts'
 import { run } from '../../../src/process/run.ts'
+import { listSecretsAndFiles } from '../../../src/doctor/recovery-prerequisites.ts'
+import { loadInventories } from '../../../src/storage/load-inventories.ts'
 import { createInstallation, nameSources, planInitPaths } from '../../../src/cli/init/create-installation.ts'
 import { resolveSecret } from '../../../src/schema/secrets.ts'
 import { parseConnection } from '../../../src/postgres/conninfo.ts'
@@ -87,19 +89,29 @@ describe('the sources generated for the databases of a server', () => {
     ['数据', 'database'],
     ["it's", 'it-s'],
     ['holdfast-config', 'holdfast-config-2'],
+    ['index', 'index-2'],
+    ['Shop', 'shop-2'],
+    ['shop', 'shop'],
+    ['${env:MARKER}', 'env-marker'],
+    ['${file:/marker}', 'file-marker'],
+    ["a' host=b sslkey=/marker \\", 'a-host-b-sslkey-marker'],
     ['x'.repeat(63), 'x'.repeat(63)],
     [`${'x'.repeat(62)}ä`, `${'x'.repeat(62)}a`],
   ]
 
-  it('have valid, unique names and the right connection settings for any database name', async () => {
+  it.each([false, true])('have valid, unique names and the right connection for any database name (one by one: %s)', async (isOneByOne) => {
+    vi.stubEnv('MARKER', 'resolved')
+    onTestFinished(() => void vi.unstubAllEnvs())
     const databases = NAMES.map(([name]) => ({ name }))
-    expect(nameSources(databases).map(({ name, source }) => [name, source])).toEqual(NAMES)
+    expect((await nameSources(databases)).map(({ name, source }) => [name, source])).toEqual(NAMES)
     const password = `it's \\a "secret" \${x}`
     const params = { host: '127.0.0.1', user: 'backup', password }
     const server = { address: '', version: '15.18', databases, superuser: false, warnings: [], params }
-    const { passwordFile = '' } = await createInstallation(await planInitPaths({ config }), server)
+    const { passwordFile = '' } = await createInstallation(await planInitPaths({ config }), server, { isOneByOne })
 
-    const { sources } = await loadConfig(config)
+    const loaded = await loadInventories(await loadConfig(config))
+    const { sources } = loaded
+    expect(JSON.stringify(listSecretsAndFiles(loaded))).not.toMatch(/marker/i)
     for (const [dbname, source] of NAMES) {
       const configured = sources[source]
       if (configured?.driver !== 'postgres-logical') throw new Error(`no source ${source}`)
@@ -109,7 +121,7 @@ describe('the sources generated for the databases of a server', () => {
     expect((await stat(passwordFile)).mode & 0o777).toBe(0o600)
   })
 
-  it('omit databases that are marked as left out', () => {
-    expect(nameSources([{ name: 'postgres', leftOut: 'it is empty' }, { name: 'shop' }])).toEqual([{ name: 'shop', source: 'shop' }])
+  it('omit databases that are marked as left out', async () => {
+    expect(await nameSources([{ name: 'postgres', leftOut: 'it is empty' }, { name: 'shop' }])).toEqual([{ name: 'shop', source: 'shop' }])
   })
 })

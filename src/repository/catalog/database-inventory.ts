@@ -1,0 +1,77 @@
+/** Reads and writes the inventory of a server source: the signed record that says which database each of its sources stands for. */
+import { z } from 'zod'
+import { errors } from '../../core/errors.ts'
+import { defineRecord, isoTime } from '../../core/records.ts'
+import { name } from '../../schema/values.ts'
+import { putOnce } from '../stores/store.ts'
+import { listKeyNumbers, numberedKey } from './layout.ts'
+import { type CatalogContext, type CatalogReadContext, readOrReport, readRecord, signRecord } from './signed-records.ts'
+import { canonicalBytes } from './signing.ts'
+
+const entrySchema = z.object({
+  database: z.string(),
+  source: name,
+  /** When the server first answered without this database. Absent while the database exists. */
+  droppedAt: isoTime.optional(),
+  /** Who has confirmed that the drop was intended. */
+  dropAccepted: z.object({ at: isoTime, actor: z.string(), reason: z.string().optional() }).optional(),
+})
+/** One database of a server, and the name of its source. An entry is never removed, so that no other database gets the name. */
+export type InventoryEntry = z.infer<typeof entrySchema>
+
+const inventorySchema = defineRecord('databases', {
+  server: name,
+  number: z.number().int(),
+  createdAt: isoTime,
+  databases: z.array(entrySchema),
+})
+/** One version of the inventory of a server source. `number` grows with each change. */
+export type DatabaseInventory = z.infer<typeof inventorySchema>
+
+const inventoryPrefix = (server: string): string => `holdfast/databases/v1/${server}/`
+
+/** Returns the newest inventory of a server source that has a trusted signature and is stored under its own key, if any. */
+export async function findInventory(context: CatalogReadContext, server: string): Promise<DatabaseInventory | undefined> {
+  const prefix = inventoryPrefix(server)
+  for (const number of (await listKeyNumbers(context.store, prefix)).toReversed()) {
+    const key = numberedKey(prefix, number)
+    const found = await readOrReport([], key, () => readRecord(context, inventorySchema, key))
+    if (found?.record.server === server && found.record.number === number) return found.record
+  }
+  return undefined
+}
+
+/**
+ * Stores the next version of an inventory, and returns it.
+ *
+ * @param previous - The version that `databases` was derived from.
+ * @throws BUSY if another process has stored a newer version.
+ * @throws KEY_MISSING without a signing key.
+ */
+export async function appendInventory(
+  context: CatalogContext,
+  server: string,
+  databases: InventoryEntry[],
+  previous: DatabaseInventory | undefined,
+): Promise<DatabaseInventory> {
+  const prefix = inventoryPrefix(server)
+  const conflict = () =>
+    errors.busy(`Another process has changed the list of the databases of ${server}`, { object: server, next: 'try again' })
+
+  // Untrusted records may occupy numbers. They are listed before the check, so that a concurrent writer is never mistaken for one.
+  const occupied = new Set(await listKeyNumbers(context.store, prefix))
+  let number = (previous?.number ?? 0) + 1
+  if (((await findInventory(context, server))?.number ?? 0) >= number) throw conflict()
+  while (occupied.has(number)) number++
+
+  const record = { format: 'holdfast/v1', type: 'databases', server, number, createdAt: new Date().toISOString(), databases } as const
+  const { bytes, signed } = signRecord(context, inventorySchema, record)
+  if (!(await putOnce(context.store, numberedKey(prefix, number), bytes))) throw conflict()
+  return signed
+}
+
+/** Copies a signed inventory to a repository, unless the repository has its number already. */
+export async function copyInventory({ store }: CatalogContext, inventory: DatabaseInventory): Promise<void> {
+  const key = numberedKey(inventoryPrefix(inventory.server), inventory.number)
+  if (!(await store.head(key))) await putOnce(store, key, canonicalBytes(inventory))
+}

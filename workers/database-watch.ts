@@ -1,0 +1,29 @@
+/** Keeps a running process up to date with the databases of the server sources. */
+import type { Client } from '@temporalio/client'
+import type { Config } from '../src/config/schema.ts'
+import { listWrittenSources } from '../src/config/server-sources.ts'
+import { redact } from '../src/observability/redaction.ts'
+import { discoverDatabases } from '../src/storage/discover-databases.ts'
+import { createFirstBackupQueue, type FirstBackupOptions } from '../src/temporal/first-backups.ts'
+import { listRecoveryPoints } from '../src/status/list-points.ts'
+import { readNotices, writeNotice } from '../src/temporal/notices.ts'
+import { openServices } from './services.ts'
+
+/** Lists the databases of the server sources, and returns the current configuration. The status shows a failure to list them. */
+export async function runDiscovery(client: Client, previous: Config): Promise<Config> {
+  const services = openServices({ ...previous, sources: listWrittenSources(previous) })
+  const { config, problems } = await discoverDatabases(previous, services).finally(services.close)
+  const notice = redact(problems.join('; '))
+  if (notice !== ((await readNotices(client)).discoveryFailed ?? '')) await writeNotice(client, 'discoveryFailed', notice)
+  return config
+}
+
+/** Returns a function that queues the first backups of sources. See `createFirstBackupQueue`. */
+export function openFirstBackupQueue(options: Omit<FirstBackupOptions, 'hasRecoveryPoint'>): (sources?: string[]) => void {
+  const hasRecoveryPoint = async (source: string) => {
+    const config = options.getConfig()
+    const services = openServices(config)
+    return (await listRecoveryPoints(services, config, source).finally(services.close)).points.length > 0
+  }
+  return createFirstBackupQueue({ ...options, hasRecoveryPoint })
+}
