@@ -34,6 +34,10 @@ const listNames = async () => {
   const { databases } = await answer<{ databases: { database: string; source: string }[] }>(cli('database', 'list'))
   return Object.fromEntries(databases.map(({ database, source }) => [database, source]))
 }
+const restoreOffline = (source: string, into: string) =>
+  answer(
+    cli('restore', source, '--offline', '--server', `host=127.0.0.1 port=${cluster.port} user=postgres dbname=postgres`, '--into', into),
+  )
 /** `up` looks for databases after each reload, which saves the wait for its next round. */
 const triggerDiscovery = () => appendFile(file, '#\n')
 async function editConfig(change: (config: ReturnType<typeof parse>) => void): Promise<void> {
@@ -80,7 +84,8 @@ describe('a server source', { timeout: 240_000 }, () => {
 
     await expect.poll(listVerified, WAIT).toEqual([ODD_SOURCE, 'shop'])
     expect(await listNames()).toEqual({ shop: 'shop', [ODD_NAME]: ODD_SOURCE })
-    expect((await holdfast(cli('point', 'show', ODD_SOURCE, 'latest'))).stdout).toContain('public.marker')
+    await restoreOffline(ODD_SOURCE, 'test_copy')
+    expect(await cluster.query('select from marker', 'test_copy')).toEqual([])
     await expect.poll(listProblems, WAIT).toEqual([])
   })
 
@@ -103,8 +108,7 @@ describe('a server source', { timeout: 240_000 }, () => {
 
     await answer(cli('database', 'accept-drop', 'shop', '--reason', 'retired'))
     expect(await listProblems()).toEqual([])
-    const server = `host=127.0.0.1 port=${cluster.port} user=postgres dbname=postgres`
-    await answer(cli('restore', 'shop', '--offline', '--server', server, '--into', 'shop'))
+    await restoreOffline('shop', 'shop')
     expect(await cluster.query('select from orders', 'shop')).toHaveLength(10)
     await triggerDiscovery()
     await expect.poll(listScheduled, WAIT).toContain('holdfast/shop/logical')

@@ -27,6 +27,7 @@ const fill = (state: 'warn' | 'full'): State => ({ repositories: [{ repository: 
 const drill = (state: DrillState): State => ({ drills: [{ drill: 'monthly', scope: 'restore', target: 'orders', state }] })
 const checked = { at: AT, ready: false, primary: 'east', standby: 'west', lag: '0', failing: [] }
 const SHRINK = { id: 'p2', at: AT, heldId: 'p1', unit: 'rows', before: 1000, after: 0 }
+const DROPPED = { database: 'Orders', at: AT, isAccepted: false }
 const FAILOVER = runOf('failover', { subject: 'shop', outcome: 'success', unprotected: { source: 'orders', since: minutesLater(-8) } })
 const afterFailover = (ageHours: number, ...runs: Observations['runs']): State => ({ ...source({ ageHours }), runs: [...runs, FAILOVER] })
 const observe = (state: State): Observations => ({ ...emptyObservations(), at: AT, sources: [well], ...state })
@@ -36,6 +37,12 @@ const CASES: [HealthReason['code'] | 'none', State, Health, Health | undefined, 
   ['none', {}, 'recoverable', 'recoverable', 0],
   ['pagesViolated', source({ pageViolation: { base: 'p1', foundBy: 'p3', tables: ['public.t'] } }), 'failing', 'failing', 3],
   ['sourceShrank', source({ shrink: SHRINK }), 'failing', 'failing', 3],
+  ['databaseDropped', source({ dropped: DROPPED, failedBackup: 'backup/orders/1', fresh: false }), 'failing', 'failing', 3],
+  ['none', source({ dropped: { ...DROPPED, isAccepted: true }, failedBackup: 'backup/orders/1' }), 'recoverable', 'recoverable', 0],
+  ['databasesUnlisted', { unlistedDatabases: [{ source: 'orders', databases: ['crm'] }] }, 'degraded', 'recoverable', 3],
+  ['databasesUnknown', { unknownDatabases: { all: 'timed out' } }, 'unknown', 'recoverable', 3],
+  ['discoveryFailed', { unknownDatabases: {}, notices: { discoveryFailed: 'all: timed out' } }, 'degraded', 'recoverable', 3],
+  ['sourcesUnknown', { unknownSources: ['sets.shop names odrers'] }, 'degraded', 'recoverable', 3],
   ['backupFailed', source({ failedBackup: 'backup/orders/1' }), 'failing', 'failing', 3],
   ['verificationFailed', source({ failed: ['p2'] }), 'failing', 'failing', 3],
   [
