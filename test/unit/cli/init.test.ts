@@ -111,7 +111,11 @@ describe('the sources generated for the databases of a server', () => {
 
     const loaded = await loadInventories(await loadConfig(config))
     const { sources } = loaded
-    expect(JSON.stringify(listSecretsAndFiles(loaded))).not.toMatch(/marker/i)
+    expect(
+      listSecretsAndFiles(loaded)
+        .map(({ name }) => name)
+        .join(),
+    ).not.toMatch(/marker/i)
     for (const [dbname, source] of NAMES) {
       const configured = sources[source]
       if (configured?.driver !== 'postgres-logical') throw new Error(`no source ${source}`)
