@@ -29,19 +29,21 @@ export function describeRestorePreview({ manifest, options, safetyBackup, target
   const choices = Object.entries(chosen).flatMap(([name, value]) => (value === undefined ? [] : `${name}: ${[value].flat().join(', ')}`))
   // The safety backup contains the source, which is not the destination if `into` is set.
   const isBackedUp = safetyBackup && options.into === undefined
-  const omitted = omissions.map((omission) =>
-    omission.id === 'role-passwords'
-      ? 'Existing roles keep their passwords. The backup has none, so a role that the restore has to recreate needs a new one.'
-      : `Not in the backup, and so not restored: ${omittedNames(omission)} (${omission.reason}).`,
-  )
+  const { passwords, omitted = [] } = Object.groupBy(omissions, ({ id }) => (id === 'role-passwords' ? 'passwords' : 'omitted'))
   const preview = {
     action: `Restore ${id}, taken ${age} ago, over ${target.name}${choices.length > 0 ? ` (${choices.join('; ')})` : ''}`,
     fingerprint: target.fingerprint,
     notes: [
-      `Confirm only if ${target.condition}.`,
       ...(target.effects ?? []).map((effect) => `Effect: ${effect}.`),
       ...limits.map((limit) => `Note: ${limit}.`),
-      ...omitted,
+      ...omitted.map((omission) => `Not in the backup, and so not restored: ${omittedNames(omission)} (${omission.reason}).`),
+    ],
+    background: [
+      `Confirm only if ${target.condition}.`,
+      ...(target.routineEffects ?? []).map((effect) => `Effect: ${effect}.`),
+      ...(passwords
+        ? ['Existing roles keep their passwords. The backup has none, so a role that the restore has to recreate needs a new one.']
+        : []),
     ],
   }
   const protection = isBackedUp

@@ -57,7 +57,8 @@ const RESTORE_PREVIEW: Preview = {
     '1 table that the backup does not contain, with about 30 rows.',
     'A safety backup of the live data is taken first. It does not contain writes that arrive after it.',
   ],
-  notes: [
+  notes: ['Effect: its logical slots debezium are dropped, and you must create them again.'],
+  background: [
     'Confirm only if this is the database to replace.',
     'Effect: it loses all writes since the backup.',
     'Effect: its clients are disconnected once.',
@@ -102,6 +103,10 @@ const RESTORED_TABLES: RestoreReport = {
     { name: 'public.invoice_lines', rows: 54_612, copyBack: '', changes: ['300 rows are missing, and would be inserted'], isRelated: true },
   ],
 }
+const INCOMPLETE_COPY = {
+  ...{ source: 'orders', id: POINT, target: 'server', server: 'staging', database: 'orders_copy', outcome: 'degraded' },
+  warnings: [{ id: 'not-restored', message: 'the server lacks the extension postgis, so it is left out' }],
+}
 const TABLES = ['invoices', 'customers', 'invoice_lines', 'products'].map((name, at) => ({
   name: `public.${name}`,
   rows: 18_204 * (at + 1),
@@ -129,7 +134,11 @@ export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
       { steps: [step('preflight', 'failed', 0, 31)] },
     ),
   'run-confirmation': (context) =>
-    renderRun(context, {}, { decision: decision('confirmation', RESTORE_PREVIEW), steps: [step('preview', 'done', 0, 2)] }),
+    renderRun(
+      context,
+      { input: { source: 'orders', target: 'in-place' } },
+      { decision: decision('confirmation', RESTORE_PREVIEW), steps: [step('preview', 'done', 0, 2)] },
+    ),
   'run-approval': (context) =>
     renderRun(
       context,
@@ -139,8 +148,14 @@ export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
   'run-tables': (context) =>
     renderRun(
       context,
-      { status: 'COMPLETED', endedAt: secondsAgo(150), result: RESTORED_TABLES },
+      { status: 'COMPLETED', endedAt: secondsAgo(150), input: { source: 'orders', tables: ['public.invoices'] }, result: RESTORED_TABLES },
       { steps: [step('stage', 'done', 0, 50)] },
+    ),
+  'run-incomplete': (context) =>
+    renderRun(
+      context,
+      { status: 'COMPLETED', endedAt: secondsAgo(150), input: { source: 'orders', server: 'staging' }, result: INCOMPLETE_COPY },
+      { steps: [{ ...step('note', 'done', 0), subject: '1', detail: 'the server needs about 48 GB' }, step('stage', 'done', 0, 50)] },
     ),
   restore: (context) => restorePage({ ...RESTORE_FORM, servers: ['staging'] }, atSampleTime(context)),
   'restore-time': (context) =>

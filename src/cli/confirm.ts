@@ -3,6 +3,7 @@ import { createInterface } from 'node:readline/promises'
 import type { WorkflowHandle } from '@temporalio/client'
 import { confirmUpdate, type PendingDecision } from '../contract/decisions.ts'
 import { EXIT } from '../core/errors.ts'
+import { quoteShellArg } from '../core/shell.ts'
 import { cancelRun } from '../temporal/runs/control.ts'
 import { formatConfirmCommand, formatDecision } from '../temporal/runs/format-decision.ts'
 import { type CommandContext, Detached, EarlyExit, getCurrentUser, withTemporalClient } from './context.ts'
@@ -17,12 +18,13 @@ import { type CommandContext, Detached, EarlyExit, getCurrentUser, withTemporalC
 export async function askForConfirmation(context: CommandContext, handle: WorkflowHandle, decision: PendingDecision): Promise<void> {
   const { workflowId } = handle
   const preview = decision.preview.number
+  const text = [...formatDecision(decision, { isBrief: true }), `  More details: holdfast run show ${quoteShellArg(workflowId)}`]
   if (!context.output.live || !process.stdin.isTTY) {
     const confirm = formatConfirmCommand(workflowId, preview)
-    const lines = [...formatDecision(decision), '', `Nothing was changed yet. To confirm: ${confirm}`]
+    const lines = [...text, '', `Nothing was changed yet. To confirm: ${confirm}`]
     throw new EarlyExit(EXIT.unconfirmed, { workflowId, outcome: 'unconfirmed', ...decision, confirm }, lines)
   }
-  context.output.note(['', ...formatDecision(decision), ''].join('\n'))
+  context.output.note(['', ...text, ''].join('\n'))
   const answer = await prompt('Type yes to continue, or anything else to cancel the request: ')
   if (answer === undefined) throw new Detached(workflowId)
   if (answer.trim().toLowerCase() !== 'yes') {

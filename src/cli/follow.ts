@@ -178,6 +178,7 @@ function showFinishedSteps(output: CommandOutput, view: Pick<RunView, 'steps'>):
 
 /** Formats one step of a run, with its duration and detail. */
 export function formatStep({ status, seconds, detail, ...step }: StepView): string {
+  if (step.id === 'note') return `  note: ${detail}`
   return `  ${status.padEnd(8)} ${getStepTitle(step)}${seconds === undefined ? '' : ` ${seconds.toFixed(1)} s`}${detail ? `: ${detail}` : ''}`
 }
 

@@ -20,8 +20,10 @@ export interface Preview {
   action: string
   /** Sentences that describe the data that would be lost. */
   loss: string[]
-  /** Other facts to know before deciding, such as whether a safety backup is taken. */
+  /** Warnings and other facts about this request that a person must read before deciding. They are always visible. */
   notes?: string[]
+  /** Facts that hold for every request of this kind. The page folds them, and a terminal shows them with `holdfast run show`. */
+  background?: string[]
   /** The affected items or the planned steps, one per line. */
   details?: string[]
   /** The items of `details` as data, if they are changes of a restore. `unlisted` counts the changes that are not in the list. */

@@ -1,5 +1,6 @@
 /** The course of a drill, restore or failover, as its audit record stores it in `report.trace`. Reports are built from these values. */
 import type { FailoverPlan } from './failover.ts'
+import type { RestoreScope } from './restore-scope.ts'
 import type { RunView, StepView } from './updates-and-signals.ts'
 
 /** The workflows that have a report. Their audit records have a trace, and are indexed because they are much rarer than the records of backups. */
@@ -28,6 +29,8 @@ export interface RunTrace {
   subject?: string
   /** The variant of the workflow, such as `planned` or `restore in-place`. */
   kind?: string
+  /** What a restore restores, and where to. */
+  restore?: RestoreScope
   /** The ID of the schedule that started the run. */
   schedule?: string
   parentRunId?: string

@@ -80,9 +80,9 @@ export const formatBytes = (count: number): string => {
   return `${(count / 1000 ** power).toFixed(power === 0 ? 0 : 1)} ${units[power]}`
 }
 
-/** Formats an ISO 8601 time or epoch milliseconds like `22 Dec, 23:41`, in the time zone of this process. */
+/** Formats an ISO 8601 time or epoch milliseconds like `22 Dec, 23:41 CET`, in the time zone of this process. */
 export function formatLocalTime(at: string | number, precision: 'minutes' | 'seconds' = 'minutes'): string {
-  const options = { day: 'numeric', month: 'short', hour: '2-digit', minute: '2-digit', hourCycle: 'h23' } as const
+  const options = { day: 'numeric', month: 'short', hour: '2-digit', minute: '2-digit', hourCycle: 'h23', timeZoneName: 'short' } as const
   return new Intl.DateTimeFormat('en-GB', { ...options, second: precision === 'seconds' ? '2-digit' : undefined }).format(new Date(at))
 }
 

@@ -8,8 +8,8 @@ import { formatInPlaceCommand } from '../core/shell.ts'
 import type { LiveTarget, RestoreDiff } from './driver.ts'
 
 /** Formats what the operator should check before confirming, with the effects of the restore in parentheses. */
-export const formatCondition = ({ condition, effects }: LiveTarget): string =>
-  effects ? `${condition} (${effects.join('; ')})` : condition
+export const formatCondition = ({ condition, routineEffects = [], effects = [] }: LiveTarget): string =>
+  routineEffects.length + effects.length > 0 ? `${condition} (${[...routineEffects, ...effects].join('; ')})` : condition
 
 /**
  * Builds the CONFIRM_MISMATCH error for a restore in place whose confirmation is missing or wrong. The error suggests a minimal command

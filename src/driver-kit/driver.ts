@@ -164,6 +164,8 @@ export interface LiveTarget {
   condition: string
   /** The consequences of the restore for this system, such as `its clients are disconnected once`. */
   effects?: string[]
+  /** The effects that every restore of this driver has. Unlike `effects`, a confirmation does not show them at first. */
+  routineEffects?: string[]
   /** True if the destination does not exist yet, so that nothing is replaced. */
   isMissing?: boolean
 }

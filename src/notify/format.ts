@@ -1,6 +1,6 @@
 /** Formats a notification as plain text and as the request body for each channel type. Performs no I/O. */
 import type { NotificationMessage } from '../contract/notify.ts'
-import { formatLocalTime, formatTimeSpan, getLocalTimeZone } from '../core/format.ts'
+import { formatLocalTime, formatTimeSpan } from '../core/format.ts'
 
 /** Matches Unicode control and format characters, which could move a terminal cursor, hide text or inject a header. */
 const CONTROL_CHARACTERS = /[\p{Cc}\p{Cf}\u2028\u2029]+/gu
@@ -41,7 +41,7 @@ export function formatBody(message: NotificationMessage): string {
 }
 
 function formatIncidentTimes({ openedAt, endedAt, customers, id, key }: NotificationMessage): string {
-  const since = `${formatLocalTime(openedAt)} (${getLocalTimeZone()})`
+  const since = formatLocalTime(openedAt)
   const lasted = endedAt !== undefined && endedAt !== openedAt ? `, lasted ${formatTimeSpan(openedAt, endedAt)}` : ''
   return customers ? `${since}${lasted}` : `Since ${since}${lasted}. Incident ${toSingleLine(id)} ${key}`
 }

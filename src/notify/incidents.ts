@@ -2,7 +2,7 @@
 import type { Config } from '../config/schema.ts'
 import type { IncidentKind, IncidentText } from '../contract/notify.ts'
 import type { RunPhase } from '../contract/search-attributes.ts'
-import { formatLocalTime, getLocalTimeZone, plural } from '../core/format.ts'
+import { formatLocalTime, plural } from '../core/format.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { runPagePath } from '../contract/urls.ts'
 import { runName } from '../temporal/runs/format.ts'
@@ -163,7 +163,7 @@ function describeSourceImpact({ verified, points, shrink }: SourceOverview): str
   // The newest verified recovery point may be a backup of the emptied source.
   if (shrink) return `Backups since ${shrink.id} may lack the lost data. If the loss was an accident, restore ${shrink.heldId}.`
   if (verified)
-    return `The newest verified recovery point is from ${formatLocalTime(verified.at)} (${getLocalTimeZone()}). If the source failed now, later changes could be lost.`
+    return `The newest verified recovery point is from ${formatLocalTime(verified.at)}. If the source failed now, later changes could be lost.`
   return points === 0 ? 'If the source failed now, no data could be restored.' : 'No restore of this source is verified.'
 }
 

@@ -77,10 +77,10 @@ const DRILL_TITLES = {
   tabletop: 'Tabletop exercise:',
 }
 
-function formatTitle({ workflow, trace: { subject, kind } }: RecordedRun, drill: DrillIdentity | undefined): string {
+function formatTitle({ workflow, trace: { subject, kind, restore } }: RecordedRun, drill: DrillIdentity | undefined): string {
   if (drill?.scope) return `${DRILL_TITLES[drill.scope]} ${drill.target}`
   if (workflow === 'failover' && kind) return `${capitalize(kind)} failover of ${subject}`
-  return runName({ type: workflow, subject, isInPlace: kind === 'restore in-place' })
+  return runName({ type: workflow, subject, restore, isInPlace: kind === 'restore in-place' })
 }
 
 function findVerdict({ outcome, report: { code } }: RecordedRun, { recoveries }: Pick<RunFindings, 'recoveries'>): RunVerdict {

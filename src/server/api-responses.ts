@@ -139,6 +139,7 @@ const decision = z.object({
     action: text,
     loss: names,
     notes: names.optional(),
+    background: names.optional().describe('facts that hold for every request of this kind'),
     details: names.optional(),
     fingerprint: text.optional(),
   }),

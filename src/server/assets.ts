@@ -16,6 +16,7 @@ export function addAssets(server: FastifyInstance): void {
     server.get(path, { config: { open: true } }, (_, reply) => reply.type(type).send(text))
   serve('/style.css', 'text/css', readStyleSheet())
   serve('/live.js', 'text/javascript', readAsset('live.js'))
+  serve('/back.js', 'text/javascript', readAsset('back.js'))
   serve('/plots.js', 'text/javascript', `${readUplot('uPlot.iife.min.js')}\n${readAsset('plots.js')}`)
   serve('/table-filter.js', 'text/javascript', readAsset('table-filter.js'))
   serve('/icon.svg', 'image/svg+xml', readAsset('icon.svg'))

@@ -6,7 +6,7 @@ import { z } from 'zod'
 import type { Principal } from './roles.ts'
 import { errors, EXIT } from '../core/errors.ts'
 import { toFailure } from '../temporal/runs/convert-failure.ts'
-import { linkButton, pageHeading, panel, renderNextStep } from './pages/components.ts'
+import { actionBar, linkButton, notice, pageHeading, renderNextStep } from './pages/components.ts'
 import { renderPage } from './pages/layout.ts'
 
 /** An RFC 9457 problem document, extended with Holdfast's error code and hint. */
@@ -74,9 +74,14 @@ export const PROBLEM_TITLES = {
 }
 type ProblemStatus = keyof typeof PROBLEM_TITLES
 
-/** Renders an error as an HTML page. */
-export function problemPage({ title, message, next, code }: HttpProblem, person: Principal | undefined): string {
+/** Renders an error as an HTML page. `formUrl` is the address of the page whose form was refused. */
+export function problemPage({ title, message, next, code }: HttpProblem, person: Principal | undefined, formUrl?: string): string {
   const details = [html`<p><b>${message}</b></p>`, renderNextStep(next), html`<p class="quiet">${code}</p>`]
-  const main = pageHeading(title) + panel(undefined, [...details, linkButton('All sources', '/')])
+  // Only the path is used, with one leading slash, so that the link cannot lead to another site.
+  const form = URL.parse(formUrl ?? '')
+  const back =
+    form &&
+    html`<a class="button primary" id="back" href="${`/${form.pathname.replace(/^[/\\]+/, '')}${form.search}`}">Back to the form</a><script src="/back.js" defer></script>`
+  const main = pageHeading(title) + notice('bad', undefined, details) + actionBar(back ?? linkButton('All sources', '/'))
   return renderPage({ title, person }, main)
 }

@@ -54,10 +54,11 @@ export async function createWebServer(context: WebContext): Promise<FastifyInsta
 }
 
 /** Responds with an HTML page to browsers, and with a problem document to API clients. */
-function sendError(error: unknown, { headers, url, person }: FastifyRequest, reply: FastifyReply) {
+function sendError(error: unknown, { headers, method, url, person }: FastifyRequest, reply: FastifyReply) {
   const problem = toHttpProblem(error)
   reply.code(problem.status)
-  if (!url.startsWith('/api/') && headers.accept?.includes('text/html')) return sendHtml(reply, problemPage(problem, person))
+  if (!url.startsWith('/api/') && headers.accept?.includes('text/html'))
+    return sendHtml(reply, problemPage(problem, person, method === 'POST' ? headers.referer : undefined))
   return reply.type('application/problem+json').send(JSON.stringify(problem))
 }
 

@@ -166,12 +166,16 @@ export async function listRuns({ workflow }: Client, query: string, limit: numbe
 function toRunListing({ workflowId, type, status, startTime, closeTime, typedSearchAttributes, memo }: WorkflowExecutionInfo): RunListing {
   const subject = typedSearchAttributes.get(SEARCH_ATTRIBUTES.source) ?? typedSearchAttributes.get(SEARCH_ATTRIBUTES.group)
   const phase = typedSearchAttributes.get(SEARCH_ATTRIBUTES.phase) as RunPhase | undefined
+  // A restore that Holdfast's clients did not start has no memo, but its kind names the target.
+  const target = typedSearchAttributes.get(SEARCH_ATTRIBUTES.kind)?.match(/^restore (.+)/)?.[1]
+  const restore = (memo?.['restore'] as RunListing['restore']) ?? (target && { target })
   return {
     workflowId,
     type,
     phase,
     subject,
-    ...(typedSearchAttributes.get(SEARCH_ATTRIBUTES.kind) === 'restore in-place' && { isInPlace: true }),
+    ...(target === 'in-place' && { isInPlace: true }),
+    ...(restore && { restore }),
     ...(memo?.['unprotected'] !== undefined && { unprotected: memo['unprotected'] as RunListing['unprotected'] }),
     startedAt: startTime.toISOString(),
     endedAt: closeTime?.toISOString(),

@@ -21,7 +21,7 @@ const runPrintedCommand = (output: string) => cli(...(/To confirm: holdfast (.+)
 
 it('without a terminal, prints the preview and the command, and asks again before it removes a file that was not shown', async () => {
   const first = await cli('restore', 'docs', '--in-place', '--no-safety-backup', '--by', 'ana', '--reason', 'bad deploy')
-  expect(first).toMatchObject({ code: 9, stdout: expect.stringMatching(/Requested by: ana\n.*bad deploy.*remove 0 .*NO SAFETY BACKUP/s) })
+  expect(first).toMatchObject({ code: 9, stdout: expect.stringMatching(/remove 0 .*NO SAFETY BACKUP.*Requested by: ana;.*bad deploy/s) })
   expect(first.stderr).not.toContain('CONFIRM')
 
   await writeFile(pathOf('new.txt'), 'written after the preview')

@@ -155,7 +155,7 @@ describe('a kept database', () => {
     await click('Drop…')
     await tab.getByText(`Drop the database ${database}`).waitFor()
     await click('Yes, drop it')
-    await tab.getByText(`dropped the database ${database}`).waitFor()
+    await tab.getByText(`The database ${database} was dropped`).waitFor()
     expect((await listDatabases()).sort()).toEqual(['shop', LOOKALIKE])
     await tab.goto('/audit')
     expect(await tab.locator('tbody tr').first().textContent()).toMatch(new RegExp(`${database}.*Succeeded.*confirm: ana.*Valid`, 's'))

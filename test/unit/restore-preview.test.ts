@@ -9,6 +9,7 @@ it('does not present omitted role passwords as a loss', () => {
   ]
   const manifest = { id: 'id', driver: 'postgres-logical', createdAt: new Date().toISOString(), omissions } as Manifest
   const target = { name: 'shop', fingerprint: 'shop', condition: 'this is the right server' }
-  const { notes } = describeRestorePreview({ manifest, options: {}, safetyBackup: true, target })
-  expect(notes?.slice(1)).toEqual([expect.stringContaining('Existing roles keep their passwords')])
+  const { notes, background } = describeRestorePreview({ manifest, options: {}, safetyBackup: true, target })
+  expect(notes).toEqual([])
+  expect(background?.slice(1)).toEqual([expect.stringContaining('Existing roles keep their passwords')])
 })

@@ -5,6 +5,7 @@
 import { type ChildWorkflowOptions, startChild, workflowInfo } from '@temporalio/workflow'
 import { z } from 'zod'
 import { findInternalValue, type ParsedInput, type WorkflowInput, WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
+import { toRestoreScope } from '../../src/contract/restore-scope.ts'
 import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
 import { getOutage, isRehearsal, readRepositoriesAsOf } from './activity-options.ts'
@@ -40,6 +41,7 @@ export function defineWorkflow<T extends WorkflowType>(workflow: T, { kind, isAu
     const { source, group, set, recoveryPoint, actor, requestedBy = actor, reason, asOf } = input as Record<string, string | undefined>
     readRepositoriesAsOf(asOf)
     const run = new Run({ source, group: group ?? set, kind: typeof kind === 'function' ? kind(input) : kind })
+    run.trace.restore = toRestoreScope(workflow, input)
     currentRun = run
     const body = () => (lock ? withLocks(run, lock(input), () => execute(input, run)) : execute(input, run))
     const subject = { workflow, source, group, recoveryPoint, requestedBy, reason, details: { asOf } }

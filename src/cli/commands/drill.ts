@@ -8,7 +8,7 @@ import { DRILL_SCOPES } from '../../contract/drills.ts'
 import type { WorkflowResult } from '../../contract/results.ts'
 import { DRILL_UPDATES } from '../../contract/updates-and-signals.ts'
 import { errors, EXIT } from '../../core/errors.ts'
-import { formatLocalTime, getLocalTimeZone } from '../../core/format.ts'
+import { formatLocalTime } from '../../core/format.ts'
 import { reportPagePath } from '../../contract/urls.ts'
 import { createDrillInspector, describeDrillState } from '../../status/drills.ts'
 import { findFirstDrillStarts } from '../../status/read-temporal.ts'
@@ -119,7 +119,7 @@ function listDrills(context: CommandContext): Promise<void> {
     })
     context.output.result({ drills, open }, [
       ...(rows.length > 0
-        ? formatColumns([['DRILL', 'SCOPE', 'TARGET', 'LAST RESULT', `NEXT DUE (${getLocalTimeZone()})`, 'NOTICE'], ...rows])
+        ? formatColumns([['DRILL', 'SCOPE', 'TARGET', 'LAST RESULT', 'NEXT DUE', 'NOTICE'], ...rows])
         : ['No drill is configured. To add one, see docs/drills.md']),
       ...open.flatMap(({ workflowId, progress }) => ['', `Open: ${workflowId}`, `  ${progress}`]),
     ])

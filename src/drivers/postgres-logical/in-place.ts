@@ -93,17 +93,19 @@ async function checkTarget(job: CheckJob): Promise<string[]> {
 async function requireConfirmedReplacement(job: CheckJob, { server, live, isCopy }: DatabaseTarget): Promise<void> {
   const target = await identifyDatabase(job)
   if (target.isMissing) return job.requireConfirmed(target)
-  const effects = [
+  const routineEffects = [
     isCopy ? `all its data is replaced with that of ${job.manifest.source}` : 'it loses all writes since the backup',
     'its clients are disconnected once',
     'the old database is kept under another name',
+  ]
+  const effects = [
     ...(await describeReplicationEffects(server, live)),
     ...listOmittedExtensions(job.manifest).map(({ effect, copyNote }) => (isCopy ? copyNote : effect)),
     ...describeOmittedData(job.manifest),
   ]
   if (job.manifest.imported)
     effects.push(LIVE_PROPERTIES, 'the imported dump can assign its functions and tables to any role, including a superuser')
-  await job.requireConfirmed({ ...target, effects })
+  await job.requireConfirmed({ ...target, routineEffects, effects })
 }
 
 /**

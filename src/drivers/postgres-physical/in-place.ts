@@ -94,8 +94,9 @@ async function identify(job: Job<PhysicalSourceConfig>): Promise<LiveTarget> {
   const fingerprint = await readClusterFingerprint(cluster)
   if (fingerprint.endsWith(':absent'))
     return { fingerprint, name: 'the empty location of the cluster', condition: 'this is the restore destination' }
-  const effects = ['it loses all writes after the recovery target', ...(await describeReplicationEffects(cluster.dataDir, job.connection))]
-  return { fingerprint, name: `the cluster in ${cluster.dataDir}`, condition: 'this is the cluster to replace', effects }
+  const routineEffects = ['it loses all writes after the recovery target']
+  const effects = await describeReplicationEffects(cluster.dataDir, job.connection)
+  return { fingerprint, name: `the cluster in ${cluster.dataDir}`, condition: 'this is the cluster to replace', routineEffects, effects }
 }
 
 async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Promise<void> {

@@ -37,6 +37,8 @@ export function addAuditPage(server: FastifyInstance, { config, services }: WebC
 }
 
 const text = z.string().optional().catch(undefined)
+const tablesSchema = z.object({ first: z.string(), count: z.number() }).optional()
+const restoreSchema = z.object({ target: text, server: text, time: text, tables: tablesSchema })
 /** The displayed fields of a record's report. Each workflow has its own report, so any field may be absent. */
 const reportSchema = z
   .object({
@@ -47,6 +49,7 @@ const reportSchema = z
     requestedBy: text,
     authentication: text,
     target: text,
+    trace: z.object({ restore: restoreSchema }).optional().catch(undefined),
     reason: text,
     message: text,
     actions: z.array(z.object({ actor: z.string(), authentication: text, action: z.string(), refused: text })).catch([]),
@@ -68,13 +71,14 @@ function renderRow({ writer, number, record, problem }: AuditEntry): string[] {
     requestedBy,
     authentication,
     target,
+    trace,
     reason,
     message,
     actions,
   } = reportSchema.parse(record.report)
   const hold = held !== undefined && (held ? 'held' : 'released')
   const details = [id ?? database, hold, reason, message, problem && `Warning: ${problem}`].filter(Boolean).join(' · ')
-  const time = new Date(at).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'medium' })
+  const time = new Date(at).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'long' })
   const requester = requestedBy
     ? html`${formatName(requestedBy, authentication)}`
     : html`<span class="quiet">${isManualRun(record) ? 'not recorded' : 'schedule'}</span>`
@@ -82,7 +86,7 @@ function renderRow({ writer, number, record, problem }: AuditEntry): string[] {
     ({ actor, authentication, action, refused }) =>
       html` <small class="quiet">${action}: ${formatName(actor, authentication)}${refused && ' (refused)'}</small>`,
   )
-  const name = html`<b>${runName({ type, subject, isInPlace: target === 'in-place' })}</b>`
+  const name = html`<b>${runName({ type, subject, restore: trace?.restore ?? (type === 'restore' ? { target } : undefined) })}</b>`
   return [
     // Never a link to the run, because Temporal may have dropped it, or a later run may have reused its ID.
     html`!${REPORTED_WORKFLOWS.includes(type) ? html`<a href="${reportPagePath(record.runId)}">!${name}</a>` : name}<small class="quiet">${details}</small>`,

@@ -70,6 +70,10 @@ export const card = (tone: Tone, { title, subtitle, status }: CardHeader, body: 
 export const notice = (tone: Tone, title: string | undefined, body: Html): string =>
   html`<section class="notice ${tone}">!${title && html`<h2>${title}</h2>`}!${body}</section>`
 
+/** Renders block elements that are hidden until the user opens them. Renders nothing if `body` is empty. */
+export const foldDetails = (body: Html): string =>
+  html`!${body}` && html`<details><summary>Details</summary><div class="folded">!${body}</div></details>`
+
 /** Renders the placeholder for a list without items, for use in a {@link panel}. */
 export const emptyState = (title: string, explanation: Html = ''): string =>
   html`<div class="empty"><b>${title}</b>!${explanation && html`<p class="quiet">!${explanation}</p>`}</div>`
@@ -126,5 +130,5 @@ export const OUTCOME_BADGES: Record<RunListing['outcome'], readonly [Tone, label
   skipped: ['neutral', 'Skipped'],
 }
 
-/** Renders an ISO 8601 time in the server's time zone. */
+/** Renders an ISO 8601 time in the server's time zone, with the name of that zone. */
 export const renderTime = (time: string): string => html`<time datetime="${time}">${formatLocalTime(time)}</time>`

@@ -1,6 +1,7 @@
 /** Recognizes sources that are waiting for their first backup, and renders the first steps of a new installation. */
 import { html } from 'ghtml'
 import type { Overview } from '../../status/health.ts'
+import { EXPORT_KIT_COMMAND } from '../../status/recovery-kit.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
 import { badge, commandSnippet, HEALTH_LABELS, panel } from './components.ts'
 
@@ -43,12 +44,16 @@ const STEPS = [
     command: 'holdfast backup --all --verify full',
   },
   { title: 'Keep Holdfast running', text: 'Starts it after every reboot, so that the schedules run.', command: 'holdfast service install' },
-  { title: 'Copy the keys to a safe place', text: 'A recovery needs keys/identity.txt and holdfast.yaml. Keep them on another machine.' },
+  {
+    title: 'Export a recovery kit',
+    text: 'Without its keys, the backups cannot be read. Keep it on another machine.',
+    command: EXPORT_KIT_COMMAND,
+  },
 ]
 
 /**
  * Renders the steps from an empty installation to backups that survive a reboot. Returns an empty string once a source has a scheduled or
- * second recovery point. The page cannot tell whether the keys were copied.
+ * second recovery point. The page cannot tell whether the kit has left this machine.
  */
 export function firstSteps({ sources, groups, health }: Overview, newSources: NewSources): string {
   const isYoung = sources.every(({ points, newest = '_manual' }) => points <= 1 && newest.endsWith('_manual'))
@@ -59,7 +64,7 @@ export function firstSteps({ sources, groups, health }: Overview, newSources: Ne
   const isRunning = [...newSources.values()].some(Boolean)
   const items = STEPS.map(({ title, text, command }, index) => {
     if (index < current) return html`<li class="done"><b>${title}</b><p class="quiet">Done.</p></li>`
-    const action = index === current && isRunning ? badge('info', 'Running') : command && commandSnippet(command)
+    const action = index === current && isRunning ? badge('info', 'Running') : commandSnippet(command)
     return html`<li!${index === current ? ' aria-current="step"' : ''}><b>${title}</b><p class="quiet">${text}</p>!${action}</li>`
   })
   return panel('First steps', html`<ol class="first-steps">!${items}</ol>`)

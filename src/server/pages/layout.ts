@@ -43,7 +43,7 @@ export function renderPage({ title, section, at = new Date().toISOString(), pers
 <body!${person ? '' : ' class="signed-out"'}><header><a class="skip" href="#main">Skip to content</a>
 <a class="brand" href="/">Holdfast</a>
 !${person && renderNavigation(section) + renderCurrentUser(person)}</header><main id="main">!${main}</main>
-<footer>As of !${renderTime(at)}, ${getLocalTimeZone()}</footer></body></html>`
+<footer>As of !${renderTime(at)} (${getLocalTimeZone()})</footer></body></html>`
 }
 
 function renderNavigation(current: PageOptions['section']): string {

@@ -99,7 +99,7 @@ function renderRow({ record, problem, repository }: LocatedRecord): string[] {
   return [
     html`<a href="${reportPagePath(runId)}">${title}</a><small class="quiet">${details}</small>`,
     badge(...VERDICT_LABELS[verdict]),
-    html`<time datetime="${endedAt}">${new Date(endedAt).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'short' })}</time>`,
+    html`<time datetime="${endedAt}">${new Date(endedAt).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'long' })}</time>`,
     formatSeconds(seconds),
     schedule ? html`<span class="quiet">schedule</span>` : html`${requestedBy ?? ''}`,
   ]

@@ -2,32 +2,28 @@
 import { html } from 'ghtml'
 import type { CopyBackResult, LostDependents, RecoveryReport, RestoreReport } from '../../contract/results.ts'
 import { formatStopPosition, plural } from '../../core/format.ts'
-import { formatMeasurement, type RecoveryMeasurement } from '../../core/measurement.ts'
 import { formatConnectCommand } from '../../core/shell.ts'
-import { formatWarning, type Warning } from '../../core/warnings.ts'
 import type { RunDescription } from '../../temporal/runs/describe.ts'
-import { describeCopiedObjects } from '../../temporal/runs/format.ts'
 import { badge, bulletList, figureList, notice, panel, paragraphs, renderTime } from './components.ts'
 import { type FormContext, inputField, optionalCredentials, selectField, startForm } from './forms.ts'
 import { renderConnectCommand, renderDestinationNote, renderInstanceActions } from './instances.ts'
 import { formatRowCount } from './restore-tables.ts'
 
-type InstanceReport = (RestoreReport | RecoveryReport) & { measurement?: RecoveryMeasurement }
+type InstanceReport = RestoreReport | RecoveryReport
 
-/** Renders the result of a run that created or used a restored instance. Returns undefined for all other runs. */
-export function renderRestoreResult({ type, input = {}, result }: RunDescription, context: FormContext): string | undefined {
-  if (result === undefined) return undefined
+/** Renders what a user can do after a run that created or used a restored instance. Returns an empty string for all other runs. */
+export function renderRestoreResult({ type, input = {}, result }: RunDescription, context: FormContext): string {
+  if (result === undefined) return ''
   if (type === 'copyBack') return renderCopyBackResult(result as CopyBackResult, input, context)
   const report = result as InstanceReport
-  if (type !== 'pointInTimeRecovery' && (type !== 'restore' || report.target !== 'new-instance')) return undefined
-  return renderWarnings(report.warnings) + renderCopyBackOffer(report, input, context) + renderInstanceReport(report, context)
+  if (type !== 'pointInTimeRecovery' && (type !== 'restore' || report.target !== 'new-instance')) return ''
+  // The notes of a table restore belong to its preview, because they say which recovery point was chosen.
+  const notes = report.tables?.length && report.notes?.length ? notice('info', undefined, paragraphs(report.notes)) : ''
+  return notes + renderCopyBackOffer(report, input, context) + renderInstanceReport(report, context)
 }
 
-const renderWarnings = (warnings: readonly Warning[] = [], title = 'Warnings'): string =>
-  warnings.length === 0 ? '' : notice('warn', title, bulletList(warnings.map(formatWarning)))
-
 function renderInstanceReport(report: InstanceReport, context: FormContext): string {
-  const { source, instance, host, repository, expiresAt, destination, measurement, notes = [] } = report
+  const { source, instance, host, repository, expiresAt, destination } = report
   const figures: [string, string][] = [
     ['Instance', html`<a href="/instances">${instance}</a>`],
     [
@@ -40,7 +36,6 @@ function renderInstanceReport(report: InstanceReport, context: FormContext): str
   return panel('Restored instance', [
     figureList(figures),
     renderConnectCommand(formatConnectCommand(report), host),
-    paragraphs([...notes, ...(measurement ? formatMeasurement(measurement, true) : [])]),
     renderDestinationNote(destination),
     renderInstanceActions({ source, instance, host, expiresAt, destination }, context),
   ])
@@ -75,7 +70,7 @@ function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: F
   const newTableFields =
     selectField('tables[]', 'Table', names) + inputField('into', 'New table', { required: true, hint: 'Like orders_before.' })
   const newTable = startForm(context, 'copyBack', 'Create the new table', hidden, newTableFields, 'second')
-  return notice('warn', 'This run has not changed the live database', [
+  return panel('Copy back', [
     form || html`<fieldset class="offers" disabled>!${choices}</fieldset>`,
     newTable && html`<details><summary>Or copy all rows of one table into a new table</summary>!${newTable}</details>`,
   ])
@@ -88,9 +83,9 @@ const renderDependents = ({ dependents = [], dependentsSql }: LostDependents): s
   html`!${bulletList(dependents)}<details><summary>Show their SQL</summary><pre>${dependentsSql}</pre></details>`
 
 function renderCopyBackResult(result: CopyBackResult, input: RunInput, context: FormContext): string {
-  const { source, instance, warnings, relatedTables, dependents } = result
+  const { source, instance, relatedTables, dependents } = result
   const hidden = buildCopyBackInput(result, input)
-  const sections = [renderWarnings(warnings, 'Not everything was restored')]
+  const sections: string[] = []
   if (relatedTables) {
     const form = startForm(context, 'copyBack', 'Copy back these tables too', {
       ...hidden,
@@ -108,8 +103,6 @@ function renderCopyBackResult(result: CopyBackResult, input: RunInput, context: 
     })
     sections.push(panel('Dependent objects that are still missing', [renderDependents(result), form]))
   }
-  const done = describeCopiedObjects(result)
-  const summary = done.length === 0 ? html`<p>Nothing was created.</p>` : bulletList(done)
-  const instanceNote = html`<p class="quiet">The restored instance <a href="/instances">${instance}</a> stays until it expires or is discarded.</p>`
-  return sections.join('') + panel('Result', [summary, instanceNote, renderInstanceActions({ source, instance }, context)])
+  const instanceNote = html`<p>The instance <a href="/instances">${instance}</a> stays until it expires or is discarded.</p>`
+  return sections.join('') + panel('Restored instance', [instanceNote, renderInstanceActions({ source, instance }, context)])
 }

@@ -223,17 +223,17 @@ const renderScope = (value: string, title: string, explanation: string, isSelect
 !${fields && html`<div class="scope-fields">!${fields}</div>`}</div>`
 
 /**
- * Converts the field `scope` of the restore form to workflow input, and drops the fields of the other choices. Returns the input of other
- * forms unchanged.
+ * Converts the field `scope` of the restore form to workflow input, and drops the fields of the other choices. Returns input without
+ * a scope unchanged, such as that of a repeated request.
  *
  * @throws INPUT_INVALID if tables are to be restored and none is selected.
  */
 export function applyRestoreScope({ scope, ...input }: Record<string, unknown>): Record<string, unknown> {
   if (scope === undefined) return input
-  const { tables, relatedTables, credentials, server, into, ...shared } = input
-  if (scope === 'server') return { ...shared, parts: undefined, server, into }
-  if (scope === 'in-place') return { ...shared, target: 'in-place', credentials }
-  if (scope !== 'tables') return shared
+  const { tables, relatedTables, credentials, server, into, parts, ...shared } = input
+  if (scope === 'server') return { ...shared, server, into }
+  if (scope === 'in-place') return { ...shared, parts, target: 'in-place', credentials }
+  if (scope !== 'tables') return parts ? { ...shared, parts } : shared
   if (tables === undefined) throw errors.inputInvalid('No table is selected', { object: 'tables', next: 'go back and select a table' })
-  return { ...shared, parts: undefined, tables, ...(relatedTables === false && { relatedTables }) }
+  return { ...shared, tables, ...(relatedTables === false && { relatedTables }) }
 }

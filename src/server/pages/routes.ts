@@ -1,5 +1,6 @@
 /** Registers the routes of the web UI: its pages and its form handlers. */
 import type { FastifyInstance } from 'fastify'
+import type { z } from 'zod'
 import { requireRoleToConfirm, roleToStart, roleToUpdate, toActor, type UpdateName } from '../roles.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import { UPDATES } from '../../contract/updates-and-signals.ts'
@@ -54,7 +55,7 @@ export function addFormRoutes(server: FastifyInstance, { client, config }: Pick<
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[])
     server.post<FormRequest>(`/start/${toKebabCase(type)}`, { config: { role: roleToStart(type) } }, async ({ body, person }, reply) => {
       const { once, ...fields } = body ?? {}
-      const input = applyRestoreScope(parseFormInput(fields))
+      const input = parseFormInput(type, fields)
       const run = await startRunAs({ client, config }, person, type, input, once && JSON.stringify([once, fields]))
       return reply.redirect(runPagePath(run.workflowId), 303)
     })
@@ -79,27 +80,33 @@ export function addFormRoutes(server: FastifyInstance, { client, config }: Pick<
 }
 
 /**
- * Converts form fields to workflow input. Empty fields are omitted, `target.time` becomes a nested property, and `parts[]` becomes a list
- * split at commas outside double quotes.
+ * Converts form fields to the input of the workflow `type`. Empty fields are omitted, `target.time` becomes a nested property, and
+ * `parts[]` becomes a list split at commas outside double quotes. Text that the workflow accepts is never converted, so a database may be
+ * named `true` or `[old]`.
  *
  * @throws INPUT_INVALID if a field contains malformed JSON or an impossible time.
  */
-export function parseFormInput(fields: FormFields): Record<string, unknown> {
+export function parseFormInput(type: WorkflowType, fields: FormFields): Record<string, unknown> {
+  const schemas: Record<string, z.ZodType> = WORKFLOWS[type].schema.shape
   const input: Record<string, unknown> = {}
   for (const [name, value] of Object.entries(fields)) {
     const text = [value].flat().filter(Boolean).join()
     if (text === '') continue
     const [outer = name, inner] = name.split('.')
     if (name.endsWith('[]')) input[name.slice(0, -2)] = (text.match(LIST_ITEM) ?? []).map((item) => item.trim()).filter(Boolean)
-    else if (FREE_TEXT_FIELDS.includes(name)) input[name] = text
+    else if (Object.hasOwn(schemas, name) && schemas[name]?.safeParse(text).success) input[name] = text
     else if (inner === undefined) input[outer] = parseFieldValue(name, text)
     else input[outer] = { ...(input[outer] as object | undefined), [inner]: parseFieldValue(name, text) }
   }
-  return input
+  return FORM_CONVERSIONS[type]?.(input) ?? input
 }
 
-/** Free-text fields, which are never parsed as JSON, booleans or times. */
-const FREE_TEXT_FIELDS = ['reason', 'description', 'database']
+/** The conversions of the forms whose fields differ from the input of their workflow. A field name can mean something else in other forms. */
+const FORM_CONVERSIONS: Partial<Record<WorkflowType, typeof applyRestoreScope>> = {
+  restore: applyRestoreScope,
+  pointInTimeRecovery: applyRestoreScope,
+}
+
 const LIST_ITEM = /(?:"[^"]*"|[^,])+/g
 const LOCAL_TIME = /^\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d)?$/
 

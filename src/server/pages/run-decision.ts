@@ -4,49 +4,44 @@ import type { PendingDecision } from '../../contract/decisions.ts'
 import type { WorkflowType } from '../../contract/inputs.ts'
 import { type RunView, UPDATES } from '../../contract/updates-and-signals.ts'
 import type { RunDescription } from '../../temporal/runs/describe.ts'
-import { listDecisionFacts } from '../../temporal/runs/format-decision.ts'
+import { formatLossHeading, listRequestFacts } from '../../temporal/runs/format-decision.ts'
 import { hasRole, roleToStart, type UpdateName } from '../roles.ts'
 import { runPagePath } from '../../contract/urls.ts'
-import { badge, bulletList, figureList, notice, panel, paragraphs, renderTable } from './components.ts'
+import { badge, bulletList, foldDetails, notice, panel, paragraphs, renderTable } from './components.ts'
 import { type FormContext, inputField, type UpdateButton, updateForm } from './forms.ts'
 
 /** Renders the pending decision of a run, or an empty string if there is none. */
 export function renderDecision({ workflowId, type, view }: RunDescription, context: FormContext): string {
   if (view?.decision?.kind === 'confirmation')
-    return notice('warn', 'Confirmation required', [
-      renderConfirmation(view.decision),
+    return panel('Confirmation required', [
+      renderRequest(view.decision),
       renderConfirmForm(workflowId, type as WorkflowType, view.decision, context),
     ])
   return view?.decision || view?.awaiting ? renderOperatorDecision(workflowId, view, context) : ''
 }
 
-function renderRequest(decision: PendingDecision): string {
-  const { action, details = [], notes = [], fingerprint } = decision.preview
-  const row = (label: string, value: string) => html`<dt>${label}</dt><dd>!${value}</dd>`
-  const rows = [
-    ...listDecisionFacts(decision).map(([label, lines]) => row(label, paragraphs(lines))),
-    details.length > 0 ? row('Plan', paragraphs(details)) : '',
-    fingerprint ? row('Fingerprint', html`<code>${fingerprint}</code>`) : '',
-    notes.length > 0 ? row('Notes', paragraphs(notes)) : '',
-  ]
-  return html`!${decision.notice && html`<p class="problem">${decision.notice}</p>`}<h3>${action}</h3><dl class="request">!${rows}</dl>`
-}
-
 const CHANGE_BADGES = { removed: badge('bad', 'Removed'), changed: badge('warn', 'Overwritten'), added: badge('good', 'Added') }
 
-/** Renders one sentence, the table of changes, and then the consequences as lists. */
-function renderConfirmation(decision: PendingDecision): string {
-  const { action, changes, details = [], notes = [], loss, fingerprint } = decision.preview
+/** Renders one sentence, then the warnings, the loss and the changes. The facts that every such request shares are folded. */
+function renderRequest(decision: PendingDecision): string {
+  const { action, changes, details = [], notes = [], background = [], loss, fingerprint } = decision.preview
+  const section = (title: string, lines: string[]) => (lines.length > 0 ? html`<div><h3>${title}</h3>!${bulletList(lines)}</div>` : '')
   const rows = changes?.items.map(({ change, name, reason }) => [html`${name}`, CHANGE_BADGES[change], html`${reason}`]) ?? []
   if (changes?.unlisted) rows.push([html`<span class="quiet">and ${changes.unlisted} more</span>`, '', ''])
-  const table = rows.length > 0 ? renderTable('Changes', ['Item', 'Change', 'Details'], rows) : details[0] && bulletList(details)
-  const facts = listDecisionFacts(decision)
-  const figures = facts.filter(([, lines]) => lines !== loss).map(([label, lines]) => [label, html`${lines}`] as const)
-  if (fingerprint) figures.push(['Fingerprint', html`<code>${fingerprint}</code>`])
-  const lossSection = html`<div><h3>${facts.find(([, lines]) => lines === loss)?.[0]}</h3>!${bulletList(loss)}</div>`
-  const noteSection = notes[0] && html`<div><h3>Before you confirm</h3>!${bulletList(notes)}</div>`
-  return html`!${decision.notice && html`<p class="problem">${decision.notice}</p>`}<p class="action"><b>${action}.</b></p>
-!${table && panel(undefined, table)}<div class="columns">!${lossSection}!${noteSection}</div>!${figureList(figures)}`
+  const facts = listRequestFacts(decision).map(([label, text]) => `${label}: ${text}`)
+  return [
+    decision.notice && html`<p class="problem">${decision.notice}</p>`,
+    html`<p class="action"><b>${action}.</b></p>`,
+    notes.length > 0 && notice('warn', 'Before you confirm', bulletList(notes)),
+    section(formatLossHeading(decision), loss),
+    rows.length > 0
+      ? panel(undefined, renderTable('Changes', ['Item', 'Change', 'Details'], rows))
+      : section(decision.kind === 'approval' ? 'Plan' : 'Changes', details),
+    html`<p class="quiet">${facts.join(' · ')}</p>`,
+    foldDetails([paragraphs(background), fingerprint ? html`<p>Fingerprint: <code>${fingerprint}</code></p>` : '']),
+  ]
+    .filter(Boolean)
+    .join('')
 }
 
 const CONFIRM_BUTTONS: Partial<Record<WorkflowType, string>> = {
@@ -64,7 +59,8 @@ function renderConfirmForm(run: string, type: WorkflowType, { preview }: Pending
 <button class="second" formaction="${runPagePath(run)}/cancel">No, cancel the request</button></div></form>`
 }
 
-const BUTTONS: Partial<Record<UpdateName, string>> = {
+/** The label of the button for each action that a waiting run can offer. */
+export const UPDATE_BUTTONS: Partial<Record<UpdateName, string>> = {
   resume: 'Resume',
   reject: 'Reject',
   abort: 'Abort and roll back',
@@ -90,12 +86,12 @@ function renderOperatorDecision(run: string, { decision, plan, awaiting }: RunVi
   for (const update of (awaiting?.actions ?? []).filter((name): name is UpdateName => Object.hasOwn(UPDATES, name)))
     buttons.push({
       update,
-      button: BUTTONS[update] ?? update,
+      button: UPDATE_BUTTONS[update] ?? update,
       field: update.endsWith('Step') ? stepField : update === 'continueUnplanned' ? ['acceptLoss', 'true'] : undefined,
     })
   // `attestFenced` gets a separate form, because only that update needs a second person's token.
   const { attest = [], other = [] } = Object.groupBy(buttons, ({ update }) => (update === 'attestFenced' ? 'attest' : 'other'))
   const secondToken = inputField('secondToken', "The second person's token", { type: 'password', required: true })
   const forms = [updateForm(context, run, other), updateForm(context, run, attest, secondToken)]
-  return notice('warn', decision ? 'Approval required' : 'Decision required', [...parts, ...forms])
+  return decision ? panel('Approval required', [...parts, ...forms]) : notice('warn', 'Decision required', [...parts, ...forms])
 }

@@ -60,6 +60,6 @@ export function renderSteps({ startedAt, endedAt, view }: RunDescription, now: n
   const axis = TICKS.map((at) => html`<text x="${at * 25}%" y="75%">${formatSeconds(at * tick)}</text>`)
   return panel(
     'Steps',
-    html`<ol class="steps"><li aria-hidden="true"><div></div><svg>!${axis}</svg></li>!${view.steps.map(renderStep)}</ol>`,
+    html`<ol class="steps"><li aria-hidden="true"><div></div><svg>!${axis}</svg></li>!${view.steps.filter(({ id }) => id !== 'note').map(renderStep)}</ol>`,
   )
 }

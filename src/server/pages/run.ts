@@ -2,6 +2,7 @@
 import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
+import { toRestoreScope } from '../../contract/restore-scope.ts'
 import type { RestoreReport } from '../../contract/results.ts'
 import { REPORTED_WORKFLOWS } from '../../contract/run-trace.ts'
 import type { RunView } from '../../contract/updates-and-signals.ts'
@@ -9,7 +10,7 @@ import { formatLocalTime, formatTimeSpan } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { needsAbort } from '../../temporal/runs/control.ts'
 import { describeRunNow, type RunDescription } from '../../temporal/runs/describe.ts'
-import { formatWorkflowResult, listTablesToCopyBack, runName } from '../../temporal/runs/format.ts'
+import { listTablesToCopyBack, runName } from '../../temporal/runs/format.ts'
 import type { WebContext } from '../api.ts'
 import { hasRole } from '../roles.ts'
 import { reportPagePath, runApiPath, runPagePath, temporalUiUrl } from '../../contract/urls.ts'
@@ -31,6 +32,7 @@ import { credentialsField, type FormContext, startForm, updateForm } from './for
 import { renderPage, sendHtml } from './layout.ts'
 import { renderRestoreResult } from './restore-result.ts'
 import { renderDecision } from './run-decision.ts'
+import { renderResult } from './run-result.ts'
 import { renderProgress, renderSteps } from './run-steps.ts'
 
 /** Registers the route of a run's page. */
@@ -45,7 +47,7 @@ export function addRunPage(server: FastifyInstance, { state, config, client }: W
 
 /** Renders the complete page of a run. `temporal.ui` is the address of the Temporal UI, if it has one. */
 export function runPage(run: RunDescription, context: FormContext, temporal?: { ui?: string | undefined; namespace: string }): string {
-  const { workflowId, type, input, endedAt, view, viewProblem, result } = run
+  const { workflowId, type, input, endedAt, view, viewProblem } = run
   const now = Date.now()
   const isRunning = endedAt === undefined
   const { phrase, status } = describeState(run)
@@ -55,11 +57,10 @@ export function runPage(run: RunDescription, context: FormContext, temporal?: { 
     input?.['set'] ??
     (type === 'drill' ? input?.['target'] : undefined)
   )?.toString()
-  const title = `${runName({ type, subject, workflowId, isInPlace: input?.['target'] === 'in-place' })} ${phrase}`
+  const title = `${runName({ type, subject, workflowId, restore: input && toRestoreScope(type, input) })} ${phrase}`
   const description = Object.hasOwn(WORKFLOWS, type) ? html`${WORKFLOWS[type as WorkflowType].description}` : undefined
   const decision = isRunning ? renderDecision(run, context) : ''
   const isWorking = isRunning && decision === ''
-  const resultLines = formatWorkflowResult(type, result).map(renderResultLine)
   const main = [
     pageHeading(title, {
       parent: ['Runs', '/runs'],
@@ -73,7 +74,7 @@ export function runPage(run: RunDescription, context: FormContext, temporal?: { 
       !view &&
       notice('neutral', undefined, html`<p>The steps of this run are unknown, because no worker responds: ${viewProblem ?? ''}</p>`),
     isWorking && view && renderProgress(run),
-    renderRestoreResult(run, context) ?? (resultLines.length > 0 && panel('Result', resultLines)),
+    renderResult(run, status[0], renderRestoreResult(run, context)),
     !view?.decision && panel(undefined, renderOrigin(run, now)),
     view?.decision?.kind !== 'confirmation' && renderSteps(run, now),
     isWorking && renderAbort(run, context),
@@ -169,7 +170,9 @@ function renderCredentialsForm(run: RunDescription, context: FormContext): strin
 }
 
 /** Renders a form that starts a run again with the same input. A destructive request asks for a confirmation again. */
-function renderRestartForm({ type, input = {} }: RunDescription, context: FormContext, button: string, loginField = ''): string {
+function renderRestartForm({ type, input = {}, origin }: RunDescription, context: FormContext, button: string, loginField = ''): string {
+  // A child run must not be repeated without its parent: the failover of a drill would become a real one.
+  if (origin?.parent) return ''
   const { requestedBy: _, confirm: __, confirmWithinSeconds: ___, ...kept } = input
   if (loginField) delete kept['credentials']
   const fields = Object.entries(kept).map(([key, value]) => [key, typeof value === 'string' ? value : JSON.stringify(value)])
@@ -178,12 +181,6 @@ function renderRestartForm({ type, input = {} }: RunDescription, context: FormCo
 
 const renderTemporalLinks = (ui: string, namespace: string, run: string): string =>
   html`<p>In the Temporal UI: <a href="${temporalUiUrl(ui, namespace, run)}">this run</a>, <a href="${temporalUiUrl(ui, namespace)}">all runs</a></p>`
-
-/** Renders one line of a run's result. A command in the line, as in `connect: psql …`, can be selected with one click. */
-function renderResultLine(line: string): string {
-  const [, before, code] = /^([^:"]+: )?((?:psql|pg_dump|redis-cli|nats|holdfast|alter database|drop database) .+)$/s.exec(line) ?? []
-  return code === undefined ? html`<p>${line}</p>` : html`<p>${before ?? ''}!${commandSnippet(code)}</p>`
-}
 
 function renderActionLog(log: RunView['log']): string {
   const entries = log.map(

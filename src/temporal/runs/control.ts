@@ -14,6 +14,7 @@ import { findInternalValue, WORKFLOWS, type WorkflowType } from '../../contract/
 import type { DRILL_UPDATES, UpdateResponse, UPDATES } from '../../contract/updates-and-signals.ts'
 import { formatRunAdvice } from '../../contract/run-commands.ts'
 import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
+import { toRestoreScope } from '../../contract/restore-scope.ts'
 import { CONTROL_QUEUE } from '../../contract/queues-and-roles.ts'
 import { errors } from '../../core/errors.ts'
 import type { Authentication } from '../../core/person-names.ts'
@@ -50,13 +51,14 @@ export async function startRun(
   const workflowId = buildWorkflowId(type, input, idempotency?.key)
   const existing = idempotency && (await findIdempotentRun(client, workflowId, idempotency))
   if (existing) return existing
+  const restore = toRestoreScope(type, input)
   try {
     const workflowIdReusePolicy = idempotency && !SINGLETON_ID_PREFIXES[type] ? 'REJECT_DUPLICATE' : undefined
     return await client.workflow.start(type, {
       taskQueue: CONTROL_QUEUE,
       workflowId,
       args: [input],
-      memo: { ...idempotency, ...(startedBy && { startedBy, authentication }) },
+      memo: { ...idempotency, ...(startedBy && { startedBy, authentication }), ...(restore && { restore }) },
       workflowIdReusePolicy,
     })
   } catch (error) {

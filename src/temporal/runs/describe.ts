@@ -4,6 +4,7 @@ import { defaultPayloadConverter } from '@temporalio/common'
 import { refreshPreviewUpdate } from '../../contract/decisions.ts'
 import type { UnprotectedSource } from '../../contract/failover.ts'
 import { WORKFLOWS } from '../../contract/inputs.ts'
+import type { RestoreScope } from '../../contract/restore-scope.ts'
 import type { RunPhase } from '../../contract/search-attributes.ts'
 import { type RunView, viewQuery } from '../../contract/updates-and-signals.ts'
 import { formatBytes, formatDuration } from '../../core/format.ts'
@@ -21,6 +22,8 @@ export interface RunListing {
   subject?: string
   /** True for a restore that replaces the live data. */
   isInPlace?: boolean
+  /** What a restore restores, and where to. */
+  restore?: RestoreScope
   /** Set by a switch whose new primary has no standby. */
   unprotected?: UnprotectedSource
   startedAt: string

@@ -1,44 +1,56 @@
 /** Formats a request that waits for a person, with the same facts for the page, the terminal, notifications and agents. */
 import type { PendingDecision } from '../../contract/decisions.ts'
-import { formatDuration, formatLocalTime, getLocalTimeZone } from '../../core/format.ts'
+import { formatDuration, formatLocalTime } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 
-/** Returns the facts of a request as labels with their lines of text. */
-export function listDecisionFacts({ requestedBy, reason, expiresAt, preview }: PendingDecision): [string, string[]][] {
+/** Returns who has made a request, until when it is valid, and why. The reason is last, because the requester controls its text. */
+export function listRequestFacts({ requestedBy, reason, expiresAt }: PendingDecision): [label: string, text: string][] {
   const secondsLeft = (Date.parse(expiresAt) - Date.now()) / 1000
-  const expiry = `${formatLocalTime(expiresAt)} (${getLocalTimeZone()})`
+  const expiry = formatLocalTime(expiresAt)
   return [
-    ['Requested by', [requestedBy]],
-    ['Reason', [reason ?? 'none given']],
-    [`What would be lost, as of ${formatLocalTime(preview.computedAt, 'seconds')}`, preview.loss],
-    secondsLeft > 0 ? ['Expires', [`${expiry}, in ${formatDuration(secondsLeft)}`]] : ['Expired', [expiry]],
+    ['Requested by', requestedBy],
+    secondsLeft > 0 ? ['Expires', `${expiry}, in ${formatDuration(secondsLeft)}`] : ['Expired', expiry],
+    ['Reason', reason ?? 'none given'],
   ]
 }
+
+/** Returns the heading of the sentences in `preview.loss`. */
+export const formatLossHeading = ({ preview }: PendingDecision): string =>
+  `What would be lost, as of ${formatLocalTime(preview.computedAt, 'seconds')}`
 
 /** Returns the action and one line per fact. The expiry has no countdown, so that the text does not change as time passes. */
 export function summarizeDecision({ requestedBy, reason, expiresAt, preview }: PendingDecision): string[] {
   return [
     preview.action,
     `Requested by ${requestedBy}`,
-    `Expires ${formatLocalTime(expiresAt)} (${getLocalTimeZone()})`,
+    `Expires ${formatLocalTime(expiresAt)}`,
     `What would be lost, as of ${formatLocalTime(preview.computedAt)}: ${preview.loss.join(' ').replace(/\.$/, '')}`,
     // Last, because a notification truncates long text.
     `Reason: ${reason ?? 'none given'}`,
   ]
 }
 
-/** Formats the complete preview for a terminal. Replaces control characters, so that a requester cannot forge or hide a line. */
-export function formatDecision(decision: PendingDecision): string[] {
-  const { action, details = [], notes = [], fingerprint } = decision.preview
+/**
+ * Formats a preview for a terminal: the action, the warnings, the loss and the changes, and then the rest. Replaces control characters, so
+ * that a requester cannot forge or hide a line.
+ *
+ * @param isBrief - True to leave out the facts that hold for every request of this kind.
+ */
+export function formatDecision(decision: PendingDecision, { isBrief = false } = {}): string[] {
+  const { action, loss, details = [], notes = [], background = [], fingerprint } = decision.preview
+  const section = (label: string, text: string[]) =>
+    text.length > 1 ? [`  ${label}:`, ...text.map((line) => `    ${line}`)] : text.map((line) => `  ${label}: ${line}`)
+  const facts = listRequestFacts(decision).map(([label, text]) => `${label}: ${text}`)
   const lines = [
     ...(decision.notice ? [decision.notice, ''] : []),
     action,
-    ...details.map((line) => `    ${line}`),
-    ...listDecisionFacts(decision).flatMap(([label, text]) =>
-      text.length === 1 ? `  ${label}: ${text[0]}` : [`  ${label}:`, ...text.map((line) => `    ${line}`)],
-    ),
-    ...(fingerprint ? [`  Fingerprint: ${fingerprint}`] : []),
-    ...notes.map((line) => `  ${line}`),
+    ...section('Before you confirm', notes),
+    ...section(formatLossHeading(decision), loss),
+    ...section(decision.kind === 'approval' ? 'Plan' : 'Changes', details),
+    '',
+    `  ${facts.join('; ')}`,
+    ...section('Fingerprint', fingerprint ? [fingerprint] : []),
+    ...(isBrief ? [] : background.map((line) => `  ${line}`)),
   ]
   return lines.map((line) => line.replace(/\p{Cc}/gu, ' '))
 }

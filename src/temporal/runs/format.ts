@@ -16,11 +16,12 @@ import type {
   VerificationResult,
   WorkflowResults,
 } from '../../contract/results.ts'
-import { capitalize, formatBytes, formatDuration, formatStopPosition, plural } from '../../core/format.ts'
+import { capitalize, formatBytes, formatDuration, formatLocalTime, formatStopPosition, plural, printable } from '../../core/format.ts'
 import { formatMeasurement, type RecoveryMeasurement } from '../../core/measurement.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import { formatConnectCommand, formatCopyBackCommand } from '../../core/shell.ts'
 import { formatWarning, type Warning } from '../../core/warnings.ts'
+import type { RunListing } from './describe.ts'
 import { formatDrillReport } from './format-drill.ts'
 
 /** Lines of output. Undefined entries are skipped. */
@@ -223,13 +224,26 @@ const DISPLAY_NAMES: Record<string, string> = {
   walSwitch: 'WAL switch',
 }
 
-/** Returns the display name of a run, such as `Verification of orders`. `subject` is its source, set or failover group. */
-export function runName(run: { type: string; subject?: string | undefined; isInPlace?: boolean; workflowId?: string }): string {
-  const { type, subject, isInPlace, workflowId } = run
+/**
+ * Returns the display name of a run, such as `Verification of orders` or `Restore of orders to server staging`. `subject` is its source, set
+ * or failover group.
+ */
+export function runName(run: Pick<RunListing, 'type' | 'subject' | 'isInPlace' | 'restore'> & { workflowId?: string }): string {
+  const { type, subject, restore = {}, isInPlace = restore.target === 'in-place', workflowId } = run
   const words = type.replace(/[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`)
   const name = isInPlace ? 'In-place restore' : (DISPLAY_NAMES[type] ?? capitalize(words))
-  if (subject === undefined) return name
-  return `${name}${type === 'backupSet' ? '' : ' of'} ${subject}${isPartOfDrill(type, workflowId) ? ' in a drill' : ''}`
+  const { target, server, tables, time } = restore
+  return [
+    name,
+    tables && `of ${tables.count === 1 ? `table ${printable(tables.first)}` : plural(tables.count, 'table')}`,
+    subject && (type === 'backupSet' ? subject : `of ${subject}`),
+    target === 'server' && (server ? `to server ${server}` : 'to a server'),
+    target === 'new-instance' && !tables && !time && 'to a new instance',
+    time && Date.parse(time) && `to ${formatLocalTime(time, 'seconds')}`,
+    subject && isPartOfDrill(type, workflowId) && 'in a drill',
+  ]
+    .filter(Boolean)
+    .join(' ')
 }
 
 function formatFailoverReport(report: FailoverReport): string[] {

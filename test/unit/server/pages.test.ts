@@ -8,7 +8,7 @@ import { requireHoldfastRun } from '../../../src/temporal/runs/describe.ts'
 import { parseFormInput } from '../../../src/server/pages/routes.ts'
 import { groupPage } from '../../../src/server/pages/failover-group.ts'
 import { instancesPage } from '../../../src/server/pages/instances.ts'
-import { applyRestoreScope, restorePage } from '../../../src/server/pages/restore.ts'
+import { restorePage } from '../../../src/server/pages/restore.ts'
 import { buildTableChoices } from '../../../src/server/pages/restore-tables.ts'
 import { runPage } from '../../../src/server/pages/run.ts'
 import { overviewOf } from '../notify/support.ts'
@@ -62,7 +62,7 @@ describe('the restore page', () => {
 
   it('sends only the fields of the selected choice', () => {
     const submit = (scope: string, tables = ['public."a,b"', 'public.c', '']) =>
-      applyRestoreScope(parseFormInput({ scope, 'tables[]': tables, credentials: 'ref' }))
+      parseFormInput('restore', { scope, 'tables[]': tables, credentials: 'ref' })
     expect(submit('tables')).toEqual({ tables: ['public."a,b"', 'public.c'] })
     expect(submit('in-place')).toEqual({ target: 'in-place', credentials: 'ref' })
     expect(submit('new-instance')).toEqual({})
@@ -71,17 +71,21 @@ describe('the restore page', () => {
 
   it('converts form fields to workflow input', () => {
     const reason = '[INC-4711] east is down'
-    expect(parseFormInput({ group: 'shop', reason })).toEqual({ group: 'shop', reason })
+    expect(parseFormInput('failover', { group: 'shop', reason })).toEqual({ group: 'shop', reason })
     const fields = { source: 'orders', 'target.time': '2026-03-10T09:30:00Z', 'tables[]': 'public.orders, public.items,', 'parts[]': '' }
-    expect(parseFormInput(fields)).toEqual({
+    expect(parseFormInput('pointInTimeRecovery', fields)).toEqual({
       source: 'orders',
       target: { time: '2026-03-10T09:30:00Z' },
       tables: ['public.orders', 'public.items'],
     })
   })
 
-  it.each(['[orders', '{"a":', '2026-13-45T10:00'])('refuses the malformed value %s as invalid input', (into) => {
-    expect(() => parseFormInput({ into })).toThrow(expect.objectContaining({ code: 'INPUT_INVALID', object: 'into' }))
+  it.each(['true', '[old]', '{a}', '2026-01-15T10:00'])('does not convert the database name %s', (into) => {
+    expect(parseFormInput('restore', { scope: 'server', server: 'staging', into })).toEqual({ server: 'staging', into })
+  })
+
+  it.each(['[orders', '{"a":', '2026-13-45T10:00'])('refuses the malformed value %s as invalid input', (time) => {
+    expect(() => parseFormInput('restore', { time })).toThrow(expect.objectContaining({ code: 'INPUT_INVALID', object: 'time' }))
   })
 })
 

@@ -1,0 +1,22 @@
+/** The part of a restore's input that its title shows. Lists of runs and audit records have no input, so they carry this summary. */
+
+/** What a restore restores, and where to. */
+export interface RestoreScope {
+  /** `new-instance`, `in-place` or `server`. Absent if it is unknown. */
+  target?: string
+  server?: string
+  /** The first requested table, and the number of all requested tables. */
+  tables?: { first: string; count: number }
+  /** The time up to which WAL is replayed (ISO 8601). */
+  time?: string
+}
+
+type RestoreFields = { target?: string | { time?: string }; server?: string; tables?: string[]; time?: string }
+
+/** Summarizes the input of a restore or a point-in-time recovery. Returns undefined for other workflows. */
+export function toRestoreScope(type: string, input: object = {}): RestoreScope | undefined {
+  if (type !== 'restore' && type !== 'pointInTimeRecovery') return undefined
+  const { target = 'new-instance', server, tables: names, time } = input as RestoreFields
+  const tables = names?.[0] ? { first: names[0], count: names.length } : undefined
+  return typeof target === 'string' ? { target: server ? 'server' : target, server, tables, time } : { tables, time: target?.time }
+}
