@@ -2,6 +2,8 @@
 import type { PendingDecision, Preview } from '../../src/contract/decisions.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import type { RunView, StepView } from '../../src/contract/updates-and-signals.ts'
+import { errors } from '../../src/core/errors.ts'
+import { problemPage, toHttpProblem } from '../../src/server/errors.ts'
 import { downloadPage } from '../../src/server/download.ts'
 import type { DoctorCheck } from '../../src/doctor/report.ts'
 import { diagnosticsPage } from '../../src/server/pages/diagnostics.ts'
@@ -156,6 +158,12 @@ export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
       context,
       { status: 'COMPLETED', endedAt: secondsAgo(150), input: { source: 'orders', server: 'staging' }, result: INCOMPLETE_COPY },
       { steps: [{ ...step('note', 'done', 0), subject: '1', detail: 'the server needs about 48 GB' }, step('stage', 'done', 0, 50)] },
+    ),
+  refusal: ({ person }) =>
+    problemPage(
+      toHttpProblem(errors.inputInvalid('No table is selected', { next: 'go back and select a table' })),
+      person,
+      'http://localhost/sources/orders/restore',
     ),
   restore: (context) => restorePage({ ...RESTORE_FORM, servers: ['staging'] }, atSampleTime(context)),
   'restore-time': (context) =>

@@ -115,7 +115,7 @@ describe('with a real source', () => {
     await tab.goto(path)
     await open('Run a drill')
     await submit('Start the drill')
-    await see(/Drill .* has succeeded/)
+    await see(/^Drill.* has succeeded/)
   })
 
   it('holds and releases a recovery point', async () => {
@@ -181,8 +181,8 @@ describe('with a real source', () => {
     await expect.poll(() => tab.getByLabel('Reason').inputValue()).toBe('typed before')
   })
 
-  it('restores a table, and copies it back with what was lost together with it', async () => {
-    await cluster.query('delete from orders where id > 90; drop view totals', 'shop')
+  it('restores a table, and copies it back, and then the rows that were lost by cascade', async () => {
+    await cluster.query('delete from orders where id > 90', 'shop')
     await tab.goto('/sources/shop/restore')
     await choose(/^Some tables/)
     await tab.getByRole('checkbox', { name: 'public.orders' }).check()
@@ -197,22 +197,32 @@ describe('with a real source', () => {
     expect(await count('orders_before')).toBe(100)
 
     await tab.goto(restoreUrl)
-    for (const name of [/^public.lines/, /^Recreate/]) await tab.getByRole('checkbox', { name }).uncheck()
+    await tab.getByRole('checkbox', { name: /^public.lines/ }).uncheck()
     await submit('Copy back to the live database')
     await submit('Yes, copy it back')
     await see('inserted 10 missing rows into public.orders')
     expect([await count('orders'), await count('lines')]).toEqual([100, 90])
-    const copyBackUrl = tab.url()
 
-    for (const label of ['Copy back these tables too', 'Recreate them']) {
-      await tab.goto(copyBackUrl)
-      await submit(label)
-      await submit('Yes, copy it back')
-      await see(/^The copy-back (inserted|created)/)
-    }
-    expect([await count('lines'), await count('totals')]).toEqual([100, 1])
+    await submit('Copy back these tables too')
+    await submit('Yes, copy it back')
+    await see('inserted 10 missing rows into public.lines')
+    expect(await count('lines')).toBe(100)
     await submit('Discard')
     await see('was removed.')
+  })
+
+  it('copies back a dropped table, and then its view', async () => {
+    await cluster.query('drop table orders cascade', 'shop')
+    await tab.goto('/sources/shop/restore')
+    await tab.getByRole('checkbox', { name: 'public.orders Missing' }).check()
+    await submit('Restore')
+    await tab.getByRole('checkbox', { name: /^Recreate/ }).uncheck()
+    await submit('Copy back to the live database')
+    await submit('Yes, copy it back')
+    await submit('Recreate them')
+    await submit('Yes, copy it back')
+    await see(/^The copy-back created the .*view public.totals/)
+    expect(await count('totals')).toBe(1)
   })
 
   it('restores in place after a wrong login, and drops the kept database', async () => {
@@ -249,7 +259,7 @@ describe('with a real source', () => {
     await tab.getByRole('link', { name: 'Clear' }).waitFor()
     const names = ['In-place restore of shop', 'Restore of shop to server staging', 'Restore of table public.orders of shop']
     expect(await tab.locator('tbody td:first-child').allInnerTexts()).toEqual(expect.arrayContaining(names))
-    expect(await tab.locator('tbody').innerText()).not.toContain('Drill')
+    expect(await tab.locator('tbody').textContent()).not.toContain('Drill')
     for (const path of ['/reports', '/audit']) {
       await tab.goto(path)
       for (const name of names) await see(name)

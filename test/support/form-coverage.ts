@@ -54,7 +54,7 @@ export async function submitForm(tab: Page, label: string, within: Page | Locato
 
   const [response] = await Promise.all([tab.waitForResponse((response) => response.request().isNavigationRequest()), button.click()])
   if (response.status() >= 400)
-    throw new Error(`"${label}" was refused with ${response.status()}: ${await tab.locator('main').innerText()}`)
+    throw new Error(`"${label}" was refused with ${response.status()}: ${await tab.locator('main').textContent()}`)
   for (const item of used) submitted.add(item)
   await tab.waitForLoadState()
 }

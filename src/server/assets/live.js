@@ -30,6 +30,9 @@ const show = (request, page) => {
   const isEditing = document.activeElement?.closest('form')?.querySelector('input:not([type=hidden]), select')
   if (isEditing || document.querySelector(':popover-open')) return setTimeout(show, 1000, request, page)
   shownRequest = request
+  // Keep the sections open that the user has unfolded.
+  const unfolded = [...document.querySelectorAll('details[open] > summary')].map(({ textContent }) => textContent)
+  for (const summary of page.querySelectorAll('summary')) summary.parentElement.open ||= unfolded.includes(summary.textContent)
   for (const part of ['main', 'footer']) document.querySelector(part).replaceWith(page.querySelector(part))
   document.title = page.title
 }

@@ -1,7 +1,6 @@
 /** Renders the frame of every page: the navigation, the current user and the footer. */
 import type { FastifyReply } from 'fastify'
 import { html } from 'ghtml'
-import { getLocalTimeZone } from '../../core/format.ts'
 import { getDisplayName } from '../../core/person-names.ts'
 import type { Principal } from '../roles.ts'
 import { renderTime } from './components.ts'
@@ -43,7 +42,7 @@ export function renderPage({ title, section, at = new Date().toISOString(), pers
 <body!${person ? '' : ' class="signed-out"'}><header><a class="skip" href="#main">Skip to content</a>
 <a class="brand" href="/">Holdfast</a>
 !${person && renderNavigation(section) + renderCurrentUser(person)}</header><main id="main">!${main}</main>
-<footer>As of !${renderTime(at)} (${getLocalTimeZone()})</footer></body></html>`
+<footer>As of !${renderTime(at)}</footer></body></html>`
 }
 
 function renderNavigation(current: PageOptions['section']): string {

@@ -154,7 +154,8 @@ export function renderResult({ type, result, view }: RunDescription, tone: Tone,
   const lines = [...formatWorkflowResult(type, { ...result, warnings: [] }), ...notes].filter((line) => !warnings.includes(line))
   const headline = html`<p class="action"><b>${sentence.replace(/\.?$/, '.')}</b></p>`
   const warningList = warnings.length > 0 ? notice('warn', plural(warnings.length, 'warning'), bulletList(warnings)) : ''
-  return html`<section class="panel card ${tone}" aria-label="Result">!${headline}!${warningList}!${foldDetails(lines.map(renderResultLine))}</section>!${nextSteps}`
+  const edge = tone === 'good' && warningList ? 'warn' : tone
+  return html`<section class="panel card ${edge}" aria-label="Result">!${headline}!${warningList}!${foldDetails(lines.map(renderResultLine))}</section>!${nextSteps}`
 }
 
 /** Renders one line of a run's result. A command in the line, as in `connect: psql …`, can be selected with one click. */

@@ -57,8 +57,10 @@ export function runPage(run: RunDescription, context: FormContext, temporal?: { 
     input?.['set'] ??
     (type === 'drill' ? input?.['target'] : undefined)
   )?.toString()
-  const title = `${runName({ type, subject, workflowId, restore: input && toRestoreScope(type, input) })} ${phrase}`
-  const description = Object.hasOwn(WORKFLOWS, type) ? html`${WORKFLOWS[type as WorkflowType].description}` : undefined
+  const restore = input && toRestoreScope(type, input)
+  const title = `${runName({ type, subject, workflowId, restore })} ${phrase}`
+  // The description of a restore lists all its kinds, and the title names the actual one.
+  const description = !restore && Object.hasOwn(WORKFLOWS, type) ? html`${WORKFLOWS[type as WorkflowType].description}` : undefined
   const decision = isRunning ? renderDecision(run, context) : ''
   const isWorking = isRunning && decision === ''
   const main = [
