@@ -70,7 +70,7 @@ it('does the same on the page', { timeout: 300_000 }, async () => {
   await tab.getByRole('button', { name: 'Restore', exact: true }).click()
   await tab.getByRole('button', { name: 'Copy back to the live database' }).click({ timeout: 120_000 })
   await tab.getByText('are not in the backup, and stay lost').waitFor({ timeout: 120_000 })
-  await tab.getByRole('button', { name: /^Confirm/ }).click()
+  await tab.getByRole('button', { name: 'Yes, copy it back' }).click()
   await tab.getByRole('heading', { name: /has succeeded/ }).waitFor({ timeout: 120_000 })
   expect(await countOrders()).toBe(1000)
 })
