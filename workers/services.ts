@@ -35,6 +35,7 @@ import { createSemaphore } from '../src/concurrency/semaphore.ts'
 import { createBandwidthLimiter } from '../src/repository/stream/multipart-upload.ts'
 import { openStore } from '../src/repository/stores/open.ts'
 import type { Store } from '../src/repository/stores/store.ts'
+import { addRetiredSource, type RetiredSource, retiredSourceError } from '../src/storage/retired-sources.ts'
 import { openWalArchive } from '../src/storage/select-readable-replica.ts'
 
 export interface WiredServices extends Services {
@@ -50,6 +51,19 @@ export function createOutageServices({ config, client, limits }: Services, outag
     throw errors.notReady(`A drill without ${outage.site} may not connect to the live source ${source}`, { object: source })
   }
   return { ...createServices(removeSite(config, outage), client), limits, driver: refuse, liveConnection: refuse }
+}
+
+/** Creates the services for restores of a retired source. They reach the entries of `servers`, but not the source's former database. */
+export function createRetiredServices({ config, client, limits }: Services, retired: RetiredSource): WiredServices {
+  const services = createServices(addRetiredSource(config, retired), client)
+  const refuse = () => Promise.reject(retiredSourceError(retired))
+  return {
+    ...services,
+    limits,
+    retiredSource: retired.source,
+    driver: (source, host, restore, repository) => (restore?.server ? services.driver(source, host, restore, repository) : refuse()),
+    liveConnection: (source, restore) => (source === retired.source ? refuse() : services.liveConnection(source, restore)),
+  }
 }
 
 /** Services with the same configuration object share their catalog caches, as the worker and the web UI of `holdfast up` do. */

@@ -48,9 +48,10 @@ import { createSemaphore, type Semaphore } from '../src/concurrency/semaphore.ts
 import { explainHiddenObjects } from '../src/storage/undelete.ts'
 import { NO_SANDBOX_RISK, NO_SANDBOX_SUFFIX } from '../src/temporal/task-queues.ts'
 import { connectionSettings, missingNamespace, temporalUnreachableError } from '../src/network/temporal-connection.ts'
+import { findRetiredSource, RETIRED_SOURCE_WORKFLOWS, retiredSourceError } from '../src/storage/retired-sources.ts'
 import { ConfigGenerations, type RunIdentity } from './config-generations.ts'
 import { startGroupWatch } from './group-watch.ts'
-import { createOutageServices, createServices, openServices, type WiredServices } from './services.ts'
+import { createOutageServices, createRetiredServices, createServices, openServices, type WiredServices } from './services.ts'
 import { openTracing, type Tracing } from './tracing.ts'
 import { loadWorkflowBundle } from './workflow-bundle.ts'
 
@@ -243,7 +244,7 @@ type ActivitiesByName = Record<string, (input: never) => Promise<unknown>>
 function createGeneration(services: WiredServices, disks: ReadonlyMap<string, ScratchDisk>) {
   const audit = createAuditActivities(services)
   const usual = createActivities(services, audit)
-  const simulations = new Map<string, typeof usual>()
+  const variants = new Map<string, typeof usual>()
   return {
     ...usual,
     disks,
@@ -254,11 +255,19 @@ function createGeneration(services: WiredServices, disks: ReadonlyMap<string, Sc
       if (!outage) return usual
       const key = JSON.stringify(outage)
       // The audit record is not part of the recovery, and belongs in every repository.
-      const simulation = simulations.get(key) ?? createActivities(createOutageServices(services, outage), audit)
-      simulations.set(key, simulation)
+      const simulation = variants.get(key) ?? createActivities(createOutageServices(services, outage), audit)
+      variants.set(key, simulation)
       return simulation
     },
-    close: async () => void (await Promise.all([usual, ...simulations.values()].map((created) => created.services.close()))),
+    /** Returns the activities for a retired source, or undefined if the source is configured or unknown. */
+    async selectRetired(source: string) {
+      const key = `retired/${source}`
+      const { retired } = variants.has(key) ? {} : await findRetiredSource(services, services.config, source)
+      if (retired && !retired.isDump) throw retiredSourceError(retired)
+      if (retired && !variants.has(key)) variants.set(key, createActivities(createRetiredServices(services, retired), audit))
+      return variants.get(key)
+    },
+    close: async () => void (await Promise.all([usual, ...variants.values()].map((created) => created.services.close()))),
   }
 }
 
@@ -305,6 +314,12 @@ function createActivities(services: WiredServices, audit: AuditActivities) {
 
 const identifyRun = ({ info }: Context): RunIdentity => info.workflowExecution ?? { workflowId: info.activityId, runId: info.activityId }
 
+/** Returns the source of the current activity, if its workflow accepts a retired source. The audit record needs no source. */
+function findRestoredSource(type: string, input: { source?: string } | undefined): string | undefined {
+  const { workflowType = '' } = Context.current().info
+  return RETIRED_SOURCE_WORKFLOWS.includes(workflowType) && type !== 'writeAuditRecord' ? input?.source : undefined
+}
+
 /** Returns the worker options for a task queue. Its activities delegate to the generation of the calling run. */
 async function buildQueueOptions(
   { name, role, slots, identity }: TaskQueue,
@@ -313,7 +328,8 @@ async function buildQueueOptions(
 ): Promise<WorkerOptions> {
   const delegate = (type: string) => async (input: never, outage?: SiteOutage, asOf?: string) => {
     const generation = generations.get(identifyRun(Context.current()))
-    const { services, activities } = generation.select(outage, asOf)
+    const source = outage || asOf ? undefined : findRestoredSource(type, input)
+    const { services, activities } = (source && (await generation.selectRetired(source))) || generation.select(outage, asOf)
     const activity = async () => activities[role][type]?.(input)
     try {
       return await (role === 'data' ? runOnScratchDisk(generation.services, generation.disks, input, activity) : activity())

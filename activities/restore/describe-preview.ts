@@ -44,6 +44,12 @@ export function describeRestorePreview({ manifest, options, safetyBackup, target
       ...omitted,
     ],
   }
+  if (target.isMissing)
+    return {
+      ...preview,
+      action: `Create ${target.name} from ${id}, taken ${age} ago`,
+      loss: ['Nothing more: the database does not exist, so no safety backup is needed. The writes after the backup do not come back.'],
+    }
   const protection = isBackedUp
     ? 'A safety backup of the live data is taken first. It does not contain writes that arrive after it.'
     : 'NO SAFETY BACKUP of this data is taken.'

@@ -17,6 +17,7 @@ import { processesIn } from '../../src/process/find-processes.ts'
 import { writeDurably } from '../../src/filesystem/durable-files.ts'
 import { ifMissing } from '../../src/filesystem/missing-files.ts'
 import { toSuperuserConnection } from '../../src/postgres/restore-sessions.ts'
+import { buildRetiredSettings } from '../../src/storage/retired-sources.ts'
 import type { AttemptContext } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, type Services } from '../runtime/services.ts'
 import { INSTANCE_NAME } from './instance-dirs.ts'
@@ -30,6 +31,8 @@ export interface InstanceRecord extends Omit<ListedInstance, 'state'> {
   postgres?: { connection: string; nextTransaction?: string }
   /** The ID of the run that is restoring the instance. Absent once the restore has finished. */
   unfinishedRunId?: string
+  /** For a retired source: the ID of its repository, which tells the instance from those of other installations on this machine. */
+  retiredIn?: string
   /** For a rehearsal: the failover group that runs in `dir`, with its generated passwords. Such an instance always stays unfinished. */
   scratchGroup?: FailoverGroupConfig
 }
@@ -52,7 +55,8 @@ export async function recordInstance(services: Services, target: RestoredInstanc
   const reason = config.instanceExpiry ? 'instanceExpiry is never' : 'Holdfast cannot detect changes to it'
   const lifetime = expiry === 'never' ? { keptBecause: reason } : { expiresAt: addToNow(expiry) }
   const createdAt = new Date().toISOString()
-  await writeInstanceRecord({ ...origin, ...lifetime, instance: basename(dir), dir, connect, createdAt, serverNames, postgres })
+  const retiredIn = services.retiredSource && services.config.repositories[config.repository]?.id
+  await writeInstanceRecord({ ...origin, ...lifetime, instance: basename(dir), dir, connect, createdAt, serverNames, postgres, retiredIn })
   return lifetime.expiresAt
 }
 
@@ -87,14 +91,20 @@ export async function readInstanceRecord(dir: string): Promise<InstanceRecord | 
   }
 }
 
-/** Returns the records of all configured sources on this machine that were restored through the task queue of one of `hosts`. */
+/** Returns the records of all configured and retired sources on this machine that were restored through the task queue of one of `hosts`. */
 export async function listInstanceRecords(services: Services, hosts: readonly (string | undefined)[]): Promise<InstanceRecord[]> {
-  const sourcesByRoot = Map.groupBy(Object.entries(services.config.sources), ([, source]) => services.scratchRoot(source))
+  const { config } = services
+  const sourcesByRoot = Map.groupBy(Object.entries(config.sources), ([, source]) => services.scratchRoot(source))
+  const retiredRoot = services.scratchRoot(buildRetiredSettings(config))
+  if (!sourcesByRoot.has(retiredRoot)) sourcesByRoot.set(retiredRoot, [])
+  const isRetiredHere = ({ retiredIn }: InstanceRecord) =>
+    retiredIn && Object.values(config.repositories).some(({ id }) => id === retiredIn)
   const records: InstanceRecord[] = []
   for (const [root, sources] of sourcesByRoot)
     for (const entry of await readdir(root, { withFileTypes: true }).catch(ifMissing([]))) {
       const record = entry.isDirectory() && INSTANCE_NAME.test(entry.name) ? await readInstanceRecord(join(root, entry.name)) : undefined
-      if (record && hosts.includes(record.host) && sources.some(([name]) => name === record.source)) records.push(record)
+      if (!record || !hosts.includes(record.host)) continue
+      if (sources.some(([name]) => name === record.source) || isRetiredHere(record)) records.push(record)
     }
   return records
 }

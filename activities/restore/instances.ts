@@ -5,11 +5,15 @@ import type { ListedInstance } from '../../src/contract/instances.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
 import { INSTANCE_RECORD_FILE, shortPath } from '../../src/driver-kit/scratch-dir.ts'
+import { loadDriver } from '../../src/drivers/registry.ts'
+import { openSource } from '../../src/drivers/source.ts'
 import { logger } from '../../src/observability/logger.ts'
 import { checkUnchanged, hasClients, listCommitDirs, wasStartedManually } from '../../src/postgres/instance-use.ts'
 import { isFolderOpen, processesIn } from '../../src/process/find-processes.ts'
 import { run } from '../../src/process/run.ts'
 import { withFolderLock } from '../../src/process/state-lock.ts'
+import { resolveSecret } from '../../src/schema/secrets.ts'
+import { buildRetiredSettings } from '../../src/storage/retired-sources.ts'
 import { hasOtherDataWorker } from '../../src/temporal/task-queues.ts'
 import { getActivityHost } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'
@@ -29,7 +33,7 @@ export function createInstanceActivities(services: Services) {
     async listHostInstances(_: object): Promise<ListedInstance[]> {
       const finished = (await listInstanceRecords(services, [getActivityHost()])).filter(({ unfinishedRunId }) => !unfinishedRunId)
       return Array.fromAsync(finished, async (record) => {
-        const { dir, serverNames, postgres, ...listed } = record
+        const { dir, serverNames, postgres, retiredIn, ...listed } = record
         return { ...listed, state: await inspectState(record) }
       })
     },
@@ -129,11 +133,16 @@ async function expireInstance(services: Services, record: InstanceRecord | undef
   // An unfinished instance cannot have been used.
   if (!unfinishedRunId && (await keepIfChanged(record))) return
   if (!isDue || (await hasOpenRun(services, record))) return
-  const driver = await services.repositoryDriver(source, host)
+  const driver = await (record.retiredIn ? openRetiredDriver(services, source) : services.repositoryDriver(source, host))
   // A client may have connected or written during the requests above.
   if (!unfinishedRunId && (!(await isIdle(record)) || (await keepIfChanged(record)))) return
   await driver.destroy({ dir })
   log.info({ source, instance }, 'removed an expired restored instance')
+}
+
+async function openRetiredDriver(services: Services, source: string) {
+  const config = buildRetiredSettings(services.config)
+  return openSource(await loadDriver(config), { source, config, connection: config.connection, secret: resolveSecret })
 }
 
 /** Returns true if the instance's server has no client. Without a running server, no process may have the instance's files open. */

@@ -1,6 +1,6 @@
 /** Activities that restore a recovery point to a new instance, or in place by staging and committing it. */
 import type { RestoreAccess } from '../../src/config/restore-credentials.ts'
-import { type Config, isCluster, isPostgres } from '../../src/config/schema.ts'
+import { type Config, isCluster, isDump, isPostgres } from '../../src/config/schema.ts'
 import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
 import { isLiveDestination, type RestoreDestination } from '../../src/contract/restore-sequence.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
@@ -36,6 +36,8 @@ export interface RestorePreconditions {
   postChecks?: string[]
   /** Sentences about what the restore leaves out or cannot check. */
   limits?: string[]
+  /** True if a restore in place finds no live data, because the database was dropped. */
+  isMissing?: boolean
 }
 
 /** Creates the activities of the restore workflow. */
@@ -71,7 +73,8 @@ export function createRestoreActivities(services: Services) {
 
       const all = listSourceDependents(config, source)
       const dependents = all && inPlace.restoresProjections(options) ? { ...all, projections: [] } : all
-      return { limits, dependents, postChecks: inPlace.postChecks.map(({ name }) => name) }
+      const target = isDump(getSourceConfig(config, source)) ? await inPlace.identify(context, request.options) : undefined
+      return { limits, dependents, postChecks: inPlace.postChecks.map(({ name }) => name), isMissing: target?.isMissing || undefined }
     }),
 
     /** Restores to a new instance, or stages the data for a later commit. Marks the recovery point as failed if it is damaged. */

@@ -26,6 +26,8 @@ export interface RepositoryLimits {
 export interface Services {
   config: Config
   client: Client
+  /** The name of the retired source for which `config` has stand-in settings, if any. */
+  retiredSource?: string
   store(repository: string): Promise<Store>
   /** With `isPresent`, a run that reads the repositories as of an earlier time gets the present, writable catalog. */
   catalog(repository: string, options?: { isPresent: boolean }): Promise<Catalog>

@@ -29,6 +29,10 @@ export function formatSourceTable(sources: readonly SourceOverview[], now = Date
   return formatColumns([['source', 'health', 'points', 'newest', 'age', 'newest verified', 'fresh'], ...rows])
 }
 
+/** Formats the line that names the retired sources. Returns undefined if there are none. */
+export const formatRetiredSources = (sources: readonly string[] = []): string | undefined =>
+  sources.length > 0 ? `retired (no longer configured, but can be restored): ${sources.join(', ')}` : undefined
+
 /** Formats each health problem with the command that fixes it, followed by a one-sentence summary of the overall health. */
 export function formatVerdict(overview: Overview): string[] {
   return [...overview.reasons.filter((reason) => !isGroupAlarm(reason)).flatMap(formatReason), formatHealthHeadline(overview)]

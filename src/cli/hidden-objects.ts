@@ -1,13 +1,21 @@
-/** Adds the search for hidden objects to the errors of commands that read a repository without a worker. */
+/** Adds what the repositories know to the error of a command: hidden objects, or the recovery points of a retired source. */
+import type { HoldfastError } from '../core/errors.ts'
+import { findRetiredSource, retiredSourceError } from '../storage/retired-sources.ts'
 import { explainHiddenObjects, suggestUndelete } from '../storage/undelete.ts'
-import { type CommandContext, loadCommandConfig } from './context.ts'
+import { type CommandContext, loadCommandConfig, withServices } from './context.ts'
 
 /** Returns the error to report. `repository` is the value of `--repository`, which is a URL in an offline restore. */
-export const explainError = (error: unknown, context: CommandContext, { repository }: { repository?: string }): Promise<unknown> =>
-  explainHiddenObjects(error, async () =>
+export async function explainError(error: HoldfastError, context: CommandContext, values: { source?: string; repository?: string }) {
+  const { source, repository } = values
+  if (source !== undefined && error.details['isUnknownName'] && error.object === source) {
+    const { retired } = await withServices(context, (services, config) => findRetiredSource(services, config, source))
+    if (retired) return retiredSourceError(retired)
+  }
+  return explainHiddenObjects(error, async () =>
     suggestUndelete(
       repository?.startsWith('s3:')
         ? { [repository]: { ...(await import('./offline/restore.ts')).parseRepository(repository), asOf: context.options.asOf } }
         : (await loadCommandConfig(context)).repositories,
     ),
   )
+}

@@ -373,6 +373,8 @@ export interface PointSummary
   omitted?: number
   /** Number of items that the backup left out because they could not be read, if any. */
   unavailable?: number
+  /** True if the backup lists its tables, and has none. */
+  isEmpty?: true
   /** True if a schedule started the backup. The kind does not show this, because a backup on request can have any kind. */
   isScheduled?: true
   /** The ID of the key that signed the manifest. Absent if the recovery point has no chunk index. */

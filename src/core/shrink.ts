@@ -132,13 +132,23 @@ export const shrinkWarning = (source: string, shrink: Shrink): string =>
  * size that no operator has confirmed as intended, because the backup may lack data. `now` is in epoch milliseconds.
  */
 export function chooseForRestore(points: readonly PointSummary[], now: number): PointSelection | undefined {
-  const choice = selectDefaultPoint(points, now)
   const shrink = findUnacceptedShrink(points)
+  const choice = shrink ? selectNonEmptyPoint(points, now, shrink) : selectDefaultPoint(points, now)
   const chosen = points.find(({ id }) => id === choice?.id)
   if (!choice || !shrink || !chosen || Date.parse(chosen.createdAt) < Date.parse(shrink.at)) return choice
   const { id: heldId = shrink.heldId } = findShrinkHold(points) ?? {}
   const message = `${choice.id} was taken after the source shrank. If that loss was an accident: holdfast restore ${chosen.source} ${heldId}`
   return { ...choice, warnings: [...choice.warnings, { id: 'source-shrank', message }] }
+}
+
+/** Like `selectDefaultPoint`, but skips the backups without tables since a shrink: somebody has dropped and recreated the database. */
+function selectNonEmptyPoint(points: readonly PointSummary[], now: number, shrink: Shrink): PointSelection | undefined {
+  const usual = selectDefaultPoint(points, now)
+  const kept = points.filter(({ isEmpty, createdAt }) => !isEmpty || Date.parse(createdAt) < Date.parse(shrink.at))
+  const choice = selectDefaultPoint(kept, now)
+  if (!usual || !choice || kept.some(({ id }) => id === usual.id)) return usual
+  const message = `${usual.id} is newer, but was not used: it has no tables, and nobody has accepted that the source shrank`
+  return { ...choice, warnings: [{ id: 'point-choice', message }, ...choice.warnings] }
 }
 
 function detectShrink(point: MeasuredPoint, points: readonly PointSummary[], threshold: number): Shrink | undefined {

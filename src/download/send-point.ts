@@ -11,6 +11,7 @@ import { mapConcurrently } from '../concurrency/parallel.ts'
 import { appendToAuditLogs, type RepositoryOpener } from '../storage/audit-replication.ts'
 import type { NewAuditRecord } from '../repository/catalog/audit-log.ts'
 import { parsePointKey } from '../repository/catalog/layout.ts'
+import { includeIfRetired } from '../storage/retired-sources.ts'
 import { readWithReplicaFallback } from '../storage/select-readable-replica.ts'
 import { type ArtifactSourceOptions, checkDecryptable, createArtifactSource } from '../repository/stream/artifact-source.ts'
 import { requireStoredObject } from '../repository/stream/download.ts'
@@ -40,7 +41,8 @@ interface DownloadRequest {
  */
 export async function prepareDownload(services: RepositoryOpener, config: Config, request: DownloadRequest) {
   const { source, id, signal } = request
-  const { found, repository } = await readWithReplicaFallback(services, config, { source }, async ({ catalog, repository }) => {
+  const withSource = await includeIfRetired(services, config, source)
+  const { found, repository } = await readWithReplicaFallback(services, withSource, { source }, async ({ catalog, repository }) => {
     const { manifest } = await catalog.readManifest(source, id)
     if (manifest.reference)
       throw errors.downloadUnsupported(`Cannot download ${source} ${id}: its data is in the repository of pgBackRest`, {

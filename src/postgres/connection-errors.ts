@@ -30,7 +30,7 @@ function listRules({ user = '', dbname = user }: ConnectionParams): Rule[] {
     permanent(/^28000 .*\b(Peer|Ident)\b/, 'run Holdfast as the system user of that name, or connect to host=127.0.0.1 with a password'),
     permanent(/^28000 .*certificate/, `set sslcert and sslkey to a client certificate for ${role}`),
     permanent(/^28/, `correct the user in the connection, or run as a superuser: create role ${role} login`),
-    permanent(/^3D000 /, `correct the database name. To restore a dropped database in place, first run: create database ${database}`),
+    permanent(/^3D000 /, 'correct the database name. If the database was dropped: holdfast restore SOURCE --in-place'),
     permanent(/^08P01 no such database/, `correct the database name, or add ${database} to the databases of the connection pooler`),
     permanent(/^42501 .*parameter/, 'remove that setting from options in the connection'),
     permanent(/^42501 /, `run as a superuser: grant connect on database ${database} to ${role}`),

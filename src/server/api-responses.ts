@@ -70,6 +70,7 @@ export const statusResponse = z
     at: isoTime,
     ...verdictFields,
     sources: z.array(sourceStatus),
+    retiredSources: names.optional().describe('the sources that have recovery points, but are no longer configured'),
     groups: z.array(
       z.object({ group: text, checked: readiness.optional(), observed: observation.optional(), lastSwitch: runListing.optional() }),
     ),

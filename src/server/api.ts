@@ -6,7 +6,8 @@ import type { ZodTypeProvider } from 'fastify-type-provider-zod'
 import { z } from 'zod'
 import { nameSchema } from './pages/lists.ts'
 import { requireRoleToConfirm, roleToStart, roleToUpdate, toActor, type UpdateName } from './roles.ts'
-import { getConfigEntry } from '../config/lookup.ts'
+import { getConfigEntry, getSourceConfig } from '../config/lookup.ts'
+import { includeIfRetired } from '../storage/retired-sources.ts'
 import { confirmationInput } from '../contract/decisions.ts'
 import { WORKFLOWS, type WorkflowType } from '../contract/inputs.ts'
 import { instanceListingSchema } from '../contract/instances.ts'
@@ -112,7 +113,7 @@ function addBackupRoutes(server: FastifyInstance, { state, services, config }: O
   }
   api.get('/api/v1/admin/backups', { schema: list }, async ({ query }) => {
     const { source, kind, tag, verified, after, limit } = query
-    if (source !== undefined) getConfigEntry('source', config.sources, source)
+    if (source !== undefined) getSourceConfig(await includeIfRetired(services, config, source), source)
     const { points, problems } = await listRecoveryPoints(services, config, source)
     const matching = points
       .filter((point) => kind === undefined || point.kind === kind)
@@ -135,7 +136,7 @@ function addBackupRoutes(server: FastifyInstance, { state, services, config }: O
     response: { 200: responses.pointResponse },
   }
   api.get('/api/v1/admin/backups/:source/:id', { schema: show }, async ({ params: { source, id } }) => {
-    getConfigEntry('source', config.sources, source)
+    getSourceConfig(await includeIfRetired(services, config, source), source)
     const { catalog, manifest, digest, repository, others } = await openPoint(services, config, { source, id })
     const [verifications, holds] = await Promise.all([catalog.listVerifications(source, id), catalog.listHolds(source, id)])
     return { manifest, digest, repository, replicas: others, verifications, holds }

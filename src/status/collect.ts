@@ -6,6 +6,7 @@ import { getMaxBackupAge } from '../schema/source-common.ts'
 import { listGroupSources } from '../config/sites.ts'
 import { hasErrorCode, messageOf } from '../core/errors.ts'
 import { findNewestVerified, newestFirst } from '../core/select-point.ts'
+import { listRetiredSources } from '../storage/retired-sources.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 import { readCertificateExpiries } from './certificates.ts'
 import { inspectDisks } from './disks.ts'
@@ -116,9 +117,11 @@ export function createOverviewCollector({ config, services, client }: CollectorO
         ...(repositories.every((name) => unreachable.has(name)) ? { isUnknown: true } : { windowProblem: problem }),
       }
     })
+    const retired = listRetiredSources(config, listing.points)
     return assessHealth({
       at: new Date(now).toISOString(),
       sources,
+      retiredSources: retired.length > 0 ? retired : undefined,
       repositories: listing.repositories.filter(({ repository }) => !unreachable.has(repository)),
       unreachable: Object.fromEntries(unreachable),
       mismatched,

@@ -10,6 +10,7 @@ import { isFallbackPoint } from '../core/replication-policy.ts'
 import { newestFirst } from '../core/select-point.ts'
 import { isRestoreDepth, type Omission, type PointSummary } from '../core/records.ts'
 import { computeRepositoryUsage, type RepositoryUsage } from '../core/quota.ts'
+import { includeIfRetired } from '../storage/retired-sources.ts'
 import { readWithReplicaFallback } from '../storage/select-readable-replica.ts'
 import { tryRepositories } from '../repository/try-repositories.ts'
 import { type ReplicaStatus, computeReplicaStatus } from './replica-health.ts'
@@ -90,7 +91,9 @@ function mergeReplicas(found: ReadonlyMap<string, readonly PointSummary[]>, { so
     for (const point of repositoryPoints) {
       const name = `${point.source}/${point.id}`
       const source = sources[point.source]
-      if (!source || listReplicaTargets(source).length === 0) points.set(`${repository}/${name}`, point)
+      // A retired source may have been replicated.
+      if (!source) points.set(name, points.get(name) ?? point)
+      else if (listReplicaTargets(source).length === 0) points.set(`${repository}/${name}`, point)
       else {
         const before = points.get(name)
         const isOwn = repository === source.repository
@@ -116,7 +119,7 @@ const compareBySourceAndAge = (a: PointSummary, b: PointSummary): number =>
 
 export interface OpenedPoint extends PublishedManifest {
   catalog: Catalog
-  /** The name of the repository that the manifest was read from. Undefined if the source is not in the configuration. */
+  /** The name of the repository that the manifest was read from. Undefined if the source is neither configured nor retired. */
   repository: string | undefined
   /** The other repositories that hold the recovery point. */
   others: string[]
@@ -131,7 +134,7 @@ export async function openPoint(
   config: Config,
   { source, id, repository }: { source: string; id: string; repository?: string },
 ): Promise<OpenedPoint> {
-  const settings = config.sources[source]
+  const settings = (await includeIfRetired({ catalog }, config, source)).sources[source]
   const all = settings ? listSourceRepositories(settings) : Object.keys(config.repositories).slice(0, 1)
   const { found, failures } = await tryRepositories(
     settings ? selectRepositories(settings, source, repository) : repository === undefined ? all : [repository],
@@ -175,8 +178,9 @@ export async function diffRecoveryPoints(
   location: { source: string; repository?: string },
   [first, second]: readonly [string, string],
 ): Promise<PointDifference & { warnings: Warning[] }> {
+  const withSource = await includeIfRetired(services, config, location.source)
   const read = (id: string) =>
-    readWithReplicaFallback(services, config, location, ({ catalog }) => catalog.readManifest(location.source, id))
+    readWithReplicaFallback(services, withSource, location, ({ catalog }) => catalog.readManifest(location.source, id))
   const from = await read(first)
   const to = await read(second)
   return { ...diffManifests(from.found.manifest, to.found.manifest), warnings: dedupeWarnings([...from.warnings, ...to.warnings]) }

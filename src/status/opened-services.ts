@@ -12,6 +12,6 @@ export interface OpenedServices {
   /** Returns the driver methods that read only the repository. These methods work while the source is down. */
   repositoryDriver: WalDrivers['repositoryDriver']
   /** Resolves the connection string of a PostgreSQL source. Fails if this process lacks the source's secrets. */
-  liveConnection(source: string): Promise<string>
+  liveConnection(source: string, restore?: { credentials?: string }): Promise<string>
   close(): Promise<void>
 }

@@ -77,6 +77,8 @@ export interface SourceFacts extends SourceStatus {
 export interface Observations {
   at: string
   sources: SourceFacts[]
+  /** The names of the sources that have recovery points, but are no longer configured. Absent if there are none. */
+  retiredSources?: string[]
   repositories: RepositoryUsage[]
   /** The error message of each unreachable repository, by name. */
   unreachable: Record<string, string>

@@ -54,11 +54,11 @@ async function runSteps(job: RestoreJob) {
     // The selection of a base backup has checked the request already.
     check: request.replay ? undefined : async (point) => checkStoredObjects(job, await checkRequest(job, point)),
 
-    async protectSource({ id, dependents }) {
+    async protectSource({ id, dependents, isMissing }) {
       if (group !== undefined) standby = await prepareStandbyForRestore(run, group, host)
       // Applications stop before the safety backup, so that it contains their last writes.
       if (dependents) restartApplications = await stopApplications(run, dependents)
-      if (request.safetyBackup) safetyBackup = await takeSafetyBackup(job, id)
+      if (request.safetyBackup && !isMissing) safetyBackup = await takeSafetyBackup(job, id)
     },
 
     stage: (point) => stageData(job, point, area),

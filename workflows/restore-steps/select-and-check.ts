@@ -85,7 +85,7 @@ export async function checkStoredObjects(
   // Without replicas, the safety backup goes to the repository that has just refused a record. Refusing here keeps the applications running.
   const { notRecorded } = result
   run.warn('not-recorded', describeMissingRecord(result))
-  if (notRecorded && repositories.length <= 1 && request.safetyBackup)
+  if (notRecorded && repositories.length <= 1 && request.safetyBackup && !point.isMissing)
     throw safetyBackupError(request, id, { code: notRecorded.code, reason: notRecorded.message })
   return { ...point, repository }
 }

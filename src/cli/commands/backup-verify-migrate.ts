@@ -210,8 +210,9 @@ export async function verifyUnverifiedPoints(
 
 function listPointsToVerify(context: CommandContext, { source, repository }: BulkVerifyOptions) {
   return withServices(context, async (services, config) => {
-    getSourceConfig(config, source)
     // Loaded here, so that `holdfast backup` starts without the repository code.
+    const { includeIfRetired } = await import('../../storage/retired-sources.ts')
+    getSourceConfig(await includeIfRetired(services, config, source), source)
     const { listRecoveryPoints } = await import('../../status/list-points.ts')
     if (repository === undefined) return listRecoveryPoints(services, config, source)
     return (await services.catalog(repository)).scan(source)

@@ -1,12 +1,13 @@
 /** Implements `instance`, which lists, keeps and discards restored instances, and copies tables back from them. */
 import { Option, type OptionValues } from 'commander'
-import { getConfigEntry } from '../../config/lookup.ts'
+import { getSourceConfig } from '../../config/lookup.ts'
+import { includeIfRetired } from '../../storage/retired-sources.ts'
 import type { ListedInstance } from '../../contract/instances.ts'
 import { EXIT } from '../../core/errors.ts'
 import { formatDuration } from '../../core/format.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { formatHostSuffix, formatWarnings } from '../../temporal/runs/format.ts'
-import { byOption, collectRepeated, type CommandContext, REASON_OPTION, withTemporalClient } from '../context.ts'
+import { byOption, collectRepeated, type CommandContext, REASON_OPTION, withServices, withTemporalClient } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 
 /** The `--credentials` option, for commands that write to the live system. */
@@ -56,8 +57,9 @@ export function addInstanceCommands(program: CliCommand): void {
 
 async function printInstances(context: CommandContext, { source }: OptionValues): Promise<number> {
   const { listInstances } = await import('../../temporal/list-instances.ts')
-  const listing = await withTemporalClient(context, (client, config) => {
-    if (source !== undefined) getConfigEntry('source', config.sources, source)
+  const listing = await withTemporalClient(context, async (client, config) => {
+    if (source !== undefined)
+      await withServices(context, async (services) => getSourceConfig(await includeIfRetired(services, config, source), source))
     return listInstances(client, config, source)
   })
   const { instances, problems } = listing

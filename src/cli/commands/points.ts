@@ -19,6 +19,7 @@ import {
 import { choosePoint } from '../../core/select-point.ts'
 import { findShrinkHold, findUnacceptedShrink, shrinkWarning } from '../../core/shrink.ts'
 import { listOwnerIds } from '../../repository/catalog/layout.ts'
+import { listRetiredSources } from '../../storage/retired-sources.ts'
 import { suggestUndelete } from '../../storage/undelete.ts'
 import { listRecoveryPoints, type LocatedPoint, openPoint, type PointListing } from '../../status/list-points.ts'
 import { computeSourceStats } from '../../status/growth-stats.ts'
@@ -35,7 +36,7 @@ import {
   RETRIEVE_OPTION,
   withServices,
 } from '../context.ts'
-import { formatReplicas, formatSourceStats, formatUntrustedRecords } from '../format-status.ts'
+import { formatReplicas, formatRetiredSources, formatSourceStats, formatUntrustedRecords } from '../format-status.ts'
 import { formatColumns } from '../output.ts'
 import { addDiffCommand } from './diff.ts'
 import { describeFork, FORK_LABELS } from '../../core/forked-history.ts'
@@ -110,7 +111,7 @@ export function addPointCommands(program: CliCommand): void {
 
 async function listPoints(context: CommandContext, { source, kind, verified, tag, signedBy }: OptionValues): Promise<number> {
   if (signedBy !== undefined) await requireSigningKey(context, signedBy)
-  const { points, problems, replicas } = await loadPointListing(context, source)
+  const { points, problems, replicas, retired } = await loadPointListing(context, source)
   const shown = points
     .filter((point) => !signedBy || point.signers?.includes(signedBy))
     .filter((point) => (!kind || point.kind === kind) && (!verified || point.verified) && (!tag || point.tags.includes(tag)))
@@ -119,6 +120,7 @@ async function listPoints(context: CommandContext, { source, kind, verified, tag
   context.output.result({ points: shown, total: shown.length, problems, replicas, next }, [
     ...(shown.length === 0 ? ['no recovery points'] : formatPointTable(shown)),
     ...Object.entries(replicas).flatMap(([source, replicas]) => formatReplicas({ source, replicas })),
+    formatRetiredSources(retired),
     ...formatUntrustedRecords(problems),
     next,
   ])
@@ -173,7 +175,7 @@ async function showStats(context: CommandContext, { source }: OptionValues): Pro
  *
  * @throws NOT_FOUND if the source is neither configured nor present in a repository.
  */
-async function loadPointListing(context: CommandContext, source?: string): Promise<PointListing> {
+async function loadPointListing(context: CommandContext, source?: string): Promise<PointListing & { retired: string[] }> {
   return withServices(context, async (services, config) => {
     const found = await listRecoveryPoints(services, config, source)
     if (source !== undefined && !config.sources[source] && found.points.length === 0) {
@@ -184,7 +186,7 @@ async function loadPointListing(context: CommandContext, source?: string): Promi
         details: { isUnknownName: true },
       })
     }
-    return found
+    return { ...found, retired: listRetiredSources(config, found.points) }
   })
 }
 

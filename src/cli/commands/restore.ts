@@ -1,14 +1,19 @@
 /** Implements the commands that recover data: `restore`, `instance` and `projection rebuild`. */
 import { resolve } from 'node:path'
 import { Option } from 'commander'
+import { getSourceConfig } from '../../config/lookup.ts'
+import { isDump } from '../../config/schema.ts'
 import { resolveServerConnection, resolveServerDestination } from '../../config/server-destination.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import type { Progress } from '../../core/progress.ts'
 import { SQL_FORMATS, type SqlFormat } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { toOtherDatabase } from '../../drivers/postgres-logical/restore-target.ts'
 import { isAccessiblePath } from '../../filesystem/missing-files.ts'
+import { parseConnection } from '../../postgres/conninfo.ts'
 import { formatAddress } from '../../postgres/login-rights.ts'
 import { resolveSecret } from '../../schema/secrets.ts'
+import { includeIfRetired } from '../../storage/retired-sources.ts'
 import { validateWorkflowInput } from '../../temporal/runs/control.ts'
 import { formatProgress } from '../../temporal/runs/describe.ts'
 import { formatCopyBackResult, formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
@@ -19,7 +24,6 @@ import {
   collectRepeated,
   type CommandContext,
   DETACH_OPTION,
-  loadCommandConfig,
   REASON_OPTION,
   SCENARIO_OPTION,
   withInterruptSignal,
@@ -167,12 +171,7 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, options: Re
   }
   const target = TARGET_FLAGS.find((flag) => used.has(flag))
 
-  if (used.has('--offline') && used.has('--in-place'))
-    throw refuse(
-      '--in-place',
-      'and --offline cannot be combined',
-      'use --offline to restore into a folder, or --in-place to replace live data',
-    )
+  if (used.has('--offline') && used.has('--in-place')) refuseCombination('--offline --in-place', ['--into', '--format'])
   if (used.has('--server')) {
     const walFlags = TARGET_FLAGS.filter((flag) => flag !== '--sequence')
     refuseCombination('--server', ['--in-place', '--table', '--credentials', '--format', ...DRIVER_FLAGS, ...walFlags])
@@ -279,14 +278,18 @@ async function runRestore(context: CommandContext, options: RestoreCommandOption
 
 async function runOfflineRestore(context: CommandContext, options: RestoreCommandOptions): Promise<number> {
   const { output } = context
-  const { source, recoveryPoint: point = 'latest', into, asOf } = options
+  const { source, recoveryPoint: point = 'latest', asOf } = options
 
   // The configuration is read only for what the options leave open, because it may be lost or broken.
   const isUrl = /[:/]/.test(options.repository ?? '')
   const isName = options.repository !== undefined && !isUrl
   const isComplete = isUrl && options.identity && options.publicKey
   const usesConfig = source && (isName || (!isComplete && (await isAccessiblePath(context.options.config))))
-  const config = usesConfig ? await loadCommandConfig(context) : undefined
+  const config = usesConfig
+    ? await withServices(context, (services, loaded) => (isUrl ? Promise.resolve(loaded) : includeIfRetired(services, loaded, source)))
+    : undefined
+  const live = source && options.inPlace ? await resolveOfflineInPlace(context, { ...options, source }) : undefined
+  const into = live?.server.database ?? options.into
   const configured = source && config ? await readOfflineDefaults(config, source, isUrl ? null : options.repository) : undefined
   const repository = options.repository ?? configured?.repository
   const { identity: identityFile = configured?.identityFile, publicKey: publicKeys = configured?.publicKeys } = options
@@ -305,10 +308,9 @@ async function runOfflineRestore(context: CommandContext, options: RestoreComman
     ...configured?.engineSettings,
     ...parseNameValuePairs(options.engineSetting ?? [], '--engine-setting', 'repo1-path=/mnt/backups'),
   }
-  const steps =
-    options.server === undefined
-      ? createUnpackSteps({ into: resolve(into), format: options.format, target, settings, asOf })
-      : createServerSteps(await resolveOfflineServer(context, { ...options, source, into, server: options.server }))
+  const { server, format } = options
+  const database = server === undefined ? live : await resolveOfflineServer(context, { ...options, source, into, server })
+  const steps = database ? createServerSteps(database) : createUnpackSteps({ into: resolve(into), format, target, settings, asOf })
   const request = {
     source,
     point,
@@ -330,6 +332,24 @@ async function runOfflineRestore(context: CommandContext, options: RestoreComman
     ...result.next.map((line) => `  ${line}`),
   ])
   return result.warnings.length > 0 ? EXIT.degraded : EXIT.ok
+}
+
+/** Resolves `--offline --in-place` to the source's own database, which is reached with the login for restores. */
+function resolveOfflineInPlace(context: CommandContext, options: RestoreCommandOptions & { source: string }): Promise<ServerRequest> {
+  const { source, credentials, confirm } = options
+  return withServices(context, async ({ liveConnection }, config) => {
+    if (!isDump(getSourceConfig(config, source)))
+      throw errors.inputInvalid(`--in-place and --offline cannot be combined: ${source} is not backed up as a PostgreSQL dump`, {
+        object: '--in-place',
+        next: 'use --offline to restore into a folder, or --in-place to replace live data',
+      })
+    const live = await liveConnection(source, { credentials })
+    const { user = '', dbname: database = user } = parseConnection(live)
+    const onLimit = (limit: string) => context.output.note(`note: ${limit}`)
+    onLimit('an offline restore takes no safety backup, and stops no application')
+    const server = { name: formatAddress(live), database, isSource: true }
+    return { ...getServerOptions(options), source, confirm, onLimit, server, connection: toOtherDatabase(live, database) }
+  })
 }
 
 /** A name cannot contain the characters of a connection string, a URL or a secret reference. */

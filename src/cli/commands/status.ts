@@ -18,6 +18,7 @@ import {
   formatReplicas,
   formatRepositoryUsage,
   formatObjectives,
+  formatRetiredSources,
   formatSiteLosses,
   formatSourceTable,
   formatVerdict,
@@ -92,6 +93,7 @@ export function showStatus({ output }: Pick<CommandContext, 'output'>, overview:
   output.result({ ...shown, sources, repositories, running }, [
     ...formatGroupAlarms(overview),
     ...formatSourceTable(overview.sources, Date.parse(overview.at)),
+    formatRetiredSources(overview.retiredSources),
     ...sources.flatMap(formatObjectives),
     ...sources.flatMap(formatReplicas),
     ...formatSiteLosses(overview.sources),

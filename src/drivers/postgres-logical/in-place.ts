@@ -27,7 +27,14 @@ import { listOmittedExtensions, runExtensionSteps } from './load/extension-steps
 import { type IncompleteObject, listIncompleteObjects, toIncompleteWarning } from './load/materialized-views.ts'
 import { readEntries } from './load/plan-load.ts'
 import { readCopyScript } from './load/prepare-copy.ts'
-import { type DatabaseTarget, describeForeignSessions, findDatabaseOid, identifyDatabase, locateTarget } from './restore-target.ts'
+import {
+  connectToServer,
+  type DatabaseTarget,
+  describeForeignSessions,
+  findDatabaseOid,
+  identifyDatabase,
+  locateTarget,
+} from './restore-target.ts'
 import { formatNewInstanceHint } from './require-complete.ts'
 import { describeOmittedData, LIVE_PROPERTIES, prepareStaging, stageDatabase, stagingReplacedError } from './stage-database.ts'
 import { toProblemWarning } from './load/load-problems.ts'
@@ -35,19 +42,19 @@ import { toProblemWarning } from './load/load-problems.ts'
 type CheckJob = Omit<ConfirmedJob<LogicalSourceConfig>, 'dir'>
 
 /**
- * The steps that replace a live database with a backup, or with the option `server` create it. `stage` loads the backup into a temporary
+ * The steps that replace a live database with a backup, or create it if it is missing. `stage` loads the backup into a temporary
  * database and returns its OID. `commit` renames that database, and keeps the old database under another name. The login needs CREATEDB
  * and the rights of the owners.
  */
 export const databaseInPlace = {
   restoreOptions: ['server', 'roles', 'createRoles', 'skipUnrestorable'],
-  identify: ({ connection }, options) => identifyDatabase({ connection, options }),
-  check: checkTarget,
+  identify: async ({ connection }, options) => identifyDatabase(await connectToServer({ connection, options })),
+  check: async (job) => checkTarget(await connectToServer(job)),
   diff: async (job) => estimateLoss({ ...job, isDump: true, connection: withDatabase(job.connection, (await locateTarget(job)).live) }),
   stage: stageDatabase,
-  commit: commitStagingDatabase,
+  commit: async (job, oid) => commitStagingDatabase(await connectToServer(job), oid),
   async rollback(job) {
-    const { server, staging, role } = await locateTarget(job)
+    const { server, staging, role } = await locateTarget(await connectToServer(job))
     await dropDatabase(server, staging)
     await dropReprintDatabase({ connection: server, database: staging })
     await dropLogin(server, role)
@@ -58,7 +65,7 @@ export const databaseInPlace = {
 async function checkTarget(job: CheckJob): Promise<string[]> {
   const { config, connection, manifest } = job
   const { server } = job.options
-  if (!server || !(await identifyDatabase(job)).isMissing) requireFullBackup(manifest)
+  if (!(await identifyDatabase(job)).isMissing) requireFullBackup(manifest)
   const { target, rights, plan, exists, ownLoginReason } = await prepareStaging(job)
   const { bytes, name } = readRecordedSource(manifest).database
   const from = parseMajorVersion(manifest.versions['postgresql'] ?? '0')

@@ -1,8 +1,8 @@
 /** Locates the database that a restore creates or replaces on a live server, and checks that the login can do so. */
-import { errors } from '../../core/errors.ts'
+import { errors, hasErrorCode } from '../../core/errors.ts'
 import { formatRestoreLoginHint, quoteShellArg, RESTORE_ROLE } from '../../core/shell.ts'
 import { queryColumn, queryRow, queryValue } from '../../postgres/client.ts'
-import { describeConnection, withDatabase } from '../../postgres/conninfo.ts'
+import { describeConnection, parseConnection, withDatabase } from '../../postgres/conninfo.ts'
 import { formatAddress, type LoginRights, readSystemId } from '../../postgres/login-rights.ts'
 import { isBehindPooler } from '../../postgres/poolers.ts'
 import { appendIdentifierSuffix, quoteIdentifier } from '../../postgres/sql.ts'
@@ -10,9 +10,13 @@ import { formatLoginName } from '../../postgres/temporary-login.ts'
 import type { LiveTarget } from '../../driver-kit/driver.ts'
 import type { RestoreJob } from '../../driver-kit/job.ts'
 import type { LogicalSourceConfig } from './config.ts'
+import { readRecordedSource } from './database-info.ts'
 
 export type TargetJob = Omit<RestoreJob<LogicalSourceConfig>, 'dir'>
-type TargetRequest = Pick<TargetJob, 'connection' | 'options'>
+type TargetRequest = Pick<TargetJob, 'connection' | 'options'> & {
+  /** Set by {@link connectToServer}: the name of the source's database, which `connection` then does not lead to. */
+  droppedDatabase?: string
+}
 
 export interface DatabaseTarget {
   /** A connection string to another database of the server, because a session cannot rename or drop its own database. */
@@ -27,10 +31,35 @@ export interface DatabaseTarget {
   isCopy: boolean
 }
 
-async function locateDatabase({ connection, options }: TargetRequest) {
+/** Returns a connection string to a database that every server has, other than `database`. */
+export const toOtherDatabase = (connection: string, database: string): string =>
+  withDatabase(connection, database === 'postgres' ? 'template1' : 'postgres')
+
+/**
+ * Returns the request unchanged if its database exists. If that was dropped, the result connects to another database of the same server,
+ * as a restore to a named server does. Every step of a restore calls this first.
+ *
+ * @throws SOURCE_UNREACHABLE if the connection fails for another reason.
+ */
+export async function connectToServer<T extends TargetRequest>(request: T): Promise<T> {
+  const { connection, options } = request
+  if (options.server) return request
+  try {
+    await queryValue(connection, 'select')
+    return request
+  } catch (error) {
+    // 3D000 is invalid_catalog_name.
+    if (!hasErrorCode(error, 'SOURCE_UNREACHABLE') || error.details['sqlstate'] !== '3D000') throw error
+    const { user, dbname = process.env['PGDATABASE'] ?? user } = parseConnection(connection)
+    if (!dbname) throw error
+    return { ...request, connection: toOtherDatabase(connection, dbname), droppedDatabase: dbname }
+  }
+}
+
+async function locateDatabase({ connection, options, droppedDatabase }: TargetRequest) {
   const current = await queryValue(connection, 'select current_database()::text')
-  const live = options.server?.database ?? current
-  return { live, server: live === current ? withDatabase(connection, live === 'postgres' ? 'template1' : 'postgres') : connection }
+  const live = options.server?.database ?? droppedDatabase ?? current
+  return { live, server: live === current ? toOtherDatabase(connection, live) : connection }
 }
 
 export async function locateTarget(job: TargetJob): Promise<DatabaseTarget> {
@@ -50,11 +79,11 @@ export async function identifyDatabase(request: TargetRequest): Promise<LiveTarg
   const { connection, options } = request
   const { live } = await locateDatabase(request)
   const oid = await findDatabaseOid(connection, live)
-  const address = describeConnection(options.server ? withDatabase(connection, live) : connection)
+  const address = describeConnection(options.server || oid === undefined ? withDatabase(connection, live) : connection)
   return {
     fingerprint: `${(await readSystemId(connection)) ?? formatAddress(connection)}/${live}/${oid ?? 'missing'}`,
     name: options.server?.isSource === false ? `the database ${address} on ${options.server.name}` : `the live database ${address}`,
-    condition: 'this is the database to replace',
+    condition: oid === undefined ? 'the database belongs on this server' : 'this is the database to replace',
     isMissing: oid === undefined,
   }
 }
@@ -64,7 +93,7 @@ export const findDatabaseOwner = (server: string, database: string) =>
   queryValue<string | undefined>(server, 'select pg_get_userbyid(datdba)::text from pg_database where datname = $1', database)
 
 /** Throws SOURCE_UNFIT unless the server is a primary on which the login can create a database, and rename the existing one. */
-export async function requireReplaceable(job: TargetJob, { server, live }: DatabaseTarget, rights: LoginRights): Promise<void> {
+export async function requireReplaceable(job: TargetJob, { server, live, isCopy }: DatabaseTarget, rights: LoginRights): Promise<void> {
   const object = describeConnection(withDatabase(server, live))
   const refuse = (reason: string, next: string, needsLogin?: boolean) =>
     errors.sourceUnfit(`Cannot restore ${object}: ${reason}`, { object, next, details: { needsLogin } })
@@ -93,9 +122,12 @@ export async function requireReplaceable(job: TargetJob, { server, live }: Datab
     const grant = rights.superusers.includes(owner)
       ? `as a superuser, give the database to a role with CREATEDB, and restore as that role`
       : `as an administrator, run: ${lacking.map(({ sql }) => sql).join('; ')}`
+    // Somebody may have created an empty database in place of a dropped one. The restore needs no rights on a missing database.
+    const isRecreated = !isCopy && !rights.assignable.includes(owner) && owner !== readRecordedSource(job.manifest).database.owner
+    const drop = `if ${owner} has only created an empty ${live}, drop it, and the restore creates it with its original owner. Otherwise: `
     throw refuse(
       `the role ${rights.user} lacks ${lacking.map(({ right }) => right).join(' and ')}`,
-      job.options.server ? grant : formatRestoreLoginHint(RESTORE_ROLE, job.manifest.source),
+      (isRecreated ? drop : '') + (job.options.server ? grant : formatRestoreLoginHint(RESTORE_ROLE, job.manifest.source)),
       !job.options.server,
     )
   }

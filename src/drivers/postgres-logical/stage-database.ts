@@ -35,7 +35,14 @@ import { describeMissingPasswords, loadDatabase, loadRoles } from './load/roles-
 import { describeValuesAhead } from './load/transaction-ids.ts'
 import { handOver, replaceMissingPolicies } from './load/unprivileged-load.ts'
 import { requireComplete } from './require-complete.ts'
-import { type DatabaseTarget, findDatabaseOid, locateTarget, requireReplaceable, type TargetJob } from './restore-target.ts'
+import {
+  connectToServer,
+  type DatabaseTarget,
+  findDatabaseOid,
+  locateTarget,
+  requireReplaceable,
+  type TargetJob,
+} from './restore-target.ts'
 import { checkContent, checkExtensionsWork, isSameMajorVersion } from './verify.ts'
 
 export const LIVE_PROPERTIES = 'the restored database has the owner, privileges and settings of the database that it replaces'
@@ -84,10 +91,11 @@ async function findOwnLoginReason({ manifest }: TargetJob, target: DatabaseTarge
  *   database, and the name for a temporary login.
  */
 export async function stageDatabase(
-  job: RestoreJob<LogicalSourceConfig>,
+  request: RestoreJob<LogicalSourceConfig>,
   finish?: (connection: string, role: string) => Promise<void>,
 ): Promise<StageResult<string>> {
   // Refuse a restore that cannot succeed before anything is changed.
+  const job = await connectToServer(request)
   const prepared = await prepareStaging(job)
   const { target, plan, recorded } = prepared
   const { server, live, staging, role, isCopy } = target

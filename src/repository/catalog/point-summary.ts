@@ -37,6 +37,7 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     omitted: countOmitted(omissions),
     unavailable: countOmitted(omissions.filter(({ cause }) => cause === 'unavailable')),
     counts: manifest.counts,
+    isEmpty: (manifest.content && Object.keys(manifest.content.tables).length === 0) || undefined,
     shrink: manifest.shrink,
     shrinkAcceptedUpTo: holds.some(({ acceptsShrink }) => acceptsShrink) ? manifest.createdAt : manifest.shrinkAcceptedUpTo,
     gap: manifest.gap,

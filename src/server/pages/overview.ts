@@ -37,6 +37,7 @@ import { type FormContext, inputField, selectField } from './forms.ts'
 import { kitAdvisory, listSourceFigures, localBackupAdvisory, renderReasons, sandboxAdvisory } from './health.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { filterForm, parseQuery } from './lists.ts'
+import { retiredSourcesLine } from './retired-source.ts'
 import { runsPanel } from './runs.ts'
 import { siteLossPanel } from './site-loss.ts'
 
@@ -99,7 +100,7 @@ function overviewPage(data: OverviewPageData, context: FormContext): string {
 !${waiting.map(renderWaitingRun)}
 !${shared[0] && notice(getHealthTone(shared[0].health), undefined, renderReasons(shared, context))}
 !${health === 'recoverable' ? '' : steps}!${localBackupAdvisory(data.withoutRemoteCopy)}!${kitAdvisory(data.kitReminder)}!${sandboxAdvisory(overview.queues)}
-!${renderSources(data, newSources, context)}!${health === 'recoverable' ? steps : ''}
+!${renderSources(data, newSources, context)}!${retiredSourcesLine(overview.retiredSources)}!${health === 'recoverable' ? steps : ''}
 !${groups.length === 0 ? '' : html`<h2>Failover groups</h2>!${groups.map(groupCard)}`}
 !${siteLossPanel([...data.cards, ...data.rows])}!${drillStandingPanel(overview.drills, Date.parse(at), context)}!${renderRuns(overview)}`
   return renderPage({ section: 'sources', title, at, person: context.person, events: getEventsUrl(overview) }, main)

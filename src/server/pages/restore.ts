@@ -11,6 +11,7 @@ import { choosePoint, findVerifiedAlternative, newestFirst, type PointSelection 
 import { chooseForRestore } from '../../core/shrink.ts'
 import { formatWarning } from '../../core/warnings.ts'
 import { listRecoveryPoints } from '../../status/list-points.ts'
+import { addRetiredSource, findRetiredSource, retiredSourceError } from '../../storage/retired-sources.ts'
 import type { WebContext } from '../api.ts'
 import { hasRole, roleToStart } from '../roles.ts'
 import { sourcePagePath } from '../../contract/urls.ts'
@@ -28,6 +29,8 @@ interface RestorePageData {
   points: readonly PointSummary[]
   /** The recovery point to restore. Absent if the source has none, or only safety backups. */
   selected?: PointSelection | undefined
+  /** True if the source is no longer configured, so that there is no live system to restore into. */
+  isRetired?: boolean
   /** True to offer a point-in-time recovery instead of the selected recovery point. */
   isPointInTime?: boolean
   /** A description of the parts of a recovery point that can be restored individually. Absent if the driver cannot restore parts. */
@@ -46,16 +49,24 @@ type RestoreRequest = { Params: { name: string }; Querystring: { point?: string;
 
 /** Registers the restore page. `?point=ID` selects a recovery point, and `?time` switches to point-in-time recovery. */
 export function addRestorePage(server: FastifyInstance, context: WebContext): void {
-  const { config, services } = context
+  const { services } = context
   server.get<RestoreRequest>('/sources/:name/restore', async ({ params: { name: source }, query, person }, reply) => {
     const form = { person, once: new Date().toISOString() }
+    const { retired } = await findRetiredSource(services, context.config, source)
+    if (retired && !retired.isDump) throw retiredSourceError(retired)
+    const config = retired ? addRetiredSource(context.config, retired) : context.config
     const settings = getConfigEntry('source', config.sources, source)
-    const [listing, choices] = await Promise.all([listRecoveryPoints(services, config, source), readDriverChoices(context, source)])
+    const [listing, choices] = await Promise.all([
+      listRecoveryPoints(services, config, source),
+      retired ? { isRetired: true } : readDriverChoices(context, source),
+    ])
     const points = listing.points.toSorted(newestFirst)
     const { point = 'latest' } = query
     const selected = point === 'latest' ? chooseForRestore(points, Date.now()) : choosePoint(points, source, point)
     const tables =
-      selected && isPostgres(settings) && canRestore(form) ? await readTableChoices(context, { source, id: selected.id }) : undefined
+      selected && !retired && isPostgres(settings) && canRestore(form)
+        ? await readTableChoices(context, { source, id: selected.id })
+        : undefined
     const servers = isDump(settings) ? Object.keys(config.servers) : []
     return sendHtml(
       reply,
@@ -162,7 +173,8 @@ function renderTimeline(windows: RecoveryWindows['windows'], now: number): strin
   return html`<div class="recovery-windows" aria-hidden="true"><svg viewBox="0 0 ${TIMELINE_WIDTH} 26" preserveAspectRatio="none">!${bars}<path d="M0 20H${TIMELINE_WIDTH}${ticks}"/></svg><p class="quiet">!${labels}</p></div>`
 }
 
-function renderForm({ source, selected, isPointInTime, partsHint, tables, servers = [] }: RestorePageData, context: FormContext): string {
+function renderForm(data: RestorePageData, context: FormContext): string {
+  const { source, selected, isPointInTime, isRetired, partsHint, tables, servers = [] } = data
   if (!selected) return ''
   if (!canRestore(context))
     return panel(
@@ -194,12 +206,12 @@ function renderForm({ source, selected, isPointInTime, partsHint, tables, server
           ) + inputField('into', 'Database', { value: `${source}_copy` }),
         )
       : '',
-    isPointInTime
+    isPointInTime || isRetired
       ? ''
       : renderScope(
           'in-place',
           'In place',
-          'Replaces the live data, after you have confirmed a preview. A safety backup is taken first.',
+          'Replaces the live data, after you have confirmed a preview. A safety backup is taken first. A dropped database is created again.',
           false,
           optionalCredentials(source),
         ),

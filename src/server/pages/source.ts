@@ -13,6 +13,7 @@ import { createCauseLookup } from '../../status/failure-causes.ts'
 import type { Overview, SourceOverview } from '../../status/health.ts'
 import { listRecoveryPoints, type LocatedPoint, readOmissions } from '../../status/list-points.ts'
 import { findSourcesWithoutRemoteCopy, formatRepositoryLocation } from '../../status/storage-locations.ts'
+import { addRetiredSource, findRetiredSource } from '../../storage/retired-sources.ts'
 import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
 import { sourcePagePath } from '../../contract/urls.ts'
@@ -26,6 +27,7 @@ import { renderPage, sendHtml } from './layout.ts'
 import { parseQuery, withQuery } from './lists.ts'
 import { retentionPanel, schedulesPanel } from './policies.ts'
 import { pointPlots, type PointQuery, pointQuerySchema, pointsPanel, pointsUrl } from './recovery-points.ts'
+import { retiredSourcePage } from './retired-source.ts'
 import { latestRunsPanel } from './runs.ts'
 import { getFormat } from '../../drivers/registry.ts'
 
@@ -64,6 +66,12 @@ export function addSourcePage(server: FastifyInstance, context: WebContext): voi
   server.get<{ Params: { name: string } }>('/sources/:name', async ({ params: { name }, query: parameters, person }, reply) => {
     const query = parseQuery(pointQuerySchema, parameters)
     const overview = await state.read()
+    const { retired } = await findRetiredSource(services, config, name)
+    if (retired) {
+      const { points } = await listRecoveryPoints(services, addRetiredSource(config, retired), name)
+      return sendHtml(reply, retiredSourcePage(retired, points, query, { person, once: overview.at }))
+    }
+
     const found = getConfigEntry('source', Object.fromEntries(overview.sources.map((source) => [source.source, source])), name)
     const [[source = found], listing, withoutRemoteCopy, schedules] = await Promise.all([
       addCauses([found], overview),
