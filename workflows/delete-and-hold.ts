@@ -3,6 +3,7 @@ import { control, dataWorker, findRepositoryWorker } from './lib/activity-option
 import { awaitConfirmation } from './lib/await-decision.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { workflowFailure } from './lib/failure.ts'
+import { requireNamedPoint } from './lib/retry-on-replica.ts'
 import { withLocks } from './lib/with-locks.ts'
 
 /**
@@ -60,11 +61,12 @@ export const deleteRecoveryPoint = defineWorkflow('deleteRecoveryPoint', {
  */
 export const holdRecoveryPoint = defineWorkflow('holdRecoveryPoint', {
   kind: 'hold',
-  lock: ({ source, recoveryPoint: id }) => ({
+  lock: ({ source, recoveryPoint: id, repository }) => ({
     resources: [`points/${source}`],
     operation: 'verify',
     wait: true,
     description: `hold ${id}`,
+    beforeWait: () => requireNamedPoint({ source, recoveryPoint: id, repository }),
   }),
   async execute({ recoveryPoint, acceptShrink, ...input }) {
     const held = input.held && !acceptShrink

@@ -8,7 +8,7 @@ import { findRepositoryWorker } from './lib/activity-options.ts'
 import { describeMissingRecord, getStartedBy } from './lib/audit.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { rootFailure, workflowFailure } from './lib/failure.ts'
-import { resolvePoint, withReplicaFallback } from './lib/retry-on-replica.ts'
+import { requireNamedPoint, resolvePoint, withReplicaFallback } from './lib/retry-on-replica.ts'
 import { requireReadable, withLocksAndRetrieval } from './lib/await-retrieval.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
 
@@ -23,9 +23,10 @@ export const verifyRestore = defineWorkflow('verifyRestore', {
   async execute(input, run) {
     const { source } = input
     run.phase('verification')
+    const beforeWait = () => requireNamedPoint(input)
     const result = await withLocksAndRetrieval(
       run,
-      { resources: [`points/${source}`], operation: 'verify', wait: true, description: `verification of ${source}` },
+      { resources: [`points/${source}`], operation: 'verify', wait: true, description: `verification of ${source}`, beforeWait },
       (recoveryPoint = input.recoveryPoint) => verifyPoint(run, { ...input, recoveryPoint }),
     )
     if (!result.ok) throw verificationError(source, result)

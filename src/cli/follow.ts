@@ -1,7 +1,7 @@
 /** Starts a run and shows its progress until it ends. Ctrl-C stops only the display, never the run. */
 import { setTimeout as delay } from 'node:timers/promises'
 import { ServiceError, type WorkflowHandle } from '@temporalio/client'
-import { readTemporalEndpoint } from '../config/temporal-endpoint.ts'
+import { readConfigSummary } from '../config/temporal-endpoint.ts'
 import { DRILL_WAITING_PHASES } from '../contract/drills.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
 import { getStepTitle } from '../contract/steps.ts'
@@ -16,7 +16,7 @@ import { formatProgress, readActivityProgress } from '../temporal/runs/describe.
 import { formatDecision } from '../temporal/runs/format-decision.ts'
 import { formatWorkflowResult, type Lines } from '../temporal/runs/format.ts'
 import { askForConfirmation } from './confirm.ts'
-import { type CommandContext, Detached, getCurrentUser, withClientOf } from './context.ts'
+import { type CommandContext, Detached, getCurrentUser, loadCommandConfig, withClientOf, withServices } from './context.ts'
 import type { CommandOutput } from './output.ts'
 
 const POLL_INTERVAL_MS = 500
@@ -31,6 +31,7 @@ const INTERRUPT_SIGNALS = ['SIGINT', 'SIGTERM'] as const
  * Starts a workflow, follows it to its end and returns its result. Rethrows the failure of the run.
  *
  * @throws INPUT_INVALID if the input does not match the workflow's schema.
+ * @throws NOT_FOUND if the input has an unknown name. No run is started then.
  * @throws Detached if the user presses Ctrl-C.
  */
 export function runWorkflow<T extends WorkflowType>(context: CommandContext, type: T, input: Record<string, unknown>) {
@@ -64,9 +65,24 @@ async function withStartedRun<R>(
 ): Promise<R> {
   // Validate before connecting, so that invalid input is reported even if Temporal is down.
   validateWorkflowInput(type, input)
+  const summary = await readConfigSummary(context.options.config).catch(() => undefined)
+  const endpoint = summary?.endpoint ?? (await loadCommandConfig(context)).temporal
+
+  // Scripts wait for a plain backup, whose only name is checked without loading the configuration and the repository code.
+  const isChecked = type === 'backup' && input['repository'] === undefined && summary?.sources.includes(String(input['source']))
+  if (!isChecked) await checkRequest(context, type, input)
+
   const startedBy = context.actor ?? getCurrentUser()
-  const endpoint = await readTemporalEndpoint(context.options.config)
   return withClientOf(endpoint, async (client) => use(await startRun(client, type, input, { startedBy })))
+}
+
+async function checkRequest(context: CommandContext, type: WorkflowType, input: object): Promise<void> {
+  const { checkRunRequest } = await import('../temporal/runs/check-request.ts')
+  await withServices(context, async (services, config) => {
+    // A machine that only starts runs needs nothing but the address of Temporal in its configuration.
+    const hasEntries = Object.keys({ ...config.sources, ...config.failoverGroups }).length > 0
+    if (hasEntries) await checkRunRequest(services, config, type, input)
+  })
 }
 
 /**

@@ -1,7 +1,8 @@
 /** Turns zod issues into messages for operators. The JSON Schema of the configuration supplies the valid keys and descriptions. */
 import { isDeepStrictEqual } from 'node:util'
 import { z } from 'zod'
-import { type ConfigPath, type ConfigProblem, didYouMean } from './locate-problems.ts'
+import { didYouMean } from '../core/spelling.ts'
+import type { ConfigPath, ConfigProblem } from './locate-problems.ts'
 import { configSchema } from './schema.ts'
 
 type Issue = z.core.$ZodIssue

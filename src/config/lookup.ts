@@ -1,6 +1,7 @@
 /** Lookups in the configuration: entries by name, and the repositories and WAL archives that belong to a source. */
 import { errors } from '../core/errors.ts'
 import { kindOfSchedule } from '../core/ids.ts'
+import { suggestName } from '../core/spelling.ts'
 import { ENTRY_RANGE_PATTERN } from '../core/wal-entry-ranges.ts'
 import type { EngineRepository } from '../driver-kit/description.ts'
 import { type Config, type DrillConfig, isPostgres, type PostgresSourceConfig, type SourceConfig } from './schema.ts'
@@ -19,7 +20,7 @@ export function getConfigEntry<T>(noun: string, all: Readonly<Record<string, T>>
   const message = `There is no ${noun} "${name}"; the configuration has ${Object.keys(all).join(', ') || 'none'}`
   throw errors.notFound(message, {
     object: name,
-    next: next ?? `correct the name, or add the ${noun} to holdfast.yaml`,
+    next: suggestName(name, Object.keys(all), next ?? `correct the name, or add the ${noun} to holdfast.yaml`),
     details: { isUnknownName: true },
   })
 }

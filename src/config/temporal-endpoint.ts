@@ -1,4 +1,4 @@
-/** Finds the Temporal server for a command that only starts a run. Validating holdfast.yaml takes longer than starting the run. */
+/** Finds the Temporal server and the names of the sources for a command that only starts a run. Validating holdfast.yaml takes longer than starting the run. */
 import { hash } from 'node:crypto'
 import { readFile, writeFile } from 'node:fs/promises'
 import { getCompileCacheDir } from 'node:module'
@@ -8,12 +8,15 @@ import type { TemporalEndpoint } from '../network/temporal-connection.ts'
 import { readConfigFile } from './read-file.ts'
 
 /**
- * Returns the Temporal server of a configuration file. Validates the whole file, unless this user has validated the same text before.
+ * Returns the Temporal server of a configuration file, and the names of its sources. Validates the whole file, unless this user has validated the same text before.
  *
  * @param cacheDir - The directory that remembers the last valid text of each file, as a hash. Without it, the file is always validated.
  * @throws CONFIG_INVALID if the file is unreadable or invalid.
  */
-export async function readTemporalEndpoint(path: string, cacheDir = getCompileCacheDir()): Promise<TemporalEndpoint> {
+export async function readConfigSummary(
+  path: string,
+  cacheDir = getCompileCacheDir(),
+): Promise<{ endpoint: TemporalEndpoint; sources: string[] }> {
   const text = await readConfigFile(path)
   // The validation of relative paths depends on the working directory.
   const digest = hash('sha256', JSON.stringify([VERSION, process.cwd(), text]))
@@ -24,9 +27,9 @@ export async function readTemporalEndpoint(path: string, cacheDir = getCompileCa
     (await readFile(cacheFile, 'utf8')
       .then(JSON.parse)
       .catch(() => undefined))
-  if (cached?.digest === digest) return cached.endpoint
-  const { address, namespace } = (await (await import('./load.ts')).loadConfigText(text, path)).temporal
-  const endpoint = { address, namespace }
-  if (cacheFile) await writeFile(cacheFile, JSON.stringify({ digest, endpoint }), { mode: 0o600 }).catch(() => {})
-  return endpoint
+  if (cached?.digest === digest && cached.sources) return { endpoint: cached.endpoint, sources: cached.sources }
+  const { temporal, sources } = await (await import('./load.ts')).loadConfigText(text, path)
+  const summary = { endpoint: { address: temporal.address, namespace: temporal.namespace }, sources: Object.keys(sources) }
+  if (cacheFile) await writeFile(cacheFile, JSON.stringify({ digest, ...summary }), { mode: 0o600 }).catch(() => {})
+  return summary
 }

@@ -241,8 +241,8 @@ const noReplayError = ({ source, id, driver }: Manifest) =>
  * Throws INPUT_INVALID for a restore option that the driver does not support, so that no option is silently ignored. The option `tables` is
  * skipped, because the restore activity checks it.
  */
-function refuseUnsupportedOptions<C extends { driver: string }>(
-  { source, config }: SourceContext<C>,
+export function refuseUnsupportedOptions<C extends { driver: string }>(
+  { source, config }: Pick<SourceContext<C>, 'source' | 'config'>,
   driver: Driver<C>,
   options: DriverRestoreOptions,
   isInPlace: boolean,
@@ -253,6 +253,11 @@ function refuseUnsupportedOptions<C extends { driver: string }>(
   const given = Object.keys(options) as RestoreOption[]
   const option = given.find((name) => name !== 'tables' && options[name] !== undefined && !supported.includes(name))
   if (option === undefined) return
+  if (option === 'into' && inPlace.includes('server'))
+    throw errors.inputInvalid(`Cannot restore ${source} into ${options.into}: --into needs to know the kind of destination`, {
+      object: option,
+      next: 'add --server NAME for a database on an entry of servers, --table NAME for a new table, or --offline for a folder',
+    })
   if (other.includes(option))
     throw errors.inputInvalid(
       `Cannot restore ${source} with "${option}": this option ${isInPlace ? 'conflicts with' : 'needs'} --in-place`,

@@ -1,8 +1,9 @@
 /** Starts runs on behalf of an authenticated user. The API, the web UI and the MCP tools all start runs through this module. */
 import type { Client, WorkflowHandle } from '@temporalio/client'
-import { getConfigEntry } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
 import { WORKFLOWS, type WorkflowType } from '../contract/inputs.ts'
+import type { OpenedServices } from '../status/opened-services.ts'
+import { checkRunRequest } from '../temporal/runs/check-request.ts'
 import { startRun, validateWorkflowInput } from '../temporal/runs/control.ts'
 import { type Principal, requireRoleForInput } from './roles.ts'
 
@@ -10,15 +11,15 @@ import { type Principal, requireRoleForInput } from './roles.ts'
 export const ACTOR_FIELDS = ['requestedBy', 'actor']
 
 /**
- * Validates the input against its schema and the configuration, and starts the workflow in the name of `person`.
+ * Validates the input against its schema, the configuration and the repositories, and starts the workflow in the name of `person`.
  *
  * @param idempotencyKey - A repeated request by the same user with the same key returns the first run.
- * @throws INPUT_INVALID if the input does not match the schema.
- * @throws NOT_FOUND if the input names a source, drill, repository or other entry that is not configured.
+ * @throws INPUT_INVALID if the input does not match the schema, or does not fit the source.
+ * @throws NOT_FOUND if the input names a source, drill, recovery point or other object that does not exist.
  * @throws PERMISSION_DENIED if the input needs a higher role than the user has.
  */
 export async function startRunAs(
-  { config, client }: { config: Config; client(): Promise<Client> },
+  { config, services, client }: { config: Config; services: OpenedServices; client(): Promise<Client> },
   person: Principal,
   type: WorkflowType,
   fields: Record<string, unknown>,
@@ -29,24 +30,10 @@ export async function startRunAs(
   const input = { ...fields, ...Object.fromEntries(actors) }
   validateWorkflowInput(type, input)
   requireRoleForInput(person, type, input)
-  requireConfiguredNames(config, type, input)
+  await checkRunRequest(services, config, type, input)
   return startRun(await client(), type, input, {
     startedBy,
     authentication: person.by,
     idempotencyKey: idempotencyKey && JSON.stringify([person.name, idempotencyKey]),
   })
-}
-
-function requireConfiguredNames(config: Config, type: WorkflowType, input: Record<string, unknown>): void {
-  const references: [noun: string, section: Record<string, unknown>, name: unknown][] = [
-    ['source', config.sources, input['source']],
-    ['failover group', config.failoverGroups, input['group']],
-    ['server', config.servers, input['server']],
-    ['set', config.sets, input['set']],
-    ['drill', config.drills, input['drill']],
-    ['scenario', config.scenarios, input['scenario']],
-    ['projection', config.projections, input['projection']],
-    ['repository', config.repositories, input[type === 'replicate' ? 'to' : 'repository']],
-  ]
-  for (const [noun, section, name] of references) if (typeof name === 'string') getConfigEntry(noun, section, name)
 }

@@ -21,6 +21,14 @@ export interface PointLocation {
 export const resolvePoint = ({ host, isBackedUpSeparately }: ResolvedSource, query: PointQuery) =>
   isBackedUpSeparately ? dataWorker(host, 'restore').resolvePoint({ ...query, host }) : control.resolvePoint(query)
 
+/** Throws NOT_FOUND if a request names a recovery point that does not exist. Other failures are left to the selection under the lock. */
+export async function requireNamedPoint({ source, recoveryPoint, repository }: PointQuery): Promise<void> {
+  if (recoveryPoint === 'latest' || recoveryPoint === 'random') return
+  await control.resolvePoint({ source, recoveryPoint, repository }).catch((error: unknown) => {
+    if (isCancellation(error) || rootFailure(error).code === 'NOT_FOUND') throw error
+  })
+}
+
 interface RepositoryFault {
   problem: string
   /** True if the recovery point could not be read because it is in an archive storage class, such as Glacier. */

@@ -24,6 +24,8 @@ export interface LockOptions {
   description: string
   /** If true, a preempted backup gets no time to stop, because its host is unreachable. */
   isHostLost?: boolean
+  /** Called if a lock is held, before the run waits for it. Throws to refuse a request that would fail after the wait. */
+  beforeWait?(): Promise<void>
 }
 
 /**
@@ -110,7 +112,8 @@ async function signalLock(resource: string, signal: typeof releaseSignal): Promi
 }
 
 /** Requests the lock of one resource, and waits until the lock is granted. Throws BUSY if the request is refused. */
-async function acquireLock(run: Run, resource: string, { operation, wait = false, description, isHostLost }: LockOptions): Promise<void> {
+async function acquireLock(run: Run, resource: string, options: LockOptions): Promise<void> {
+  const { operation, wait = false, description, isHostLost } = options
   const { workflowId, runId, parent } = workflowInfo()
   const requester = { workflowId, runId, parent: parent && { workflowId: parent.workflowId, runId: parent.runId } }
   const showHolder = (holder: string | undefined) => {
@@ -120,6 +123,7 @@ async function acquireLock(run: Run, resource: string, { operation, wait = false
   answers.delete(resource)
   const lockRequest = { resource, ...requester, operation, priority: PRIORITY[operation], wait, description, isHostLost }
   const response = await control.acquireLock(lockRequest, `lock ${resource}`)
+  if (wait && response?.behind !== undefined && !answers.has(resource)) await options.beforeWait?.()
   if (!answers.has(resource)) showHolder(response?.behind)
   await condition(() => answers.has(resource)).finally(() => showHolder(undefined))
   const { granted, holder, holderId, since = 'a moment' } = answers.get(resource) as LockAnswer

@@ -4,6 +4,7 @@ import { prepareStandbyForRestore } from '../failover-steps/standby-during-resto
 import { dataWorker } from '../lib/activity-options.ts'
 import { withLocksAndRetrieval } from '../lib/await-retrieval.ts'
 import { measureRestore, measureRestoreLoss } from '../lib/measure-restore.ts'
+import { requireNamedPoint } from '../lib/retry-on-replica.ts'
 import { withWorkerFallback } from '../lib/retry-on-worker.ts'
 import type { Run } from '../lib/run-state.ts'
 import { deferPreemption, withLocks } from '../lib/with-locks.ts'
@@ -30,7 +31,8 @@ export function executeRestore(run: Run, request: RestoreRequest) {
   if (destination.kind === 'in-place') resources.push(`source/${source}`)
   if (destination.kind === 'server') resources.push(`server/${destination.server.name}/${destination.server.database}`)
 
-  return withLocksAndRetrieval(run, { ...lock, resources }, async (recoveryPoint = request.recoveryPoint) => {
+  const beforeWait = () => requireNamedPoint(request)
+  return withLocksAndRetrieval(run, { ...lock, resources, beforeWait }, async (recoveryPoint = request.recoveryPoint) => {
     const job = await resolveRestoreJob(run, { ...request, recoveryPoint })
     if (destination.kind !== 'in-place' || job.group === undefined) return runSteps(job)
     return withLocks(run, { ...lock, resources: [`group/${job.group}`] }, () => runSteps(job))

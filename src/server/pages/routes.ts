@@ -50,12 +50,12 @@ type FormFields = Record<string, string | string[]>
 type FormRequest = { Body: FormFields; Params: { run: string } }
 
 /** Registers the form handlers. Each handler starts or changes a run, and then redirects to the page of that run. */
-export function addFormRoutes(server: FastifyInstance, { client, config }: Pick<WebContext, 'client' | 'config'>): void {
+export function addFormRoutes(server: FastifyInstance, { client, config, services }: WebContext): void {
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[])
     server.post<FormRequest>(`/start/${toKebabCase(type)}`, { config: { role: roleToStart(type) } }, async ({ body, person }, reply) => {
       const { once, ...fields } = body ?? {}
       const input = applyRestoreScope(parseFormInput(fields))
-      const run = await startRunAs({ client, config }, person, type, input, once && JSON.stringify([once, fields]))
+      const run = await startRunAs({ client, config, services }, person, type, input, once && JSON.stringify([once, fields]))
       return reply.redirect(runPagePath(run.workflowId), 303)
     })
 

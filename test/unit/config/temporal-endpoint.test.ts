@@ -3,7 +3,9 @@ import { mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { expect, it, onTestFinished } from 'vitest'
-import { readTemporalEndpoint } from '../../../src/config/temporal-endpoint.ts'
+import { readConfigSummary } from '../../../src/config/temporal-endpoint.ts'
+
+const readTemporalEndpoint = async (file: string, dir: string) => (await readConfigSummary(file, dir)).endpoint
 import { SIGNING } from '../../support/catalog.ts'
 
 it('reuses the result for an unchanged configuration, and validates it after a change or if the cache is damaged', async () => {

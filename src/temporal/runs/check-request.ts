@@ -1,0 +1,153 @@
+/**
+ * Checks the names and options of a request before its run starts, so that a typo leaves no run, report or audit record. The command line,
+ * the API, the web UI and MCP all use it. The run checks everything again, so a check that cannot be made here is skipped.
+ */
+import { mapConcurrently } from '../../concurrency/parallel.ts'
+import { getConfigEntry, getDrillConfig, getSourceConfig, selectRepositories } from '../../config/lookup.ts'
+import { type Config, isDump, isPostgres, type SourceConfig } from '../../config/schema.ts'
+import type { ParsedInput, WorkflowType } from '../../contract/inputs.ts'
+import { errors } from '../../core/errors.ts'
+import type { Manifest, PointSummary } from '../../core/records.ts'
+import { choosePoint, newestFirst } from '../../core/select-point.ts'
+import { suggestName } from '../../core/spelling.ts'
+import { loadDriver } from '../../drivers/registry.ts'
+import { refuseUnsupportedOptions } from '../../drivers/source.ts'
+import type { Catalog } from '../../repository/catalog/catalog.ts'
+import { addRetiredSource, findRetiredSource, RETIRED_SOURCE_WORKFLOWS, retiredSourceError } from '../../storage/retired-sources.ts'
+
+type CatalogOpener = { catalog(repository: string): Promise<Catalog> }
+
+/** The fields of all workflow inputs that are checked. */
+type RunRequest = Partial<Omit<ParsedInput<'restore'>, 'target'>> &
+  Partial<Record<'group' | 'set' | 'drill' | 'projection' | 'to' | 'run' | 'scope', string>> & { target?: unknown }
+
+/** The time that all requests to the repositories may take together. A recovery must not wait for a silent repository. */
+const TIME_LIMIT_MS = 3_000
+
+/**
+ * Checks a request against the configuration and, within three seconds, against the repositories.
+ *
+ * @param input - Input that matches the schema of the workflow.
+ * @throws NOT_FOUND for an unknown name, recovery point or table. The advice has the most similar name.
+ * @throws INPUT_INVALID if an option does not fit the source, or the source is retired and the workflow needs its settings.
+ */
+export async function checkRunRequest(services: CatalogOpener, config: Config, type: WorkflowType, input: object): Promise<void> {
+  const request: RunRequest = input
+  requireConfiguredNames(config, type, request)
+  const { source } = request
+  if (source === undefined) return
+
+  const timeLimit = AbortSignal.timeout(TIME_LIMIT_MS)
+  const expired = new Promise<undefined>((resolve) => timeLimit.addEventListener('abort', () => resolve(undefined)))
+  const ifQuick = <T>(read: Promise<T>) => Promise.race([read.catch(() => undefined), expired])
+
+  // A source that is not configured may be retired, and a repository that does not answer may know it.
+  const { retired, isComplete = false } = (await ifQuick(findRetiredSource(services, config, source))) ?? {}
+  const acceptsRetired = RETIRED_SOURCE_WORKFLOWS.includes(type)
+  if (!retired && !isComplete && acceptsRetired) return
+  if (retired && !(acceptsRetired && retired.isDump && !needsLiveSource(request) && !request.asOf)) throw retiredSourceError(retired)
+  const settings = getSourceConfig(retired ? addRetiredSource(config, retired) : config, source)
+
+  const repositories = selectRepositories(settings, source, request.repository ?? request.to)
+  if (type === 'migrate') getConfigEntry('migration', settings.migrations, request.run ?? '')
+  if (type === 'restore') await requireFittingOptions(source, settings, request)
+
+  // The repositories may have had other recovery points at the time of `asOf`.
+  const { recoveryPoint = 'latest' } = request
+  const id = recoveryPoint === 'latest' || recoveryPoint === 'random' ? undefined : recoveryPoint
+  const tables = type === 'restore' && isDump(settings) ? request.tables : undefined
+  if (request.asOf || (id === undefined && !tables)) return
+  const points = await ifQuick(listPoints(services, repositories, source))
+  if (!points?.length) return
+  if (id !== undefined) choosePoint(points, source, id)
+
+  // Without a recovery point, a table restore can choose an older one that still has the table.
+  const candidates = points.filter((point) => point.id === (id ?? point.id))
+  const unknown = tables && (await ifQuick(findUnknownTable(candidates, tables, timeLimit)))
+  if (unknown)
+    throw errors.notFound(`${id ? `The recovery point ${id} has no` : `No recovery point of ${source} has a`} table "${unknown.table}"`, {
+      object: unknown.table,
+      next: suggestName(unknown.table, unknown.known, `correct the name${id ? ', or choose another recovery point' : ''}`),
+      details: { isUnknownName: true },
+    })
+}
+
+const needsLiveSource = ({ target, server, tables }: RunRequest): boolean => (target === 'in-place' && !server) || tables !== undefined
+
+function requireConfiguredNames(config: Config, type: WorkflowType, request: RunRequest): void {
+  const references: [noun: string, section: Record<string, unknown>, name: unknown][] = [
+    ['failover group', config.failoverGroups, request.group],
+    ['server', config.servers, request.server],
+    ['set', config.sets, request.set],
+    ['scenario', config.scenarios, request.scenario],
+    ['projection', config.projections, request.projection],
+    ['repository', config.repositories, request.repository ?? request.to],
+  ]
+  if (request.drill !== undefined) getDrillConfig(config, request.drill)
+  else if (request.scope === 'restore') references.push(['source or set', { ...config.sources, ...config.sets }, request.target])
+  else if (request.scope === 'tabletop') references.push(['scenario', config.scenarios, request.target])
+  else if (type === 'drill') references.push(['failover group', config.failoverGroups, request.target])
+  for (const [noun, section, name] of references) if (typeof name === 'string') getConfigEntry(noun, section, name)
+}
+
+/** Throws INPUT_INVALID if the driver of the source does not support a restore. `time` is left to the run, which may select a dump by it. */
+async function requireFittingOptions(source: string, config: SourceConfig, request: RunRequest): Promise<void> {
+  const { server, target, tables, parts, mode, sequence, endOfLog, skipDamaged, roles, createRoles, skipUnrestorable } = request
+  const driver = await loadDriver(config)
+  const refuse = (problem: string, next = `restore to a new instance: holdfast restore ${source}`) =>
+    errors.inputInvalid(problem, { object: source, next })
+
+  if (server !== undefined && !driver.inPlace?.restoreOptions?.includes('server'))
+    throw refuse(`Cannot restore ${source} to a server: only the driver postgres-logical makes dumps`)
+  if (target === 'in-place' && !driver.inPlace)
+    throw refuse(`Cannot restore ${source} in place: the driver ${config.driver} does not support it`, driver.inPlaceHint)
+  if (tables && !isPostgres(config))
+    throw refuse(`Cannot restore a table of ${source}: it is not a PostgreSQL source`, 'choose what to restore with --part')
+
+  // With a server, `into` is the name of the database.
+  const into = server === undefined ? request.into : undefined
+  const options = { parts, into, mode, sequence, endOfLog, skipDamaged, roles, createRoles, skipUnrestorable }
+  refuseUnsupportedOptions({ source, config }, driver, options, server !== undefined || target === 'in-place')
+}
+
+type StoredPoint = PointSummary & { catalog: Catalog }
+
+/** Lists the recovery points, newest first. Returns undefined if a record is untrusted, because the run explains that better. */
+async function listPoints({ catalog: open }: CatalogOpener, repositories: readonly string[], source: string) {
+  const listings = await mapConcurrently(repositories, async (repository) => {
+    const catalog = await open(repository)
+    const { points, problems } = await catalog.scan(source)
+    return { problems, points: points.map((point): StoredPoint => ({ ...point, catalog })) }
+  })
+  return listings.some(({ problems }) => problems.length > 0) ? undefined : listings.flatMap(({ points }) => points).sort(newestFirst)
+}
+
+/** Returns the first of `tables` that none of the recovery points has, with their table names. Undefined if a manifest lists no tables. */
+async function findUnknownTable(points: readonly StoredPoint[], tables: readonly string[], signal: AbortSignal) {
+  const known = new Set<string>()
+  let missing = tables
+  for (const { catalog, source, id } of points) {
+    signal.throwIfAborted()
+    const { manifest } = await catalog.readManifest(source, id)
+    if (!manifest.content) return undefined
+    for (const name of listTableNames(manifest)) known.add(name)
+    missing = missing.filter((table) => ![...known].some((name) => canMean(table, name)))
+    if (missing.length === 0) return undefined
+  }
+
+  // A name without a schema is compared with the names without theirs.
+  const [table = ''] = missing
+  return { table, known: [...known].map((name) => (table.includes('.') ? name : name.slice(name.indexOf('.') + 1))) }
+}
+
+const listTableNames = ({ content, omissions = [] }: Manifest): string[] => [
+  ...Object.keys(content?.tables ?? {}),
+  ...Object.values(content?.partitionParents ?? {}),
+  ...omissions.flatMap(({ names }) => names),
+]
+
+/** Ignores quotes, case and a missing schema, so that only the run, which parses names as PostgreSQL does, refuses a doubtful name. */
+function canMean(typed: string, name: string): boolean {
+  const simplify = (text: string) => `.${text.replace(/["\s]/g, '').toLowerCase()}`
+  return simplify(name).endsWith(simplify(typed))
+}
