@@ -52,8 +52,14 @@ export interface CliWiring {
 /** The first argument of every command handler. */
 export interface CommandContext {
   wiring: CliWiring
-  /** `asOf` is the value of `--as-of`, if the command has that option. */
-  options: { config: string; json: boolean; asOf?: string }
+  options: {
+    config: string
+    json: boolean
+    /** The value of `--as-of`, if the command has that option. */
+    asOf?: string
+    /** Set if the command may go on with the last valid configuration. Receives the error of the file in that case. */
+    onInvalidConfig?(error: unknown): void
+  }
   output: CommandOutput
   /** The value of `--by`, if the command has that option. */
   actor?: string
@@ -109,8 +115,14 @@ export async function withClientOf<T>(endpoint: TemporalEndpoint, use: (client: 
 }
 
 /** Loads the configuration of a command. The parser is imported here, so that `holdfast backup` can start without it. */
-export const loadCommandConfig = async ({ options }: Pick<CommandContext, 'options'>): Promise<Config> =>
-  viewConfigAsOf(await (await import('../config/load.ts')).loadConfig(options.config), options.asOf)
+export async function loadCommandConfig({ options }: Pick<CommandContext, 'options'>): Promise<Config> {
+  const { loadConfigOrLastValid } = await import('../config/last-valid.ts')
+  const { resolveStateDir } = await import('../process/state-lock.ts')
+  const { config, rejection } = await loadConfigOrLastValid(options.config, resolveStateDir(options.config))
+  if (rejection && !options.onInvalidConfig) throw rejection
+  if (rejection) options.onInvalidConfig?.(rejection)
+  return viewConfigAsOf(config, options.asOf)
+}
 
 /** Opens the repositories and drivers, runs the callback `use`, and closes them afterwards. Does not need Temporal. */
 export async function withServices<T>(

@@ -1,4 +1,4 @@
-/** Starts a run and shows its progress until it ends. Ctrl-C stops only the display, never the run. */
+/** Starts a run and shows its progress until it ends. Ctrl-C stops only the display, except at the prompt for a confirmation. */
 import { setTimeout as delay } from 'node:timers/promises'
 import { ServiceError, type WorkflowHandle } from '@temporalio/client'
 import { readConfigSummary } from '../config/temporal-endpoint.ts'
@@ -10,13 +10,14 @@ import { listRunCommands } from '../contract/run-commands.ts'
 import type { WorkflowResult } from '../contract/results.ts'
 import { errors, messageOf } from '../core/errors.ts'
 import { isRetentionDegraded } from '../core/retention-policy.ts'
+import type { OpenedServices } from '../status/opened-services.ts'
 import { startRun, validateWorkflowInput } from '../temporal/runs/control.ts'
 import { toFailure } from '../temporal/runs/convert-failure.ts'
 import { formatProgress, readActivityProgress } from '../temporal/runs/describe.ts'
 import { formatDecision } from '../temporal/runs/format-decision.ts'
 import { formatWorkflowResult, type Lines } from '../temporal/runs/format.ts'
 import { askForConfirmation } from './confirm.ts'
-import { type CommandContext, Detached, getCurrentUser, loadCommandConfig, withClientOf, withServices } from './context.ts'
+import { type CommandContext, Detached, getCurrentUser, loadCommandConfig, withClientOf } from './context.ts'
 import type { CommandOutput } from './output.ts'
 
 const POLL_INTERVAL_MS = 500
@@ -25,6 +26,7 @@ const POLL_INTERVAL_MS = 500
  * time.
  */
 const QUERY_TIMEOUT_MS = 5_000
+const NO_WORKER_HINT = 'No worker has picked up the run yet. Start holdfast up, or with a Temporal server of your own, holdfast worker'
 const INTERRUPT_SIGNALS = ['SIGINT', 'SIGTERM'] as const
 
 /**
@@ -77,12 +79,25 @@ async function withStartedRun<R>(
 }
 
 async function checkRequest(context: CommandContext, type: WorkflowType, input: object): Promise<void> {
+  // A machine that only starts runs needs nothing but the address of Temporal in its configuration.
+  const config = await loadCommandConfig(context)
+  if (Object.keys({ ...config.sources, ...config.failoverGroups }).length === 0) return
+
+  // Most requests need no repository, so the services are opened on first use.
   const { checkRunRequest } = await import('../temporal/runs/check-request.ts')
-  await withServices(context, async (services, config) => {
-    // A machine that only starts runs needs nothing but the address of Temporal in its configuration.
-    const hasEntries = Object.keys({ ...config.sources, ...config.failoverGroups }).length > 0
-    if (hasEntries) await checkRunRequest(services, config, type, input)
-  })
+  let services: OpenedServices | Promise<OpenedServices> | undefined
+  const catalog = async (repository: string) => {
+    services ??= context.wiring.openServices(config)
+    return (await services).catalog(repository)
+  }
+  try {
+    await checkRunRequest({ catalog }, config, type, input)
+  } finally {
+    // Not awaited, because a silent repository may never finish opening.
+    Promise.resolve(services)
+      .then((opened) => opened?.close())
+      .catch(() => {})
+  }
 }
 
 /**
@@ -130,7 +145,7 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
     // The first poll waits too, so that it does not compete with the start of the run.
     while (await Promise.race([delay(POLL_INTERVAL_MS, true, { signal: requests.signal }), stopped.promise])) {
       const view = await Promise.race([queryRunView(handle, requests.signal), stopped.promise])
-      if (view === 'no worker') output.settled('No worker has picked up the run yet. To start one: holdfast worker')
+      if (view === 'no worker') output.settled(NO_WORKER_HINT)
       else if (view?.decision?.kind === 'confirmation' && !hasEnded) await askForConfirmation(context, handle, view.decision)
       else if (view && !hasEnded) {
         if (view.decision && view.decision.expiresAt !== shownExpiry) output.note(formatDecision(view.decision).join('\n'))

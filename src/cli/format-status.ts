@@ -1,5 +1,5 @@
 /** Formats the state of sources, replicas and repositories for the terminal. */
-import { formatBytes, formatConfigSize, formatDuration } from '../core/format.ts'
+import { formatBytes, formatConfigSize, formatDuration, formatTimeSpan } from '../core/format.ts'
 import type { RepositoryUsage } from '../core/quota.ts'
 import type { CatalogListing } from '../repository/catalog/list.ts'
 import {
@@ -10,18 +10,16 @@ import {
   type SourceOverview,
   type Overview,
 } from '../status/health.ts'
-import { describeMissedObjective, type SourceStatus } from '../status/recovery-objectives.ts'
+import { describeMissedObjective, formatPotentialLoss, type SourceStatus } from '../status/recovery-objectives.ts'
 import type { SourceStats } from '../status/growth-stats.ts'
 import { formatColumns } from './output.ts'
 import { formatSiteLoss } from '../status/site-loss.ts'
 
-const formatHours = (hours: number): string => `${hours.toFixed(1)} h`
-
 /** Formats a table with the health, the newest recovery point and the newest verified one of each source. `now` is in epoch milliseconds. */
 export function formatSourceTable(sources: readonly SourceOverview[], now = Date.now()): string[] {
   const rows = sources.map(({ source, health, isUnknown, points, newest = '-', ageHours, newestVerified = 'NONE', verified, fresh }) => {
-    const age = ageHours === undefined ? '-' : formatHours(ageHours)
-    const verifiedAge = verified && verified.id !== newest ? ` (${formatHours((now - Date.parse(verified.at)) / 3_600_000)})` : ''
+    const age = ageHours === undefined ? '-' : formatDuration(ageHours * 3600)
+    const verifiedAge = verified && verified.id !== newest ? ` (${formatTimeSpan(verified.at, now)})` : ''
     const freshness = fresh ? 'yes' : 'STALE'
     const figures = [String(points), newest, age, newestVerified + verifiedAge, fresh === undefined ? '-' : freshness]
     return [source, health === 'recoverable' ? health : health.toUpperCase(), ...(isUnknown ? figures.map(() => '?') : figures)]
@@ -48,10 +46,10 @@ const formatReason = (reason: HealthReason): string[] => [
 
 /** Formats the potential data loss and restore time next to the objectives. Returns no lines for a source without objectives. */
 export function formatObjectives(status: SourceStatus): string[] {
-  const { source, lossSeconds, restoreSeconds, rpoSeconds, rtoSeconds } = status
+  const { source, restoreSeconds, rpoSeconds, rtoSeconds } = status
   const value = (seconds: number | undefined) => (seconds === undefined ? 'unknown' : formatDuration(seconds))
   const figures = [
-    rpoSeconds !== undefined && `would lose at most ${value(lossSeconds)} (objective: ${formatDuration(rpoSeconds)})`,
+    rpoSeconds !== undefined && `would lose at most ${formatPotentialLoss(status)} (objective: ${formatDuration(rpoSeconds)})`,
     rtoSeconds !== undefined && `a restore takes ${value(restoreSeconds)} (objective: ${formatDuration(rtoSeconds)})`,
   ].filter((text) => text !== false)
   if (figures.length === 0) return []
@@ -89,7 +87,7 @@ export function formatRecoveryWindows({ source, window, windowProblem }: SourceS
 export function formatReplicas({ source, replicas = [] }: Pick<SourceOverview, 'source' | 'replicas'>): string[] {
   return replicas.map(({ repository, points, newest, ageHours = 0 }) =>
     newest
-      ? `replicas of ${source} in ${repository}: ${points}, the newest ${newest}, ${ageHours.toFixed(1)} h old`
+      ? `replicas of ${source} in ${repository}: ${points}, the newest ${newest}, ${formatDuration(ageHours * 3600)} old`
       : `replicas of ${source} in ${repository}: NONE`,
   )
 }

@@ -6,7 +6,7 @@ import { Command, CommanderError, type OptionValues } from 'commander'
 import { DEFAULT_CONFIG_FILE } from '../config/read-file.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
 import type { WorkflowResult } from '../contract/results.ts'
-import { EXIT, HoldfastError } from '../core/errors.ts'
+import { EXIT, HoldfastError, messageOf } from '../core/errors.ts'
 import { VERSION } from '../core/version.ts'
 import { formatWorkflowResult, type Lines } from '../temporal/runs/format.ts'
 import { createFailure, type Failure } from '../temporal/runs/plain-failure.ts'
@@ -83,13 +83,28 @@ export interface Program {
 /** The functions that register commands, by their heading in the help text. */
 export type CommandGroups = Record<string, ((program: CliCommand) => void)[]>
 
+/**
+ * The commands that go on with the configuration that `holdfast up` applied last, if the file is invalid. They only read, or they start
+ * runs, which its worker executes with that same configuration.
+ */
+const LAST_VALID_COMMANDS = ['status', 'point', 'restore', 'instance', 'run', 'backup', 'verify', 'failover']
+
 /** Creates a program from command groups. `streams` defaults to the stdout and stderr of the process. */
 export function buildProgram(groups: CommandGroups, wiring: CliWiring, streams?: Streams): Program {
   let exitCode: number = EXIT.ok
   const program: CliCommand = new CliCommand('holdfast', async (handler, values) => {
     const { config, json } = program.opts()
-    const options = { config: config || process.env['HOLDFAST_CONFIG'] || DEFAULT_CONFIG_FILE, json, asOf: values['asOf'] }
-    const context: CommandContext = { wiring, options, output: createOutput(json, streams), actor: values['requestedBy'] }
+    const output = createOutput(json, streams)
+    const options: CommandContext['options'] = {
+      config: config || process.env['HOLDFAST_CONFIG'] || DEFAULT_CONFIG_FILE,
+      json,
+      asOf: values['asOf'],
+    }
+    // An offline restore into a database takes its destination from the file, and the rejected edit may have changed that.
+    const writesDirectly = values['offline'] && (values['inPlace'] || values['server'])
+    if (LAST_VALID_COMMANDS.includes(program.args[0] ?? '') && !writesDirectly)
+      options.onInvalidConfig = (error) => output.settled(`warning: the last valid configuration is used, because ${messageOf(error)}`)
+    const context: CommandContext = { wiring, options, output, actor: values['requestedBy'] }
     const explain = async (error: unknown) => {
       throw error instanceof HoldfastError ? await (await import('./hidden-objects.ts')).explainError(error, context, values) : error
     }

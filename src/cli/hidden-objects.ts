@@ -8,8 +8,8 @@ import { type CommandContext, loadCommandConfig, withServices } from './context.
 export async function explainError(error: HoldfastError, context: CommandContext, values: { source?: string; repository?: string }) {
   const { source, repository } = values
   if (source !== undefined && error.details['isUnknownName'] && error.object === source) {
-    const { retired } = await withServices(context, (services, config) => findRetiredSource(services, config, source))
-    if (retired) return retiredSourceError(retired)
+    const found = await withServices(context, (services, config) => findRetiredSource(services, config, source)).catch(() => undefined)
+    if (found?.retired) return retiredSourceError(found.retired)
   }
   return explainHiddenObjects(error, async () =>
     suggestUndelete(

@@ -108,7 +108,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       return {
         ...buildSourceFacts(source, { ...input, next: next.get(source), wal, restoreSeconds, now }),
         // Without the WAL, the age of the recovery point would be mistaken for a missed objective.
-        ...(problem !== undefined && !wal && { lossSeconds: undefined }),
+        ...(problem !== undefined && !wal && { lossSeconds: undefined, defaultLossSeconds: undefined }),
         withoutSite: assessSiteLoss(config, source, { listing, inspections, unusable, now }),
         repositories,
         ...(isUnscheduled(config, source) && { isUnscheduled: true }),

@@ -3,6 +3,7 @@ import { findVerificationInterval } from '../config/merge-retention-settings.ts'
 import type { SourceConfig } from '../config/schema.ts'
 import { parseDurationSeconds } from '../core/format.ts'
 import { findNewestPoint, findNewestVerified, isFutureDated } from '../core/select-point.ts'
+import { chooseForRestore } from '../core/shrink.ts'
 import type { PointSummary } from '../core/records.ts'
 import type { RepositoryUsage } from '../core/quota.ts'
 import type { CertificateExpiry } from './certificates.ts'
@@ -117,7 +118,7 @@ export interface Observations {
 export const HISTORY_DAYS = 91
 const DAY_MS = 86_400_000
 
-export interface SourceFactsInput extends Omit<ObjectiveInput, 'verified'>, Pick<SourceFacts, 'driver' | 'freshness' | 'next'> {
+export interface SourceFactsInput extends Omit<ObjectiveInput, 'verified' | 'chosen'>, Pick<SourceFacts, 'driver' | 'freshness' | 'next'> {
   /** The recovery points of this source, newest first. */
   points: readonly PointSummary[]
   runs: readonly RunListing[]
@@ -146,12 +147,13 @@ export function buildSourceFacts(source: string, input: SourceFactsInput): Sourc
   const { driver, freshness, points, runs, next, wal, now } = input
   const newest = findNewestPoint(points)
   const verified = findNewestVerified(points)
+  const choice = chooseForRestore(points, now)
   const sourceRuns = runs.filter(({ subject }) => subject === source)
   const lastVerification = sourceRuns.find(({ type, endedAt }) => type === 'verifyRestore' && endedAt !== undefined)
   const futureDated = points.filter((point) => isFutureDated(point, now)).map(({ id }) => id)
   return {
     ...computeSourceStatus(source, points, freshness, now),
-    ...computeObjectiveStatus({ ...input, verified }),
+    ...computeObjectiveStatus({ ...input, verified, chosen: points.find(({ id }) => id === choice?.id) }),
     driver,
     freshness,
     maxVerifiedAgeSeconds: computeMaxVerifiedAge(input),

@@ -56,6 +56,8 @@ export function computeSourceStatus(source: string, all: readonly PointSummary[]
 interface ObjectiveStatus {
   /** The potential data loss if the source failed now, in seconds of writes. Absent if no recovery point is verified. */
   lossSeconds?: number
+  /** Like `lossSeconds`, for the recovery point that a restore takes by default, verified or not. Objectives use `lossSeconds`. */
+  defaultLossSeconds?: number
   /** The time that the test restore of the newest verified recovery point took, including its checks. */
   restoreSeconds?: number
   /** The configured recovery point objective. `rtoSeconds` is the recovery time objective. */
@@ -66,15 +68,18 @@ interface ObjectiveStatus {
 export interface ObjectiveInput {
   objectives?: { rpo?: string; rto?: string }
   verified: PointSummary | undefined
+  /** The recovery point that a restore takes by default. */
+  chosen?: PointSummary
   restoreSeconds?: number
   wal?: ObservedWindows
   now: number
 }
 
-export function computeObjectiveStatus({ objectives, verified, restoreSeconds, wal, now }: ObjectiveInput): ObjectiveStatus {
+export function computeObjectiveStatus({ objectives, verified, chosen, restoreSeconds, wal, now }: ObjectiveInput): ObjectiveStatus {
   const { rpo, rto } = objectives ?? {}
   return {
     lossSeconds: verified && estimateLossSeconds(verified, wal, now),
+    defaultLossSeconds: chosen && estimateLossSeconds(chosen, wal, now),
     restoreSeconds,
     rpoSeconds: rpo === undefined ? undefined : parseDurationSeconds(rpo),
     rtoSeconds: rto === undefined ? undefined : parseDurationSeconds(rto),
@@ -84,16 +89,24 @@ export function computeObjectiveStatus({ objectives, verified, restoreSeconds, w
 /**
  * Estimates how many seconds of writes would be lost if the source failed now.
  *
- * @param verified - The newest verified recovery point.
+ * @param point - The recovery point to restore.
  * @param wal - The recoverable time ranges of the WAL archive, as of its last inspection. Archiving may have stopped since then.
  */
-function estimateLossSeconds(verified: PointSummary, wal: ObservedWindows | undefined, now: number): number {
-  const sincePoint = (now - Date.parse(getDataTime(verified))) / 1000
+function estimateLossSeconds(point: PointSummary, wal: ObservedWindows | undefined, now: number): number {
+  const sincePoint = (now - Date.parse(getDataTime(point))) / 1000
   const ends = (wal?.windows ?? []).filter(({ isBackupOnly }) => !isBackupOnly).toSorted((a, b) => getWindowEnd(b) - getWindowEnd(a))
   const [last] = ends
   if (!wal || !last) return sincePoint
-  const isUnbroken = countWalGaps(wal) === 0 || Date.parse(verified.completedAt) >= Date.parse(last.from.time)
+  const isUnbroken = countWalGaps(wal) === 0 || Date.parse(point.completedAt) >= Date.parse(last.from.time)
   return isUnbroken ? Math.min(sincePoint, Math.max(0, (now - getWindowEnd(last)) / 1000)) : sincePoint
+}
+
+/** Formats the loss of a default restore, like `2 min`, or `2 min, or 1 day from a verified backup` if the two differ. */
+export function formatPotentialLoss({ lossSeconds, defaultLossSeconds = lossSeconds }: ObjectiveStatus): string {
+  if (defaultLossSeconds === undefined) return 'unknown'
+  const loss = formatDuration(defaultLossSeconds)
+  if (lossSeconds === undefined) return `${loss}, not verified`
+  return formatDuration(lossSeconds) === loss ? loss : `${loss}, or ${formatDuration(lossSeconds)} from a verified backup`
 }
 
 /** Counts the gaps in the archived WAL, excluding gaps that were created by pruning. */

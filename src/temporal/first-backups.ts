@@ -4,7 +4,7 @@ import type { Config } from '../config/schema.ts'
 import type { WorkflowInput } from '../contract/inputs.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import type { BackupResult } from '../contract/results.ts'
-import { formatBytes } from '../core/format.ts'
+import { formatBytes, plural } from '../core/format.ts'
 import { omissionWarnings } from '../core/omissions.ts'
 import { getWindowState, parseWindows } from '../core/time-windows.ts'
 import { formatWarning } from '../core/warnings.ts'
@@ -33,15 +33,20 @@ export function createFirstBackupQueue(options: FirstBackupOptions): () => void 
   const { getConfig, report, signal } = options
   const slots = createSemaphore(CONCURRENCY)
   const queued = new Set<string>()
+  // For each backup that has ended since the queue was last empty: true if it is verified and complete.
+  const outcomes: boolean[] = []
   const enqueue = async (source: string) => {
     queued.add(source)
     try {
-      await slots.run(() => options.client.withAbortSignal(signal, () => backUpIfNew(source, options)))
+      const isVerified = await slots.run(() => options.client.withAbortSignal(signal, () => backUpIfNew(source, options)))
+      if (typeof isVerified === 'boolean') outcomes.push(isVerified)
     } catch (error) {
+      outcomes.push(false)
       const { message, next } = toFailure(error)
       if (!signal.aborted) report(`${source}: cannot take the first backup: ${message}\n  next: ${next}`)
     } finally {
       queued.delete(source)
+      if (queued.size === 0 && outcomes.length > 0 && !signal.aborted) report(summarize(outcomes.splice(0)))
     }
   }
   return () => {
@@ -49,7 +54,15 @@ export function createFirstBackupQueue(options: FirstBackupOptions): () => void 
   }
 }
 
-async function backUpIfNew(source: string, { client, getConfig, hasRecoveryPoint, report, signal }: FirstBackupOptions): Promise<void> {
+function summarize(outcomes: readonly boolean[]): string {
+  const problems = outcomes.filter((isVerified) => !isVerified).length
+  const sources = plural(outcomes.length, 'source')
+  if (problems === 0) return `The first backups are done: ${sources} backed up and verified`
+  return `The first backups have ended, with a problem in ${problems} of ${sources}\n  next: holdfast status`
+}
+
+/** Returns true if the backup is verified and complete, false if it is not, and nothing if no backup was taken. */
+async function backUpIfNew(source: string, { client, getConfig, hasRecoveryPoint, report, signal }: FirstBackupOptions) {
   const settings = getConfig().sources[source]
   if (!settings || signal.aborted) return
   if (settings.awaitingRecovery) return report(`${source}: not backed up until you remove awaitingRecovery from its configuration`)
@@ -73,4 +86,5 @@ async function backUpIfNew(source: string, { client, getConfig, hasRecoveryPoint
       '\n  warning: ',
     ),
   )
+  return verification?.ok === true && isComplete
 }

@@ -332,7 +332,9 @@ describe('a physical source', { timeout: 400_000 }, () => {
 
   it('shows potential data loss and restore time next to the objectives once it is verified', async () => {
     const standing = async () => (await runCli('status')).stdout.match(/^shop: would lose .*/m)?.[0]
-    expect(await standing()).toBe('shop: would lose at most unknown (objective: 15 min), a restore takes unknown (objective: 1 h)')
+    expect(await standing()).toMatch(
+      /^shop: would lose at most \d.*, not verified \(objective: 15 min\), a restore takes unknown \(objective: 1 h\)$/,
+    )
     await ask(0, 'verify', PHYSICAL, taken.at(-1) ?? '')
     // The loss is 0 s if archive_timeout has just ended a segment.
     expect(await standing()).toMatch(/^shop: would lose at most \d.* \(objective: 15 min\), a restore takes [1-9].* \(objective: 1 h\)$/)

@@ -1,4 +1,5 @@
 /** Tests the confirmation of a restore in place from the command line, on a real folder. */
+import { execFileSync } from 'node:child_process'
 import { existsSync } from 'node:fs'
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -44,4 +45,16 @@ it.each([
   terminal.type(`${answer}\n`)
   expect(await terminal.ended, terminal.text()).toBe(code)
   expect(existsSync(pathOf('other.txt'))).toBe(isKept)
+})
+
+it.each(['Ctrl-C', 'Ctrl-D', 'SIGTERM', 'SIGHUP', 'a closed terminal'])('cancels the request after %s at the prompt', async (ending) => {
+  const terminal = inTerminal(['--config', stack.configFile, 'restore', 'docs', '--in-place'])
+  await until(() => terminal.text().includes('Type yes'), { timeoutMs: 120_000, label: 'the question' })
+  if (ending.startsWith('Ctrl')) terminal.type(ending === 'Ctrl-C' ? '\x03' : '\x04')
+  else if (ending.startsWith('SIG')) process.kill(Number(execFileSync('pgrep', ['-P', String(terminal.pid)])), ending)
+  else process.kill(Number(terminal.pid), 'SIGKILL')
+  await terminal.ended
+
+  const run = stack.client.workflow.getHandle(/Started (\S+)/.exec(terminal.text())?.[1] ?? '')
+  await expect.poll(async () => (await run.describe()).status.name, { timeout: 60_000 }).toBe('CANCELLED')
 })

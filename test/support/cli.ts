@@ -102,7 +102,7 @@ export async function interrupt(args: string[], word: RegExp, { signal = 'SIGINT
 }
 
 /** Runs a command in a pseudo-terminal created by `script`. In `text()`, `<replaced>` marks where a line was overwritten. */
-export function inTerminal(args: string[]): { text(): string; type(text: string): void; ended: Promise<number> } {
+export function inTerminal(args: string[]): { pid?: number; text(): string; type(text: string): void; ended: Promise<number> } {
   const words = [process.execPath, ENTRY, ...args].map((word) => `'${word}'`).join(' ')
   // Without `exec`, dash stays in the terminal's foreground, and Ctrl-C ends it with code 130 whatever the command returns.
   const child = spawn('script', ['-qefc', `exec ${words}`, '/dev/null'], {
@@ -112,6 +112,7 @@ export function inTerminal(args: string[]): { text(): string; type(text: string)
   const said: string[] = []
   child.stdout.on('data', (chunk) => said.push(String(chunk)))
   return {
+    pid: child.pid,
     text: () => said.join('').replaceAll('\r\u001b[K', '<replaced>'),
     type: (text) => void child.stdin.write(text),
     ended: new Promise((resolve) => child.once('close', (code) => resolve(code ?? -1))),

@@ -122,6 +122,25 @@ describe('locks', () => {
     )
   })
 
+  test.each(['restore', 'verifyRestore'])('%s refuses an unknown recovery point while another run holds the lock', async (type) => {
+    const gate = createGate()
+    const fakes = sourceFakes({
+      verifyPoint: gate.wait(async () => ({ ok: true, failures: [] })),
+      resolvePoint: async ({ recoveryPoint }) => {
+        if (recoveryPoint === 'typo') throw nonRetryableFailure('NOT_FOUND', 'no such recovery point')
+        return { id: recoveryPoint }
+      },
+    })
+    await stage.play(fakes, async () => {
+      const held = await start('verifyRestore', { source: type })
+      await gate.reached()
+      const refused = await start(type, { source: type, recoveryPoint: 'typo', ...(type === 'restore' && { requestedBy: 'ana' }) })
+      await expect(refused.result()).rejects.toMatchObject({ cause: { type: 'NOT_FOUND' } })
+      gate.open()
+      await held.result()
+    })
+  })
+
   test('a restore in place waits for a running backup, and takes its safety backup under its own lock', async () => {
     const gate = createGate()
     const dump = sourceFakes()['dump'] as never

@@ -1,10 +1,9 @@
 /** Implements the commands for failover groups: `failover`, `failback`, `plan` and `standby`. */
 import type { OptionValues } from 'commander'
-import { loadConfig } from '../../config/load.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { EXIT } from '../../core/errors.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { byOption, type CommandContext, DETACH_OPTION, REASON_OPTION, SCENARIO_OPTION } from '../context.ts'
+import { byOption, type CommandContext, DETACH_OPTION, REASON_OPTION, SCENARIO_OPTION, loadCommandConfig } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 
 /** Registers `failover`, `failback`, `plan`, `standby check` and `standby rebuild`. */
@@ -62,7 +61,7 @@ async function checkReadiness(context: CommandContext, { group }: OptionValues):
 async function printPlan({ options, output }: CommandContext, { group: name, to: site, runbook }: OptionValues): Promise<void> {
   const { buildProcedure } = await import('../../failover/runbook/procedure.ts')
   const { renderPlan, renderRunbook } = await import('../../failover/runbook/render.ts')
-  const config = await loadConfig(options.config)
+  const config = await loadCommandConfig({ options })
   const group = getConfigEntry('failover group', config.failoverGroups, name)
   const getOtherSite = (one: string) => Object.keys(group.sites).find((other) => other !== one) ?? ''
   const to: string = site ?? getOtherSite(group.primary)

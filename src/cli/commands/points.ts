@@ -1,10 +1,9 @@
 /** Implements `point`, which inspects and manages recovery points. */
 import type { OptionValues } from 'commander'
-import { loadConfig } from '../../config/load.ts'
 import type { ImportResult, ReplicationReport } from '../../contract/results.ts'
 import { describePages } from '../../core/page-report.ts'
 import { describeParents } from '../../core/delta-policy.ts'
-import { abbreviateRecipient, formatBytes, formatShortList } from '../../core/format.ts'
+import { abbreviateRecipient, formatBytes, formatLocalTime, formatShortList, getLocalTimeZone } from '../../core/format.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { POINT_KINDS } from '../../core/ids.ts'
 import { omissionLines } from '../../core/omissions.ts'
@@ -164,7 +163,7 @@ function showPoint(context: CommandContext, { source, recoveryPoint, repository:
 
 async function showStats(context: CommandContext, { source }: OptionValues): Promise<number> {
   const { points, problems } = await loadPointListing(context, source)
-  const { sources } = await loadConfig(context.options.config)
+  const { sources } = await loadCommandConfig(context)
   const stats = computeSourceStats(points, sources[source])
   context.output.result({ ...stats, problems }, [...formatSourceStats(source, stats), ...formatUntrustedRecords(problems)])
   return stats.alerts.length + problems.length > 0 ? EXIT.degraded : EXIT.ok
@@ -192,7 +191,7 @@ async function loadPointListing(context: CommandContext, source?: string): Promi
 
 /** Throws INPUT_INVALID if no signing key has this ID. Otherwise a typo would produce an empty list and suggest that the key is unused. */
 async function requireSigningKey(context: CommandContext, id: string): Promise<void> {
-  const { publicKeys } = (await loadConfig(context.options.config)).signing
+  const { publicKeys } = (await loadCommandConfig(context)).signing
   if (Object.hasOwn(publicKeys, id)) return
   throw errors.inputInvalid(`signing.publicKeys has no key "${id}"`, {
     object: id,
@@ -205,6 +204,7 @@ function formatPointTable(points: LocatedPoint[]): string[] {
   const rows = points.map((point) => [
     point.source,
     point.id,
+    formatLocalTime(point.createdAt, 'seconds'),
     point.kind === 'pre_restore'
       ? 'safety backup of replaced data'
       : point.fork
@@ -221,8 +221,8 @@ function formatPointTable(points: LocatedPoint[]): string[] {
   const repositoryHeading = points.some(({ repositories }) => repositories) ? 'in' : ''
   const classHeading = points.some(({ storageClasses }) => storageClasses) ? 'class' : ''
   const baseHeading = points.some(({ parents }) => parents.length > 0) ? 'delta of' : ''
-  const headings = ['source', 'id', 'kind', 'stored', 'verification', 'hold', 'tags', repositoryHeading, classHeading, baseHeading]
-  return formatColumns([headings, ...rows])
+  const headings = ['source', 'id', `taken (${getLocalTimeZone()})`, 'kind', 'stored', 'verification', 'hold', 'tags']
+  return formatColumns([[...headings, repositoryHeading, classHeading, baseHeading], ...rows])
 }
 
 function formatManifest(manifest: Manifest): Lines {

@@ -2,7 +2,7 @@
 import { html } from 'ghtml'
 import { formatBytes, formatDuration, formatList, formatTimeSpan, plural } from '../../core/format.ts'
 import type { HealthReason, SourceOverview } from '../../status/health.ts'
-import { missesRpo, missesRto } from '../../status/recovery-objectives.ts'
+import { formatPotentialLoss, missesRpo, missesRto } from '../../status/recovery-objectives.ts'
 import { EXPORT_KIT_COMMAND } from '../../status/recovery-kit.ts'
 import { describeMissingSandboxes, type QueueStatus } from '../../temporal/task-queues.ts'
 import { runPagePath } from '../../contract/urls.ts'
@@ -12,8 +12,8 @@ import { type FormContext, startForm } from './forms.ts'
 /** Returns the key figures of a source as terms and HTML values. `now` is in epoch milliseconds. */
 export function listSourceFigures(source: SourceOverview, now: number): [term: string, value: string][] {
   if (source.isUnknown) return []
-  const { points, newest, newestAt, verified, lossSeconds, restoreSeconds, rpoSeconds, rtoSeconds, sizeBytes, next } = source
-  const loss = lossSeconds === undefined ? (points === 0 ? 'everything' : 'unknown') : formatDuration(lossSeconds)
+  const { points, newest, newestAt, verified, restoreSeconds, rpoSeconds, rtoSeconds, sizeBytes, next } = source
+  const loss = points === 0 ? 'everything' : formatPotentialLoss(source)
   const restore = restoreSeconds === undefined ? 'unknown' : formatDuration(restoreSeconds)
   const unscheduled = source.reasons.some(({ code }) => code === 'temporalUnreachable') ? 'unknown' : 'not scheduled'
   const unverified: [string, string][] = newestAt && newest !== verified?.id ? [['Newest backup', renderTime(newestAt)]] : []

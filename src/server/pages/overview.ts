@@ -135,7 +135,7 @@ function renderSources({ overview, filter, cards, rows }: OverviewPageData, newS
   const isFiltered = (filter.q ?? filter.health) !== undefined
   const renderCard = (source: SourceOverview) =>
     newSources.has(source.source) ? newSourceCard(source, newSources.get(source.source), context) : sourceCard(source, now, context)
-  const legend = html`<div class="legend quiet"><span>The loss counts from the newest verified backup, or the WAL after it.</span>
+  const legend = html`<div class="legend quiet"><span>The loss counts from the backup that a restore takes, or the WAL after it.</span>
 <span>Last 90 days:</span>!${dayLegend()}</div>`
   return html`!${isFiltered || overview.sources.length > MAX_CARDS ? renderFilter(overview.sources, filter, isFiltered) : ''}
 !${cards.map(renderCard)}!${rows.length === 0 ? '' : sourceTable(rows, newSources, now)}

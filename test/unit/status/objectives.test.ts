@@ -59,6 +59,13 @@ describe('a recovery objective', () => {
     expect(formatObjectives({ source: 'orders', points: 1, lossSeconds: 1200 })).toEqual([])
   })
 
+  it('is shown with the loss of the default restore, and with that of the verified backup if it differs', () => {
+    const input = { driver: 'x', objectives: { rpo: '1h' }, runs: [], now: NOW }
+    expect(formatObjectives(buildSourceFacts('orders', { ...input, points: [point(5, false), point(20)] }))).toEqual([
+      'orders: would lose at most 5 min, or 20 min from a verified backup (objective: 1 h)',
+    ])
+  })
+
   it.each([
     ['a backup that was not verified yet', { points: [point(5, false), point(20)] }, 'holdfast verify orders point-5'],
     ['no newer backup', { points: [point(20)] }, 'holdfast backup orders --verify full'],
