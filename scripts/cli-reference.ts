@@ -25,6 +25,10 @@ Generated from the command definitions by \`node scripts/cli-reference.ts\`. \`h
 
 Commands that back up, restore or fail over start a Temporal workflow, and wait for it to finish. **Ctrl-C does not stop the run**: it prints the
 command that does. You can start the same [workflows](workflows.md) from the Temporal UI.
+At the prompt for a confirmation, Ctrl-C cancels the request.
+
+Names, recovery points, tables and options are checked before a run starts, so a typo leaves no run and no audit record. If a repository does not answer
+within three seconds, the run starts anyway, and checks them itself.
 
 Progress is printed on stderr. With \`--json\`, stdout is one JSON document, and errors are printed as JSON on stderr:
 \`{"error":{"code","message","next","object","exitCode"}}\`. [Error codes](errors.md) do not change. Each entry of \`warnings\` has a [stable \`id\`](../src/core/warnings.ts) and a \`message\`.

@@ -133,7 +133,7 @@ describe('a typo', { timeout: 400_000 }, () => {
 
   it('in a request to the API starts no run', async () => {
     const body = JSON.stringify({ source: 'shop', recoveryPoint: '20200101_000000_manual' })
-    const response = await fetchPage('/api/v1/workflows/restore', { method: 'POST', body, headers: { 'content-type': 'application/json' } })
+    const response = await fetchPage('/api/v1/admin/restore', { method: 'POST', body, headers: { 'content-type': 'application/json' } })
     expect([response.status, await response.text()]).toEqual([404, expect.stringContaining('has no recovery point')])
   })
 

@@ -134,7 +134,7 @@ describe('invalid arguments', () => {
     [['--no-safety-backup'], '--no-safety-backup needs --in-place or --server'],
     [['--credentials', '${file:orders}'], '--credentials needs --in-place, or --table with --into'],
     [['--offline', '--confirm', 'abc'], '--confirm needs --in-place or --server'],
-    [['--offline', '--in-place'], '--in-place and --offline cannot be combined'],
+    [['--offline', '--in-place', '--into', 'x'], '--into cannot be combined with --offline --in-place'],
   ])('restore with %j is refused instead of ignoring the option', async (args, message) => {
     const { code, stderr } = await holdfast('--json', ...NOWHERE, 'restore', 'orders', ...args)
     expect([code, JSON.parse(stderr).error.message]).toEqual([EXIT.usage, message])

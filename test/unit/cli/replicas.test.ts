@@ -101,7 +101,7 @@ describe('status', () => {
   it('shows the age of the newest replica', async () => {
     await fill()
     const { code, stdout } = await run('status', '--repo-only')
-    expect(stdout).toMatch(new RegExp(`^replicas of orders in dr: 2, the newest ${YOUNG}, 24\\.\\d h old$`, 'm'))
+    expect(stdout).toMatch(new RegExp(`^replicas of orders in dr: 2, the newest ${YOUNG}, 1 day old$`, 'm'))
     expect(code).toBe(0)
   })
 
