@@ -60,7 +60,7 @@ beforeAll(async () => {
   const common = { driver: 'postgres-logical', repository: Object.keys(config.repositories)[0], freshness: 'off' }
   config.temporal.address = `127.0.0.1:${await freePort()}`
   config.sources = {
-    crm: { ...common, connection: connectionOf('admin', 'crm') },
+    crm: { ...common, connection: connectionOf('admin', 'crm'), rolePasswords: false },
     shop: { ...common, connection: cluster.connection('shop') },
   }
   config.servers = { main: { connection: cluster.connection('postgres') } }
