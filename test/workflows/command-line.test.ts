@@ -24,7 +24,10 @@ beforeAll(async () => {
 repositories: { main: { type: folder, path: ${dir} } }
 encryption: { recipients: [age1qyqszqgpqyqszqgpqyqszqgpqyqszqgpqyqszqgpqyqszqgpqyqs3290gq] }
 signing: { keyId: ops, publicKeys: { ops: 11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo= } }
-sources: { orders: { driver: postgres-logical, connection: "host=127.0.0.1", repository: main } }
+sources:
+  orders: &dump { driver: postgres-logical, connection: "host=127.0.0.1", repository: main }
+  users: *dump
+  plans: *dump
 `,
   )
 })

@@ -37,7 +37,7 @@ describe('the status of a source', () => {
     const { sources } = overviewOf({
       sources: [{ ...well, verified: undefined, ...computeSourceStatus('orders', [point(26)], '25h', NOW) }],
     })
-    expect(formatSourceTable(sources)[1]).toMatch(/^orders\s+UNVERIFIED\s+1\s+point-26\s+26\.0 h\s+NONE\s+STALE$/)
+    expect(formatSourceTable(sources)[1]).toMatch(/^orders\s+UNVERIFIED\s+1\s+point-26\s+1 day 2 h\s+NONE\s+STALE$/)
   })
 })
 

@@ -1,12 +1,14 @@
 /** Checks every API route against the OpenAPI document, and the 404 for unknown names. New routes are covered without a change here. */
 import { globSync, readFileSync } from 'node:fs'
-import { afterAll, beforeAll, expect, it } from 'vitest'
+import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import { ORDERS_CONFIG, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 import { WORKFLOWS } from '../../../src/contract/inputs.ts'
 import { PROBLEM_TITLES } from '../../../src/server/errors.ts'
 import { createToken } from '../../../src/server/tokens.ts'
 import { toKebabCase } from '../../../src/contract/urls.ts'
 import { type ApiWatch, watchApi } from '../../support/api-contract.ts'
+import { catalogOn } from '../../support/catalog.ts'
+import { createMemoryStore } from '../../support/memory-store.ts'
 
 interface Operation {
   requestBody?: { content: { 'application/json': { schema: { example?: object } } } }
@@ -21,7 +23,7 @@ let operations: (Operation & { method: 'get' | 'post'; path: string })[]
 
 beforeAll(async () => {
   watch = watchApi()
-  page = await openSamplePage(() => ({}), { config: ORDERS_CONFIG })
+  page = await openSamplePage(() => ({}), { config: ORDERS_CONFIG, catalog: async () => catalogOn(createMemoryStore()) })
   admin = { authorization: `Bearer ${await page.token('ana', 'admin')}` }
   const document = (await page.server.inject({ url: '/api/v1/openapi.json', headers: admin })).json()
   components = document.components
@@ -87,6 +89,15 @@ it('answers 404 for an unknown name in any workflow input, from the API and from
     status: 404,
     detail: 'There is no source "ordres"; the configuration has orders',
   })
+})
+
+it.each(['orders', 'maybe-retired'])('tries to start the restore of %s although the repository is silent', async (source) => {
+  const silent = await openSamplePage(() => ({}), { config: ORDERS_CONFIG, catalog: () => new Promise(() => {}) })
+  onTestFinished(() => silent.close())
+  const headers = { authorization: `Bearer ${await silent.token('ana', 'admin')}` }
+  const payload = { source, recoveryPoint: '20260115_120000_manual' }
+  const response = await silent.server.inject({ method: 'POST', url: '/api/v1/admin/restore', headers, payload })
+  expect(response.json()).toMatchObject({ code: 'TEMPORAL_UNREACHABLE' })
 })
 
 it('answers 404 for the cursor of a pruned recovery point, instead of starting the list again', async () => {

@@ -159,8 +159,8 @@ describe('roles', () => {
     ['rebuild-projection', { projection: 'graph', parameters: { marker: 1 } }],
   ])('only an admin may request %s with %j', async (route, payload) => {
     expect(await sendJson(await page.token('ana', 'approver'), route, payload)).toBe(403)
-    // The sample page has neither sets nor projections, and no Temporal server.
-    expect([404, 503]).toContain(await sendJson(await page.token('bo', 'admin'), route, payload))
+    // The sample page has neither sets nor projections, and no Temporal server. Its source does not support `into`.
+    expect('into' in payload ? [400] : [404, 503]).toContain(await sendJson(await page.token('bo', 'admin'), route, payload))
   })
 
   it('an operator may restore in place with a safety backup, but not skip it through the form', async () => {

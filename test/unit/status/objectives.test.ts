@@ -10,7 +10,14 @@ import { configOf, overviewOf as stateOf } from '../notify/support.ts'
 const NOW = Date.parse('2026-01-15T12:00:00Z')
 const ago = (minutes: number) => new Date(NOW - minutes * 60_000).toISOString()
 const point = (minutes: number, good = true) =>
-  ({ source: 'orders', id: `point-${minutes}`, createdAt: ago(minutes), completedAt: ago(minutes - 1), verified: good }) as PointSummary
+  ({
+    source: 'orders',
+    id: `point-${minutes}`,
+    createdAt: ago(minutes),
+    completedAt: ago(minutes - 1),
+    verified: good,
+    parents: [] as string[],
+  }) as PointSummary
 
 /** Builds a WAL window that was observed five minutes ago. `from` and `to` are in minutes before now. */
 const wal = (from: number, to: number, more: Partial<ObservedWindows> = {}): ObservedWindows => ({
