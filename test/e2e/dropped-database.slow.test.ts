@@ -195,7 +195,7 @@ describe('a retired source', { timeout: 400_000 }, () => {
     const id = (await listPoints('crm'))[0]?.id
     const read = async (path: string) => (await fetchPage(path)).text()
     await expect.poll(() => read('/'), { timeout: 120_000 }).toMatch(/Retired.*\/sources\/crm/)
-    expect(await read('/sources/crm')).toContain(`/sources/crm/restore?point=${id}`)
+    expect(await read('/sources/crm')).toContain(`/sources/crm/restore?point&#61;${id}`)
     const scopes = (await read('/sources/crm/restore')).matchAll(/name="scope" value="([\w-]+)"/g)
     expect([...scopes].map(([, scope]) => scope)).toEqual(['new-instance', 'server'])
     expect(await read(`/api/v1/admin/backups/crm/${id}/download`)).toContain('RESTORE.txt')
