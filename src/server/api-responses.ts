@@ -38,7 +38,8 @@ const sourceStatus = z.object({
   verified: z.object({ id: text, at: isoTime }).optional().describe('the newest verified recovery point, and when it was taken'),
   failed: names.optional().describe('the IDs of the recovery points that failed a verification'),
   sizeBytes: z.number().optional(),
-  lossSeconds: z.number().optional().describe('the writes that would be lost if the source failed now'),
+  lossSeconds: z.number().optional().describe('the writes that would be lost if the source failed now, from a verified backup'),
+  defaultLossSeconds: z.number().optional().describe('the same from the default recovery point of a restore, verified or not'),
   restoreSeconds: z.number().optional().describe('the duration of the last test restore'),
   rpoSeconds: z.number().optional(),
   rtoSeconds: z.number().optional(),
@@ -70,6 +71,7 @@ export const statusResponse = z
     at: isoTime,
     ...verdictFields,
     sources: z.array(sourceStatus),
+    retiredSources: names.optional().describe('the sources that have recovery points, but are no longer configured'),
     groups: z.array(
       z.object({ group: text, checked: readiness.optional(), observed: observation.optional(), lastSwitch: runListing.optional() }),
     ),

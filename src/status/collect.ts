@@ -7,6 +7,7 @@ import { getMaxBackupAge } from '../schema/source-common.ts'
 import { listGroupSources } from '../config/sites.ts'
 import { hasErrorCode, messageOf } from '../core/errors.ts'
 import { findNewestVerified, newestFirst } from '../core/select-point.ts'
+import { listRetiredSources } from '../storage/retired-sources.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 import { readCertificateExpiries } from './certificates.ts'
 import { inspectDisks } from './disks.ts'
@@ -96,7 +97,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       return {
         ...buildSourceFacts(source, { ...input, next: next.get(source), wal, restoreSeconds, now }),
         // Without the WAL, the age of the recovery point would be mistaken for a missed objective.
-        ...(problem !== undefined && !wal && { lossSeconds: undefined }),
+        ...(problem !== undefined && !wal && { lossSeconds: undefined, defaultLossSeconds: undefined }),
         withoutSite: assessSiteLoss(config, source, { listing, inspections, unusable, now }),
         repositories,
         dropped: describeDrop(config, source),
@@ -106,11 +107,13 @@ export function createOverviewCollector({ config, services, client }: CollectorO
         ...(repositories.every((name) => unreachable.has(name)) ? { isUnknown: true } : { windowProblem: problem }),
       }
     })
+    const retired = listRetiredSources(config, listing.points)
     return assessHealth({
       at: new Date(now).toISOString(),
       sources: sources.filter(({ dropped, points, isUnknown }) => !dropped?.isAccepted || points > 0 || isUnknown),
       unlistedDatabases: await unlistedDatabases,
       ...inspectServerSources(config),
+      retiredSources: retired.length > 0 ? retired : undefined,
       repositories: listing.repositories.filter(({ repository }) => !unreachable.has(repository)),
       unreachable: Object.fromEntries(unreachable),
       mismatched,

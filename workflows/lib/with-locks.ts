@@ -26,6 +26,8 @@ export interface LockOptions {
   isHostLost?: boolean
   /** If true, a restore preempts this run. */
   yieldsToRestore?: true
+  /** Called if a lock is held, before the run waits for it. Throws to refuse a request that would fail after the wait. */
+  beforeWait?(): Promise<void>
 }
 
 /**
@@ -123,6 +125,7 @@ async function acquireLock(run: Run, resource: string, options: LockOptions): Pr
   answers.delete(resource)
   const lockRequest = { resource, ...requester, operation, priority: PRIORITY[operation], wait, description, isHostLost, yieldsToRestore }
   const response = await control.acquireLock(lockRequest, `lock ${resource}`)
+  if (wait && response?.behind !== undefined && !answers.has(resource)) await options.beforeWait?.()
   if (!answers.has(resource)) showHolder(response?.behind)
   await condition(() => answers.has(resource)).finally(() => showHolder(undefined))
   const { granted, holder, holderId, since = 'a moment' } = answers.get(resource) as LockAnswer

@@ -1,10 +1,9 @@
 /** Implements `point`, which inspects and manages recovery points. */
 import type { OptionValues } from 'commander'
-import { loadConfig } from '../../config/load.ts'
 import type { ImportResult, ReplicationReport } from '../../contract/results.ts'
 import { describePages } from '../../core/page-report.ts'
 import { describeParents } from '../../core/delta-policy.ts'
-import { abbreviateRecipient, formatBytes, formatShortList } from '../../core/format.ts'
+import { abbreviateRecipient, formatBytes, formatLocalTime, formatShortList, getLocalTimeZone } from '../../core/format.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { POINT_KINDS } from '../../core/ids.ts'
 import { omissionLines } from '../../core/omissions.ts'
@@ -19,6 +18,7 @@ import {
 import { choosePoint } from '../../core/select-point.ts'
 import { describeTableShrink, findShrinkHold, findUnacceptedShrink, listOtherTableShrinks, shrinkWarning } from '../../core/shrink.ts'
 import { listOwnerIds } from '../../repository/catalog/layout.ts'
+import { listRetiredSources } from '../../storage/retired-sources.ts'
 import { suggestUndelete } from '../../storage/undelete.ts'
 import { listRecoveryPoints, type LocatedPoint, openPoint, type PointListing } from '../../status/list-points.ts'
 import { computeSourceStats } from '../../status/growth-stats.ts'
@@ -35,7 +35,7 @@ import {
   RETRIEVE_OPTION,
   withServices,
 } from '../context.ts'
-import { formatReplicas, formatSourceStats, formatUntrustedRecords } from '../format-status.ts'
+import { formatReplicas, formatRetiredSources, formatSourceStats, formatUntrustedRecords } from '../format-status.ts'
 import { formatColumns } from '../output.ts'
 import { addDiffCommand } from './diff.ts'
 import { addHistoryCommand } from './history.ts'
@@ -112,7 +112,7 @@ export function addPointCommands(program: CliCommand): void {
 
 async function listPoints(context: CommandContext, { source, kind, verified, tag, signedBy }: OptionValues): Promise<number> {
   if (signedBy !== undefined) await requireSigningKey(context, signedBy)
-  const { points, problems, replicas } = await loadPointListing(context, source)
+  const { points, problems, replicas, retired } = await loadPointListing(context, source)
   const shown = points
     .filter((point) => !signedBy || point.signers?.includes(signedBy))
     .filter((point) => (!kind || point.kind === kind) && (!verified || point.verified) && (!tag || point.tags.includes(tag)))
@@ -121,6 +121,7 @@ async function listPoints(context: CommandContext, { source, kind, verified, tag
   context.output.result({ points: shown, total: shown.length, problems, replicas, next }, [
     ...(shown.length === 0 ? ['no recovery points'] : formatPointTable(shown)),
     ...Object.entries(replicas).flatMap(([source, replicas]) => formatReplicas({ source, replicas })),
+    formatRetiredSources(retired),
     ...formatUntrustedRecords(problems),
     next,
   ])
@@ -176,7 +177,7 @@ async function showStats(context: CommandContext, { source }: OptionValues): Pro
  *
  * @throws NOT_FOUND if the source is neither configured nor present in a repository.
  */
-async function loadPointListing(context: CommandContext, source?: string): Promise<PointListing> {
+async function loadPointListing(context: CommandContext, source?: string): Promise<PointListing & { retired: string[] }> {
   return withServices(context, async (services, config) => {
     const found = await listRecoveryPoints(services, config, source)
     if (source !== undefined && !config.sources[source] && found.points.length === 0) {
@@ -187,13 +188,13 @@ async function loadPointListing(context: CommandContext, source?: string): Promi
         details: { isUnknownName: true },
       })
     }
-    return found
+    return { ...found, retired: listRetiredSources(config, found.points) }
   })
 }
 
 /** Throws INPUT_INVALID if no signing key has this ID. Otherwise a typo would produce an empty list and suggest that the key is unused. */
 async function requireSigningKey(context: CommandContext, id: string): Promise<void> {
-  const { publicKeys } = (await loadConfig(context.options.config)).signing
+  const { publicKeys } = (await loadCommandConfig(context)).signing
   if (Object.hasOwn(publicKeys, id)) return
   throw errors.inputInvalid(`signing.publicKeys has no key "${id}"`, {
     object: id,
@@ -206,6 +207,7 @@ function formatPointTable(points: LocatedPoint[]): string[] {
   const rows = points.map((point) => [
     point.source,
     point.id,
+    formatLocalTime(point.createdAt, 'seconds'),
     point.kind === 'pre_restore'
       ? 'safety backup of replaced data'
       : point.fork
@@ -222,8 +224,8 @@ function formatPointTable(points: LocatedPoint[]): string[] {
   const repositoryHeading = points.some(({ repositories }) => repositories) ? 'in' : ''
   const classHeading = points.some(({ storageClasses }) => storageClasses) ? 'class' : ''
   const baseHeading = points.some(({ parents }) => parents.length > 0) ? 'delta of' : ''
-  const headings = ['source', 'id', 'kind', 'stored', 'verification', 'hold', 'tags', repositoryHeading, classHeading, baseHeading]
-  return formatColumns([headings, ...rows])
+  const headings = ['source', 'id', `taken (${getLocalTimeZone()})`, 'kind', 'stored', 'verification', 'hold', 'tags']
+  return formatColumns([[...headings, repositoryHeading, classHeading, baseHeading], ...rows])
 }
 
 function formatManifest(manifest: Manifest): Lines {

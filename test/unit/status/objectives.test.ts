@@ -10,7 +10,14 @@ import { configOf, overviewOf as stateOf } from '../notify/support.ts'
 const NOW = Date.parse('2026-01-15T12:00:00Z')
 const ago = (minutes: number) => new Date(NOW - minutes * 60_000).toISOString()
 const point = (minutes: number, good = true) =>
-  ({ source: 'orders', id: `point-${minutes}`, createdAt: ago(minutes), completedAt: ago(minutes - 1), verified: good }) as PointSummary
+  ({
+    source: 'orders',
+    id: `point-${minutes}`,
+    createdAt: ago(minutes),
+    completedAt: ago(minutes - 1),
+    verified: good,
+    parents: [] as string[],
+  }) as PointSummary
 
 /** Builds a WAL window that was observed five minutes ago. `from` and `to` are in minutes before now. */
 const wal = (from: number, to: number, more: Partial<ObservedWindows> = {}): ObservedWindows => ({
@@ -57,6 +64,13 @@ describe('a recovery objective', () => {
     expect(lines('1h', '1h')).toEqual(['orders: would lose at most 20 min (objective: 1 h), a restore takes 30 min (objective: 1 h)'])
     expect(lines('15m', '1h')[0]).toMatch(/^OBJECTIVE MISSED orders: /)
     expect(formatObjectives({ source: 'orders', points: 1, lossSeconds: 1200 })).toEqual([])
+  })
+
+  it('is shown with the loss of the default restore, and with that of the verified backup if it differs', () => {
+    const input = { driver: 'x', objectives: { rpo: '1h' }, runs: [], now: NOW }
+    expect(formatObjectives(buildSourceFacts('orders', { ...input, points: [point(5, false), point(20)] }))).toEqual([
+      'orders: would lose at most 5 min, or 20 min from a verified backup (objective: 1 h)',
+    ])
   })
 
   it.each([
