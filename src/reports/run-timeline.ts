@@ -47,6 +47,7 @@ export function buildTimeline(run: RecordedRun): TimelineEvent[] {
 export const secondsUntilEnd = ({ at: end }: RecordedRun, start: string): number => Math.max(0, Date.parse(end) - Date.parse(start)) / 1000
 
 function describeStep(run: RecordedRun, { status, startedAt: at, seconds, detail, failures, ...identity }: TracedStep): TimelineEvent {
+  if (identity.id === 'note') return { at, type: 'milestone', title: 'Note', detail }
   const step = { at, type: 'step', id: identity.id, title: getStepTitle(identity) } as const
   if (status !== 'running') return { ...step, status, seconds, detail: failures ? `${failures} times; last: ${detail}` : detail }
   return { ...step, status: run.outcome === 'failed' ? 'failed' : 'stopped', seconds: secondsUntilEnd(run, at), detail }

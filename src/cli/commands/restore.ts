@@ -176,7 +176,7 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, options: Re
   }
   const target = TARGET_FLAGS.find((flag) => used.has(flag))
 
-  if (used.has('--offline') && used.has('--in-place')) refuseCombination('--offline --in-place', ['--into', '--format'])
+  if (used.has('--offline') && used.has('--in-place')) refuseCombination('--offline --in-place', ['--into', '--format', '--end-of-log'])
   if (used.has('--server')) {
     const walFlags = TARGET_FLAGS.filter((flag) => flag !== '--sequence' && flag !== '--time')
     refuseCombination('--server', ['--in-place', '--table', '--credentials', '--format', ...DRIVER_FLAGS, ...walFlags])
