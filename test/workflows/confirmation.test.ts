@@ -59,7 +59,7 @@ test('a restore in place waits without a lock, restores the recovery point that 
     const actions = [{ actor: 'bo', authentication: 'declared', action: 'confirm' }]
     expect(audit.at(-1)).toMatchObject({ report: { requestedBy: 'ana', authentication: 'declared', reason: 'bad deploy', actions } })
     const { steps, isIrreversible } = await run.query(viewQuery)
-    expect(steps.map(({ id }) => id).slice(-3)).toEqual(['safetyBackup', 'stage', 'commit'])
+    expect(steps.map(({ id }) => id).slice(-4)).toEqual(['safetyBackup', 'stage', 'commit', 'closingBackup'])
     expect(isIrreversible).toBe(true)
   })
 })
@@ -141,7 +141,8 @@ test('the audit log says how the server authenticated a name, and a caller canno
     await run.result()
     const requester = { requestedBy: 'op', authentication: 'token' }
     expect(audit).toMatchObject([
-      { workflow: 'backup', report: requester },
+      { workflow: 'backup', report: { ...requester, kind: 'pre_restore' } },
+      { workflow: 'backup', report: { ...requester, kind: 'post_restore' } },
       { workflow: 'restore', report: { ...requester, actions: [{ actor: 'op', authentication: 'token' }] } },
     ])
   })

@@ -44,7 +44,7 @@ test('a restore in place with a wrong confirmation suggests the command that pre
   })
 })
 
-test('a restore in place runs its checks, the safety backup, staging and the commit in order', async () => {
+test('a restore in place runs its checks, the safety backup, staging, the commit and the closing backup in order', async () => {
   await stage.play(sourceFakes(), async () => {
     const run = await restore(LIVE)
     expect(await run.result()).toMatchObject({
@@ -54,7 +54,7 @@ test('a restore in place runs its checks, the safety backup, staging and the com
       keptAs: 'shop_pre_restore',
       safetyBackup: POINT,
     })
-    const order = ['checkRestore', 'verifyPoint', 'dump', 'publish', 'stageRestore', 'commitRestore', 'writeAuditRecord']
+    const order = ['checkRestore', 'verifyPoint', 'dump', 'publish', 'stageRestore', 'commitRestore', 'dump', 'publish', 'writeAuditRecord']
     expect(steps().filter((step, at, all) => order.includes(step) && (step !== 'writeAuditRecord' || at === all.length - 1))).toEqual(order)
     expect(stage.ran).not.toContain('rollBackRestore')
     expect(await outcomeOf(run)).toBe('success')

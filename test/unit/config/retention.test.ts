@@ -108,7 +108,7 @@ describe('retention rules', () => {
       /how long WAL is kept, set pitrWindow/,
     ],
     ['retention: { kinds: { full: {} } }', 'retention.kinds.full', /keeps no recovery point: set at least one of keepLast/],
-    ['retention: { kinds: { pre_restore: { keepLast: 1 } } }', 'retention.kinds.pre_restore', /unknown key; .*manual/],
+    ['retention: { kinds: { pre_restore: { keepLast: 1 } } }', 'retention.kinds.pre_restore', /unknown key; .*post_restore/],
     ['retention: { repositories: { dt: { keepLast: 1 } } }', 'retention.repositories.dt', /no repository "dt"; choose from hot, dr/],
     ['schedules: { full: { calendar: weekly, keepWithin: { yearly: 7 } } }', 'schedules.full.keepWithin', /must be a string|duration/],
   ])('%s is refused', (line, path, message) => {
