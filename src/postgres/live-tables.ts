@@ -60,7 +60,7 @@ const TABLE_TREE_SQL = `with recursive tree as (
     select c.oid from pg_class c join pg_namespace n on n.oid = relnamespace
       where relkind in ('r', 'p', 'm') and replace(format('%I.%I', nspname, relname), '"', '') = replace($1, '"', '')
     union all select inhrelid from tree join pg_inherits on inhparent = tree.oid join pg_class c on c.oid = inhrelid where relispartition)
-  select format('%I.%I', nspname, relname) as name, relkind as kind, n_live_tup::float8 as estimate,
+  select format('%I.%I', nspname, c.relname) as name, relkind as kind, n_live_tup::float8 as estimate,
     coalesce(last_vacuum, last_autovacuum, last_analyze, last_autoanalyze) is not null as "hasStatistics"
   from tree join pg_class c using (oid) join pg_namespace n on n.oid = relnamespace left join pg_stat_user_tables on relid = c.oid`
 

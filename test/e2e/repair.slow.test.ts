@@ -1,9 +1,11 @@
 /** Repairs mistakes that later backups already contain, as the README describes, with a real PostgreSQL server, Temporal and a worker. */
+import { rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import type { Page } from 'playwright-core'
-import { afterAll, beforeAll, expect, it } from 'vitest'
+import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import { createCleanup } from '../../scripts/quickstart/stack.ts'
 import { fetchTargetFingerprint } from '../../scripts/sources/restore-scenario.ts'
+import { createAccessibleTempDir, createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import { expectAccessible, openBrowser, signIn } from '../support/browser.ts'
 import { answer, holdfast } from '../support/cli.ts'
@@ -32,6 +34,28 @@ const cli = (...args: string[]) => holdfast(withConfig(args))
 const discard = ({ instance }: { instance: string }) => cli('instance', 'discard', 'shop', instance)
 const restoreOffline = (into: string, ...args: string[]) =>
   cli('restore', 'shop', '--offline', '--into', join(dirname(shop.stack.configFile), into), ...args)
+
+/** Runs a repair whose closing backup cannot start, because another run has its ID. */
+async function repairWithoutBackup(type: string, input: object): Promise<void> {
+  const { workflow } = shop.stack.client
+  const blocker = await workflow.start('backup', { taskQueue: 'unserved', workflowId: `${type}/closing` })
+  const result = await workflow.execute(type, { taskQueue: 'holdfast', workflowId: type, args: [input] })
+  await blocker.terminate()
+  expect(result).toMatchObject({ outcome: 'degraded', warnings: [{ message: expect.stringContaining('No backup has this repair yet') }] })
+}
+
+/** Recovers the installation from a kit onto a new server, and returns the output. */
+async function recoverFromKit(): Promise<string> {
+  const dir = await createAccessibleTempDir('holdfast-repair-')
+  onTestFinished(() => rm(dir, { recursive: true, force: true }))
+  const server = await createCluster()
+  onTestFinished(() => server.destroy())
+  await writeFile(join(dir, 'passphrase'), 'seven words that nobody would ever guess')
+  const kit = [join(dir, 'kit.age'), '--passphrase-file', join(dir, 'passphrase')]
+  await cli('keys', 'export', ...kit)
+  const { stdout, stderr } = await holdfast(['recover', ...kit, '--into', join(dir, 'new'), '--server', server.connection('postgres')])
+  return stdout + stderr
+}
 
 /** Deletes all orders, and takes three backups. Returns the ID of the last backup with the orders. */
 async function makeMistake(): Promise<string> {
@@ -75,6 +99,19 @@ it('does the same on the page', { timeout: 300_000 }, async () => {
   expect(await countOrders()).toBe(1000)
 })
 
+it('warns of a backup that lacks a copy-back, if the closing backup fails', { timeout: 300_000 }, async () => {
+  await makeMistake()
+  const { instance } = await answer<RestoreReport>(withConfig(['restore', 'shop', '--table', 'orders']))
+  await repairWithoutBackup('copyBack', { source: 'shop', instance, tables: ['orders'], requestedBy: 'bo' })
+
+  const warning = 'lacks the copy-back of public.orders'
+  expect(await restoreOffline('lacks-repair')).toMatchObject({ code: 3, stdout: expect.stringContaining(warning) })
+  expect((await cli('drill', 'run', '--scope', 'restore', 'shop')).stdout).toContain(warning)
+  expect(await recoverFromKit()).toContain(warning)
+  await backUp()
+  expect(await restoreOffline('has-repair')).toMatchObject({ code: 0 })
+})
+
 it('takes the newest backup if only the live table has lost rows', { timeout: 120_000 }, async () => {
   await sql('delete from orders where id > 900')
   const newest = await backUp()
@@ -107,6 +144,7 @@ it('names the columns of a bad migration, and stops defaulting to it after a res
   await sql('alter table orders drop note, alter id type bigint; delete from customers; select pg_stat_reset()')
   const bad = await backUp()
 
+  expect((await cli('status')).stdout).toMatch(/(source|customers) shrank/)
   const { stdout: difference } = await cli('point', 'diff', 'shop', good, bad)
   expect(difference).toContain('table public.orders: column id changed from integer to bigint; column note (text) removed')
   expect((await cli('--json', 'point', 'show', 'shop', good)).stdout).not.toContain('marker-of-a-default')
@@ -116,21 +154,11 @@ it('names the columns of a bad migration, and stops defaulting to it after a res
 
   const input = { source: 'shop', recoveryPoint: good, target: 'in-place', requestedBy: 'bo' } as const
   const confirm = await fetchTargetFingerprint(shop.stack.run, input)
-  const handle = await shop.stack.client.workflow.start('restore', {
-    taskQueue: 'holdfast',
-    workflowId: 'repair',
-    args: [{ ...input, confirm, safetyBackup: false }],
-  })
-  // A run with the ID of the closing backup keeps that backup from starting.
-  const blocker = await shop.stack.client.workflow.start('backup', { taskQueue: 'unserved', workflowId: 'repair/closing' })
-  expect(await handle.result()).toMatchObject({
-    outcome: 'degraded',
-    warnings: [{ message: expect.stringContaining('No backup has this repair yet') }],
-  })
-  await blocker.terminate()
+  await repairWithoutBackup('restore', { ...input, confirm, safetyBackup: false })
 
   expect((await restoreOffline('after-failure')).stdout).toContain(`restored ${good}`)
+  expect(await recoverFromKit()).toContain(`shop: restored ${good}`)
   const drill = await cli('drill', 'run', '--scope', 'restore', 'shop')
   expect(drill.stdout).toContain(`the newest recovery point, ${good}`)
-  expect((await cli('status')).stdout).not.toContain('shrank')
+  expect((await cli('status')).stdout).not.toMatch(/(source|customers) shrank/)
 })

@@ -182,6 +182,24 @@ describe('locks', () => {
     })
   })
 
+  test('a repair preempts the closing backup of the previous one, and takes its own', async () => {
+    const gate = createGate()
+    const dump = gate.wait(sourceFakes()['dump'] as never)
+    const copyBack: Fakes['copyBack'] = async ({ source, instance }) => ({ source, instance, tables: [], warnings: [], isRepair: true })
+    await stage.play(sourceFakes({ dump, copyBack }), async () => {
+      const input = { source: 'repaired', instance: 'restore-1', tables: ['orders'], requestedBy: 'ana' }
+      const first = await start('copyBack', input)
+      await gate.reached()
+      const second = await start('copyBack', input)
+      expect(await first.result()).toMatchObject({
+        outcome: 'degraded',
+        warnings: [{ message: expect.stringContaining('No backup has this repair yet: Stopped by copy-back') }],
+      })
+      gate.open()
+      expect(await second.result()).toMatchObject({ outcome: 'success', closingBackup: expect.any(String) })
+    })
+  })
+
   test('a failover continues after the grace period if the preempted run does not release the lock', async () => {
     const gate = createGate()
     const deaf = createGate()
