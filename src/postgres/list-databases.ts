@@ -34,7 +34,7 @@ export async function listDatabases(
   { fallbacks, signal }: { fallbacks: readonly string[]; signal: AbortSignal },
 ): Promise<DatabaseListing> {
   const open = <T>(database: string, use: (client: Client) => Promise<T>) =>
-    withClient(connection, { database, signal, applicationName: 'holdfast list databases' }, use)
+    withClient(connection, { database, signal, applicationName: 'holdfast-discovery' }, use)
   const isRefusal = (error: unknown) => hasErrorCode(error, 'SOURCE_UNREACHABLE', 'SOURCE_UNFIT') && !error.retryable
   const isPostgresEmpty = () =>
     open('postgres', (client) => queryValue<boolean>(client, IS_EMPTY_SQL)).catch(

@@ -101,9 +101,7 @@ describe('after a month of backups every 15 minutes', () => {
 
   it('the status shows the newest backup and the newest verified one', () => {
     const { sources } = assess(points, END)
-    expect(formatSourceTable(sources, END)[1]).toMatch(
-      /recoverable .* 20260401_120000_scheduled +0\.0 h +20260401_033000_scheduled \(8\.5 h\)/,
-    )
+    expect(formatSourceTable(sources, END)[1]).toMatch(/recoverable .* 20260401_120000_scheduled +0 s +20260401_033000_scheduled \(8 h\)/)
     expect(sources.flatMap((source) => listSourceFigures(source, END).slice(0, 2))).toEqual([
       ['Newest backup', expect.stringContaining('2026-04-01T12:00')],
       ['Verified up to', expect.stringContaining('2026-04-01T03:30')],

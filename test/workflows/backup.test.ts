@@ -138,7 +138,7 @@ test('the message about a first backup says that it is incomplete, and what it l
       report: (message) => messages.push(message),
       signal: new AbortController().signal,
     })()
-    await expect.poll(() => messages).toHaveLength(2)
+    await expect.poll(() => messages).toHaveLength(3)
     expect(messages[1]).toMatch(/verified, but INCOMPLETE .*\n {2}warning: left out \(unreadable\): uploads/)
   })
 })

@@ -66,7 +66,8 @@ async function discover({ wiring }: CommandContext, config: Config) {
 
 function applyConfig(context: CommandContext, { dryRun, schedules, takeOver }: OptionValues): Promise<void> {
   return withTemporalClient(context, async (client, loaded) => {
-    const { config, problems } = schedules && !dryRun ? await discover(context, loaded) : { config: loaded, problems: [] }
+    const { config, problems } =
+      schedules && !dryRun && loaded.serverSources ? await discover(context, loaded) : { config: loaded, problems: [] }
     const searchAttributes = await registerSearchAttributes(client, { dryRun })
     const changes = schedules
       ? await reconcileSchedules(client, config, { dryRun, takeOver })

@@ -51,7 +51,10 @@ function buildOptions(element, { unit, timeZone, series }) {
       },
     ],
     series: [
-      { label: 'Time', value: (_plot, seconds) => (seconds == null ? '' : formatTime(seconds, { ...date, ...time, timeZoneName: 'short' })) },
+      {
+        label: 'Time',
+        value: (_plot, seconds) => (seconds == null ? '' : formatTime(seconds, { ...date, ...time, timeZoneName: 'short' })),
+      },
       ...series.map(({ label, data: [times] }, index) => {
         const stroke = colour(COLOURS[index % COLOURS.length])
         const value = (_plot, amount) => (amount == null ? '' : formatValue(amount, unit))

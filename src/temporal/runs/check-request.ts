@@ -81,7 +81,6 @@ function requireConfiguredNames(config: Config, type: WorkflowType, request: Run
     ['set', config.sets, request.set],
     ['scenario', config.scenarios, request.scenario],
     ['projection', config.projections, request.projection],
-    ['repository', config.repositories, request.repository ?? request.to],
   ]
   if (request.drill !== undefined) getDrillConfig(config, request.drill)
   else if (request.scope === 'restore') references.push(['source or set', { ...config.sources, ...config.sets }, request.target])
