@@ -57,7 +57,7 @@ export interface CommandContext {
     json: boolean
     /** The value of `--as-of`, if the command has that option. */
     asOf?: string
-    /** Set if the command may go on with the last valid configuration. Receives the error of the file in that case. */
+    /** Set if the command may continue with the last valid configuration. Receives the error of the file in that case. */
     onInvalidConfig?(error: unknown): void
   }
   output: CommandOutput

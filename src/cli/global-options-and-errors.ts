@@ -84,7 +84,7 @@ export interface Program {
 export type CommandGroups = Record<string, ((program: CliCommand) => void)[]>
 
 /**
- * The commands that go on with the configuration that `holdfast up` applied last, if the file is invalid. They only read, or they start
+ * The commands that continue with the configuration that `holdfast up` applied last, if the file is invalid. They only read, or they start
  * runs, which its worker executes with that same configuration.
  */
 const LAST_VALID_COMMANDS = ['status', 'point', 'restore', 'instance', 'run', 'backup', 'verify', 'failover']

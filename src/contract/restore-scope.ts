@@ -1,6 +1,6 @@
 /** The part of a restore's input that its title shows. Lists of runs and audit records have no input, so they carry this summary. */
 
-/** What a restore restores, and where to. */
+/** The scope and the destination of a restore. */
 export interface RestoreScope {
   /** `new-instance`, `in-place` or `server`. Absent if it is unknown. */
   target?: string

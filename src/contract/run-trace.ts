@@ -29,7 +29,7 @@ export interface RunTrace {
   subject?: string
   /** The variant of the workflow, such as `planned` or `restore in-place`. */
   kind?: string
-  /** What a restore restores, and where to. */
+  /** The scope and the destination of a restore. */
   restore?: RestoreScope
   /** The ID of the schedule that started the run. */
   schedule?: string

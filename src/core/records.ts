@@ -148,7 +148,7 @@ export type Shrink = z.infer<typeof shrinkSchema>
 const tableShrinkSchema = shrinkSchema.omit({ unit: true }).extend({
   table: z.string(),
   /**
-   * What the table's history says about the loss. Only `unusual` raises an alarm, and only `routine` holds no backup.
+   * The class of the loss, according to the table's history. Only `unusual` raises an alarm, and only `routine` holds no backup.
    * - `unusual`: the table has kept its rows for long enough, until now.
    * - `unknown`: its history is too short, or another table may have taken its place.
    * - `volatile`: it was as small recently, or its rows go up and down.

@@ -66,7 +66,7 @@ export interface TableFindings {
 
 const toShrink = ({ verdict: _verdict, isClosed: _isClosed, ...shrink }: TableShrink): Shrink => ({ ...shrink, unit: 'rows' })
 
-/** Returns true if the data is back after a repair. The size alone is no evidence, because new data may have replaced the lost data. */
+/** Returns true if the data is back after a repair. The size alone does not show that, because new data may have replaced the lost data. */
 function isRepaired({ at, table, unit, before }: Shrink, point: MeasuredPoint, points: readonly PointSummary[], tables?: TableFindings) {
   const followsRepair = point.kind === 'post_restore' || listRepairs(points).some((repair) => Date.parse(repair.at) > Date.parse(at))
   const size = table === undefined ? getSizesByUnit(point)[unit] : tables?.rows.get(table)
@@ -205,7 +205,7 @@ function warnIfAfterShrink({ source, id, createdAt }: PointSummary, points: read
   )
 }
 
-/** Like `selectDefaultPoint`, but skips the backups without tables since a shrink: somebody has dropped and recreated the database. */
+/** Like `selectDefaultPoint`, but skips the backups without tables since a shrink: the database was dropped and created again. */
 function selectNonEmptyPoint(points: readonly PointSummary[], now: number, shrink: Shrink): PointSelection | undefined {
   const usual = selectDefaultPoint(points, now)
   const kept = points.filter(({ isEmpty, createdAt }) => !isEmpty || Date.parse(createdAt) < Date.parse(shrink.at))

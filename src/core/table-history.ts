@@ -84,7 +84,7 @@ export interface TableHistory {
   states: TableState[]
 }
 
-/** What one manifest says about the tables that a typed name can mean. */
+/** The rows and columns in one manifest of each table that matches a typed name. */
 export type TableFacts = Map<string, { rows: number; columns?: Columns }>
 
 /** Extracts the facts about a table from a manifest's content, so that the manifest need not stay in memory. */
@@ -138,7 +138,7 @@ export const isLargeDrop = ({ before, after, isDropped }: TableDrop): boolean =>
   isDropped === true || after === 0 || (after * 2 < before && before - after >= 10)
 
 /**
- * Finds the loss that a person who restores a table most likely wants to undo: the latest one that is not negligible beside the others.
+ * Finds the loss that a person who restores a table most likely wants to undo: the latest loss that is not negligible.
  * Losses that a repair has undone do not count.
  *
  * @param history - Only the recovery points that a restore may choose.

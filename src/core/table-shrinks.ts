@@ -180,7 +180,7 @@ export function selectHoldingShrinks(shrinks: readonly TableShrink[]): TableShri
 export const findAcceptedSize = (points: readonly PointSummary[]): string | undefined =>
   points.filter(({ shrinkAcceptedUpTo, createdAt }) => shrinkAcceptedUpTo === createdAt).sort(newestFirst)[0]?.createdAt
 
-/** Returns the shrunken tables of one source that nobody has accepted or repaired. `heldId` is a recovery point among `points`. */
+/** Returns the shrunken tables of one source that are neither accepted nor repaired. `heldId` is a recovery point among `points`. */
 export function listTableShrinks(points: readonly PointSummary[], now = Date.now()): TableShrink[] {
   if (!points.some(({ tableShrinks }) => tableShrinks)) return []
   const current = points.filter((point) => point.kind !== 'pre_restore' && !isAbandonedPoint(point)).sort(newestFirst)

@@ -1,4 +1,4 @@
-/** Finds retired sources: those that the configuration no longer has, but whose recovery points are still in a configured repository. */
+/** Finds retired sources, which were removed from the configuration but still have recovery points in a configured repository. */
 import { type Config, logicalSource, type LogicalSourceConfig } from '../config/schema.ts'
 import { errors, type HoldfastError } from '../core/errors.ts'
 import type { PointSummary } from '../core/records.ts'

@@ -22,7 +22,7 @@ export interface RunListing {
   subject?: string
   /** True for a restore that replaces the live data. */
   isInPlace?: boolean
-  /** What a restore restores, and where to. */
+  /** The scope and the destination of a restore. */
   restore?: RestoreScope
   /** Set by a switch whose new primary has no standby. */
   unprotected?: UnprotectedSource
