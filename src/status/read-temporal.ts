@@ -95,11 +95,13 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
   }
 
   const inspect = async (client: Client, now: number): Promise<TemporalState> => {
-    const found = await Promise.all(RUN_QUERIES.map((query) => listRuns(client, query, MAX_RUNS)))
+    const [found, ended, summaries] = await Promise.all([
+      Promise.all(RUN_QUERIES.map((query) => listRuns(client, query, MAX_RUNS))),
+      listRuns(client, `${FAILED_RUNS_QUERY} AND StartTime > '${new Date(now - WEEK_MS).toISOString()}'`, MAX_FAILURES),
+      Array.fromAsync(client.schedule.list()),
+    ])
     const runs = found.flat().sort((a, b) => (a.startedAt < b.startedAt ? 1 : -1))
-    const ended = await listRuns(client, `${FAILED_RUNS_QUERY} AND StartTime > '${new Date(now - WEEK_MS).toISOString()}'`, MAX_FAILURES)
     const failures = ended.filter(({ outcome }) => outcome !== 'cancelled' && outcome !== 'skipped')
-    const summaries = await Array.fromAsync(client.schedule.list())
     const [schedules, queues, keys, notices, stalledSince] = await Promise.all([
       inspectSchedules(client, config, summaries, now),
       inspectQueues(client, config, now),

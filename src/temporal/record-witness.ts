@@ -5,12 +5,11 @@ import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import { errors, messageOf } from '../core/errors.ts'
 import { logger } from '../observability/logger.ts'
 import type { RecordWitness } from '../repository/catalog/signed-records.ts'
-import { createKeyedCache } from '../concurrency/cache.ts'
 import { ignoreMissingWorkflow } from './group-watch.ts'
 
 const DEADLINE_MS = 30_000
 /** The state of each workflow, which is read again only if its history has changed. */
-const cached = createKeyedCache<ExpectedRecords>()
+const states = new Map<string, { version: string; records: ExpectedRecords }>()
 
 /** Returns the witness of the repository with this ID. */
 export function createRecordWitness(client: Client, repositoryId: string): RecordWitness {
@@ -31,15 +30,26 @@ export function createRecordWitness(client: Client, repositoryId: string): Recor
 }
 
 async function readState({ workflow, options }: Client, workflowId: string): Promise<ExpectedRecords> {
-  const run = await workflow.getHandle(workflowId).describe().catch(ignoreMissingWorkflow)
-  if (!run) return {}
-  return cached(workflowId, `${run.runId} ${run.historyLength}`, async () => {
-    const records: ExpectedRecords = {}
-    for (const event of (await workflow.getHandle(workflowId, run.runId).fetchHistory()).events ?? []) {
-      const { input } = event.workflowExecutionStartedEventAttributes ?? event.workflowExecutionSignaledEventAttributes ?? {}
-      for (const payload of input?.payloads ?? []) applyChange(records, options.loadedDataConverter.payloadConverter.fromPayload(payload))
-    }
-    // A replication writes the manifest last. Until then, and after its deletion, the other records of a recovery point are not expected.
-    return Object.fromEntries(Object.entries(records).filter(([key]) => key.replace(/\/.*/, '/manifest.json') in records))
-  })
+  // A command reads each state only once, and a server can have hundreds of sources. It therefore asks for the version only to reuse a state.
+  const handle = workflow.getHandle(workflowId)
+  const known = states.get(workflowId)
+  const run = known && (await handle.describe().catch(ignoreMissingWorkflow))
+  if (run && `${run.runId} ${run.historyLength}` === known.version) return known.records
+
+  // Only `describe` tells a missing workflow from a missing namespace.
+  const history = await handle
+    .fetchHistory()
+    .catch(async () => (await handle.describe().catch(ignoreMissingWorkflow)) && handle.fetchHistory())
+  const events = history?.events ?? []
+  const all: ExpectedRecords = {}
+  for (const event of events) {
+    const { input } = event.workflowExecutionStartedEventAttributes ?? event.workflowExecutionSignaledEventAttributes ?? {}
+    for (const payload of input?.payloads ?? []) applyChange(all, options.loadedDataConverter.payloadConverter.fromPayload(payload))
+  }
+
+  // A replication writes the manifest last. Until then, and after its deletion, the other records of a recovery point are not expected.
+  const records = Object.fromEntries(Object.entries(all).filter(([key]) => key.replace(/\/.*/, '/manifest.json') in all))
+  const runId = events[0]?.workflowExecutionStartedEventAttributes?.originalExecutionRunId
+  if (runId) states.set(workflowId, { version: `${runId} ${events.length}`, records })
+  return records
 }
