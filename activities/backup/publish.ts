@@ -9,7 +9,7 @@ import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import { listStoredObjects, type Manifest, type PointSummary, type Shrink } from '../../src/core/records.ts'
 import { listRepairsToCarry } from '../../src/core/repairs.ts'
-import { describeTableShrink, findUnacceptedShrink, listOtherTableShrinks, parseShrinkThreshold } from '../../src/core/shrink.ts'
+import { describeTableShrinks, findUnacceptedShrink, listOtherTableShrinks, parseShrinkThreshold } from '../../src/core/shrink.ts'
 import { checkSize } from './check-size.ts'
 import { VERSION } from '../../src/core/version.ts'
 import { isRetentionDue } from '../retention/prune-and-hold-points.ts'
@@ -44,7 +44,7 @@ interface Publication {
   parents?: string[]
   /** A sudden drop in the source's size that no operator has accepted yet. */
   shrink?: Shrink
-  /** One sentence for each table that has shrunk in this backup without an alarm. */
+  /** Sentences about the tables that have shrunk in this backup without an alarm. */
   shrinkNotes?: string[]
   /** False if retention would have nothing to do now. */
   isRetentionDue?: boolean
@@ -160,9 +160,8 @@ function describePublished(points: readonly PointSummary[], id: string): Publica
   const point = points.find((candidate) => candidate.id === id)
   const fork = point && point.kind !== 'pre_restore' ? describeFork(point) : undefined
   const forkWarning = fork && `${fork}. Check that the source connects to the current primary: holdfast point list ${point?.source}`
-  const shrinkNotes = listOtherTableShrinks(points).flatMap((shrink) =>
-    point?.id === shrink.id ? describeTableShrink(point.source, shrink) : [],
-  )
+  const shrunken = listOtherTableShrinks(points).filter((shrink) => shrink.id === id)
+  const shrinkNotes = point && describeTableShrinks(point.source, shrunken)
   return { id, parents: point?.parents, shrink: findUnacceptedShrink(points), shrinkNotes, forkWarning }
 }
 

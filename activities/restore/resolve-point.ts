@@ -123,10 +123,10 @@ async function chooseRestorePoint(
     return Promise.race([read(), once(signal, 'abort').then(() => undefined)]).catch(() => undefined)
   }
   const proposal = tables && (await proposeTablePoint(points, tables, ({ id }) => catalog.findManifest(source, id), readLive))
-  if (proposal) return { ...choosePoint(points, source, proposal.id), note: proposal.note }
+  if (proposal?.id) return { ...choosePoint(points, source, proposal.id), note: proposal.note }
 
   const choice = chooseForRestore(points, Date.now()) ?? choosePoint(points, source, recoveryPoint)
-  return { ...choice, note: describeUnverifiedChoice(choice.id, points) }
+  return { ...choice, note: proposal?.note ?? describeUnverifiedChoice(choice.id, points) }
 }
 
 const isPointAlias = (requested: string) => requested === 'latest' || requested === 'random'

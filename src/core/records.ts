@@ -142,10 +142,12 @@ const shrinkSchema = z.object({
   table: z.string().optional(),
   /** True if the table is gone. */
   isDropped: z.literal(true).optional(),
+  /** The tables that lost most of their rows together, if a copy-back of these few tables would undo the drop. */
+  tables: z.array(z.string()).optional(),
 })
 export type Shrink = z.infer<typeof shrinkSchema>
 
-const tableShrinkSchema = shrinkSchema.omit({ unit: true }).extend({
+const tableShrinkSchema = shrinkSchema.omit({ unit: true, tables: true }).extend({
   table: z.string(),
   /**
    * The class of the loss, according to the table's history. Only `unusual` raises an alarm, and only `routine` holds no backup.

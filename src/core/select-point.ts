@@ -5,7 +5,7 @@ import { errors } from './errors.ts'
 import { describeFork, isAbandonedPoint } from './forked-history.ts'
 import { formatTimeSpan } from './format.ts'
 import { findReplacedPoints, warnIfLacksRepair } from './repairs.ts'
-import { toWarnings, type Warning } from './warnings.ts'
+import { dedupeWarnings, toWarnings, type Warning } from './warnings.ts'
 
 /** Comparator that sorts recovery points from newest to oldest. For equal times, the greater ID comes first. */
 export function newestFirst(a: Pick<PointSummary, 'createdAt' | 'id'>, b: Pick<PointSummary, 'createdAt' | 'id'>): number {
@@ -115,7 +115,12 @@ export function choosePointAt(points: readonly PointSummary[], time: string, req
       next: 'name either the time or the recovery point',
     })
   const distance = formatTimeSpan(getDataTime(point), time)
-  return { ...choice, note: `${point.id} is the newest backup at or before ${time}. It lacks the writes of the ${distance} in between` }
+  const warnings = dedupeWarnings([...choice.warnings, ...listPointWarnings(point, points)])
+  return {
+    id: point.id,
+    warnings,
+    note: `${point.id} is the newest backup at or before ${time}. It lacks the writes of the ${distance} in between`,
+  }
 }
 
 /** Returns the newest verified recovery point, if the selected recovery point `id` is newer and not verified. */

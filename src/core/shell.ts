@@ -76,9 +76,9 @@ export const formatRestoreLoginHint = (role: string, source = 'SOURCE'): string 
   `set sources.${source}.restore.connection in holdfast.yaml (for a discovered database, in the source with allDatabases) to the login of ${role}, like "user=NAME password='\${file:/path}'". ` +
   `For one run, write user=NAME password=… to the file credentials/${source} next to holdfast.yaml, and pass the credentials '\${file:${source}}'`
 
-/** Returns the command that restores a table from a recovery point, and shows what a copy-back would change. */
-export const formatTableRestoreCommand = (source: string, id: string, table: string): string =>
-  `holdfast restore ${source} ${id} --table ${quoteShellArg(table)}`
+/** Returns the command that restores tables from a recovery point, and shows what a copy-back would change. */
+export const formatTableRestoreCommand = (source: string, id: string, ...tables: string[]): string =>
+  [`holdfast restore ${source} ${id}`, ...tables.map(quoteShellArg)].join(' --table ')
 
 /** Returns the command that shows a table in all recovery points. */
 export const formatTableHistoryCommand = (source: string, table: string): string =>

@@ -7,13 +7,13 @@
  */
 import { type PointSelection, isFutureDated, newestFirst, selectDefaultPoint } from './select-point.ts'
 import { describeVerificationFailure } from './verification-failures.ts'
-import { formatBytes } from './format.ts'
+import { formatBytes, formatList } from './format.ts'
 import { isAbandonedPoint } from './forked-history.ts'
 import type { Manifest, PointSummary, Shrink, TableShrink } from './records.ts'
 import { listRepairs, warnIfLacksRepair } from './repairs.ts'
-import { formatTableRestoreCommand } from './shell.ts'
+import { formatInPlaceCommand, formatTableRestoreCommand } from './shell.ts'
 import type { RowCounts } from './table-history.ts'
-import { describeTableLoss, listTableShrinks, NEARLY_COMPLETE, selectHoldingShrinks } from './table-shrinks.ts'
+import { describeTableLoss, listTableShrinks, NEARLY_COMPLETE, selectHoldingShrinks, TABLE_HOLDS } from './table-shrinks.ts'
 import { toWarnings, type Warning } from './warnings.ts'
 
 const HOUR_MS = 3_600_000
@@ -55,13 +55,25 @@ export function checkShrink(
   // A table that shrank during an earlier alarm raises its own when that one ends.
   const table = selectHoldingShrinks(tables?.shrinks ?? []).find(({ verdict }) => verdict === 'unusual')
   const shrink = ofSource ?? (table && { ...toShrink(table), at: point.createdAt })
-  return { shrink, shrinkAcceptedUpTo: open?.at ?? findLastAcceptance(points) }
+  return {
+    shrink: shrink && { ...shrink, tables: listTablesToRestore(shrink, tables) },
+    shrinkAcceptedUpTo: open?.at ?? findLastAcceptance(points),
+  }
 }
 
 /** The tables of a new backup, and the result of `watchTables`. */
 export interface TableFindings {
   rows: RowCounts
   shrinks: readonly TableShrink[]
+}
+
+/** Lists the tables that shrank in the same backup. A cascade empties several, and a copy-back needs them all. */
+function listTablesToRestore({ id }: Shrink, findings: TableFindings | undefined): string[] | undefined {
+  const tables = findings?.shrinks.flatMap((shrink) =>
+    shrink.id === id && !shrink.isClosed && shrink.verdict !== 'repeated' ? shrink.table : [],
+  )
+  // A database that was created again has lost more than its tables.
+  return tables?.length && tables.length <= TABLE_HOLDS.tables && findings?.rows.size ? tables : undefined
 }
 
 const toShrink = ({ verdict: _verdict, isClosed: _isClosed, ...shrink }: TableShrink): Shrink => ({ ...shrink, unit: 'rows' })
@@ -168,15 +180,24 @@ export const acceptShrinkCommand = (source: string, { heldId }: Pick<Shrink, 'he
 
 /** Returns the warning that a source shrank, including the commands to accept the change and to restore the earlier data. */
 export const shrinkWarning = (source: string, shrink: Shrink): string =>
-  `${describeShrink(shrink)}: ${acceptShrinkCommand(source, shrink)}. If the loss was an accident: ${formatUndoCommand(source, shrink)}`
+  `${describeShrink(shrink)}. If the loss was an accident: ${formatUndoCommand(source, shrink)}. If it was intended: ${acceptShrinkCommand(source, shrink)}`
 
-/** Returns the command that restores the data from before a shrink, without changing the source. */
-export const formatUndoCommand = (source: string, { table, heldId }: Pick<Shrink, 'table' | 'heldId'>): string =>
-  table === undefined ? `holdfast restore ${source} ${heldId}` : formatTableRestoreCommand(source, heldId, table)
+/** Returns the command that begins the repair of a shrink. It shows a preview, and changes nothing without a further step. */
+export function formatUndoCommand(source: string, { table, tables, heldId }: Pick<Shrink, 'table' | 'tables' | 'heldId'>): string {
+  const names = tables ?? (table === undefined ? [] : [table])
+  return names.length > 0 ? formatTableRestoreCommand(source, heldId, ...names) : formatInPlaceCommand({ source, recoveryPoint: heldId })
+}
 
-/** Describes a shrunken table that raises no alarm, with the command that restores it. */
-export const describeTableShrink = (source: string, shrink: TableShrink): string =>
-  `${describeTableLoss(shrink)} in ${shrink.id}, so ${shrink.heldId} is held. If that was an accident: ${formatUndoCommand(source, shrink)}`
+/** Describes shrunken tables that raise no alarm, in one sentence for each backup, with the command that restores them together. */
+export function describeTableShrinks(source: string, shrinks: readonly TableShrink[]): string[] {
+  // The rows of a queue must not be copied back with those of an ordinary table.
+  const groups = Map.groupBy(shrinks, ({ id, heldId, verdict }) => `${id} ${heldId} ${verdict === 'repeated'}`)
+  return [...groups.values()].map((group) => {
+    const { id, heldId } = group[0] as TableShrink
+    const undo = formatUndoCommand(source, { heldId, tables: group.map(({ table }) => table) })
+    return `${formatList(group.map(describeTableLoss))} in ${id}, so ${heldId} is held. If that was an accident: ${undo}`
+  })
+}
 
 /**
  * Selects the recovery point to restore if the user names none. Adds a warning if that backup was taken after a large drop in the source's
@@ -201,7 +222,7 @@ function warnIfAfterShrink({ source, id, createdAt }: PointSummary, points: read
   const loss = shrink.table === undefined ? 'the source shrank' : describeTableLoss({ ...shrink, table: shrink.table })
   return toWarnings(
     'source-shrank',
-    `${id} was taken after ${loss}. If that loss was an accident: holdfast restore ${source} ${shrink.heldId}`,
+    `${id} was taken after ${loss}. If that loss was an accident, restore the earlier backup: holdfast restore ${source} ${shrink.heldId}`,
   )
 }
 

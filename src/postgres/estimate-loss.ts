@@ -1,6 +1,6 @@
 /**
  * Compares a live database with the inventory of a recovery point, for the preview of a restore in place. Reads the catalog and the
- * statistics. Only small tables without valid statistics are counted, and no lock is awaited.
+ * statistics. Only small tables are counted, and no lock is awaited.
  */
 import { errors } from '../core/errors.ts'
 import { plural, printable } from '../core/format.ts'
@@ -15,7 +15,7 @@ import { describeConnection } from './conninfo.ts'
 
 const TIMEOUT_MS = 15_000
 const MAX_ALTERED_TABLES = 10
-/** A table of up to 64 MB is counted if its statistics are doubtful. */
+/** A table of up to 64 MB can be counted. */
 const MAX_COUNTED_PAGES = 8192
 
 /**
@@ -72,7 +72,7 @@ export async function estimateLoss({ connection, manifest, options, signal, isDu
   if (!manifest.content) throw refuse(`${manifest.id} does not record its tables`)
   const backedUp = new Map(Object.entries(manifest.content.tables).map(([name, { rows }]) => [name, rows]))
   const limited = { signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]) }
-  const { tables: all, columns } = await withClient(connection, limited, readLiveTables)
+  const { tables: all, columns } = await withClient(connection, limited, (client) => readLiveTables(client, backedUp))
   // A dump has no rows of most extension tables, because CREATE EXTENSION fills them again.
   const omitted = new Set(manifest.omissions?.flatMap(({ names }) => names))
   const isComparable = ({ name, hasBuiltInRows }: LiveTable) => !hasBuiltInRows || !backedUp.has(name) || !isDump
@@ -113,12 +113,15 @@ export async function estimateLoss({ connection, manifest, options, signal, isDu
   return { ...diff, estimate }
 }
 
-async function readLiveTables(client: Client) {
+/** Counts the small tables whose estimate is doubtful or would show a loss. An ANALYZE just after an INSERT counts the new rows twice. */
+async function readLiveTables(client: Client, backedUp: ReadonlyMap<string, number>) {
   const estimated = await queryRows<LiveTable>(client, LIVE_TABLES_SQL)
-  const doubtful = estimated.filter(({ isDoubtful, pages }) => isDoubtful && pages <= MAX_COUNTED_PAGES).sort((a, b) => a.pages - b.pages)
+  const counted = estimated
+    .filter(({ name, rows, isDoubtful, pages }) => (isDoubtful || rows !== backedUp.get(name)) && pages <= MAX_COUNTED_PAGES)
+    .sort((a, b) => a.pages - b.pages)
   const counts = await countLiveRows(
     client,
-    doubtful.map(({ name }) => name),
+    counted.map(({ name }) => name),
   )
   const tables = estimated.map((table) => ({
     ...table,

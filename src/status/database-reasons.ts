@@ -7,13 +7,12 @@ const MAX_NAMES = 10
 /** Yields the only problem of a source whose database was dropped, until a person accepts the drop. */
 export function* dropReasons({ source, dropped, points }: SourceFacts) {
   if (!dropped || dropped.isAccepted) return
-  const restore =
-    points > 0 ? `Its recovery points stay. To bring it back: holdfast restore ${source} --in-place` : 'It has no recovery point'
+  const accept = `holdfast database accept-drop ${source}`
   yield {
     code: 'databaseDropped',
     text: `The database ${printable(dropped.database)} was dropped or renamed`,
-    detail: `${restore}. If this was intended, accept the drop`,
-    command: `holdfast database accept-drop ${source}`,
+    detail: points > 0 ? `its recovery points stay. If this was intended, run ${accept}` : 'it has no recovery point',
+    command: points > 0 ? `holdfast restore ${source} --in-place` : accept,
   } as const
 }
 

@@ -261,8 +261,8 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
   } as const
   const { shrink } = facts
   if (shrink) {
-    const detail = `if the loss was an accident, run ${formatUndoCommand(source, shrink)}`
-    yield { code: 'sourceShrank', text: describeShrink(shrink), detail, command: acceptShrinkCommand(source, shrink) }
+    const detail = `if the loss was intended, run ${acceptShrinkCommand(source, shrink)}`
+    yield { code: 'sourceShrank', text: describeShrink(shrink), detail, command: formatUndoCommand(source, shrink) }
   }
   if (run !== undefined) yield { ...backUp, code: 'backupFailed', text: 'The last backup failed', command: showRun(run), run }
   const showPoint = (id: string) => `holdfast point show ${source} ${id}`

@@ -1,9 +1,10 @@
 /** Reads the history of tables from the manifests of a source, and proposes the recovery point of a table restore. */
 import { mapConcurrently } from '../concurrency/parallel.ts'
 import { isAbandonedPoint } from '../core/forked-history.ts'
+import { printable } from '../core/format.ts'
 import type { Manifest, PointSummary } from '../core/records.ts'
 import { isFutureDated, newestFirst } from '../core/select-point.ts'
-import { formatTableHistoryCommand } from '../core/shell.ts'
+import { formatTableHistoryCommand, formatTableRestoreCommand } from '../core/shell.ts'
 import {
   buildTableHistory,
   extractTableFacts,
@@ -51,16 +52,16 @@ export const isProposable = (point: PointSummary, points: readonly PointSummary[
 type LiveTableReader = (table: string) => Promise<{ rows?: number } | undefined>
 
 /**
- * Proposes the last recovery point from before the tables shrank or vanished. Returns undefined if none of them did.
+ * Proposes the last recovery point from before the tables shrank or vanished.
  *
- * @returns The ID of the recovery point, and a note with the reason.
+ * @returns The ID of the recovery point, and a note with the reason. If no table has lost rows, at most a note about changed columns.
  */
 export async function proposeTablePoint(
   points: readonly PointSummary[],
   tables: readonly string[],
   readManifest: ManifestReader<PointSummary>,
   readLive: LiveTableReader,
-): Promise<{ id: string; note: string } | undefined> {
+): Promise<{ id?: string; note?: string }> {
   const now = Date.now()
   const candidates = points.filter((point) => isProposable(point, points))
   const histories = await readTableHistories(candidates, tables, readManifest)
@@ -71,14 +72,23 @@ export async function proposeTablePoint(
   // One recovery point must precede every large loss. A small loss in one table must not make it older than that.
   const mistakes = found.flat().sort((a, b) => newestFirst(a.drop.from, b.drop.from))
   const { drop, other } = mistakes.findLast(({ drop }) => isLargeDrop(drop)) ?? mistakes[0] ?? {}
-  if (!drop) return undefined
+  const source = points[0]?.source ?? ''
+  if (!drop) return { note: histories.flatMap((history) => describeColumnChange(source, history) ?? [])[0] }
 
-  const history = formatTableHistoryCommand(points[0]?.source ?? '', drop.table)
+  const history = formatTableHistoryCommand(source, drop.table)
   const alternative = other ? ` Also, ${describeDrop(other)}; ${other.from.id} has those rows.` : ''
   return {
     id: drop.from.id,
     note: `${drop.from.id} was chosen, because ${describeDrop(drop)}.${alternative} To choose another: ${history}`,
   }
+}
+
+function describeColumnChange(source: string, { table, states }: TableHistory): string | undefined {
+  const at = states.findLastIndex(({ changes }) => changes.length > 0)
+  const before = states[at - 1]
+  if (!before) return undefined
+  const command = `${formatTableRestoreCommand(source, before.id, table)} --into NAME`
+  return `${printable(table)} has lost no rows, but changed after ${before.id}: ${states[at]?.changes.join('; ')}. To get the old values: ${command}`
 }
 
 const describeDrop = (drop: TableDrop): string =>

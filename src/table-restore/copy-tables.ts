@@ -156,7 +156,7 @@ function isPermissionDenied(error: pg.DatabaseError): true {
 /** The next step to suggest if the live database rejects the restored rows, keyed by SQLSTATE. */
 const HINTS_BY_SQLSTATE: Record<string, string> = {
   '23502': `restored rows violate a NOT NULL constraint. Drop it, copy back, and add it again. ${INTO_HINT}`,
-  '23503': `copy the referenced table back in the same command, with another --table. If you already did, a live row in that table conflicts with a restored row on a unique key, or the tables reference each other. ${INTO_HINT}`,
+  '23503': `restore both tables together, each with --table, and copy them back in one command. If you already did, a live row in that table conflicts with a restored row on a unique key, or the tables reference each other. ${INTO_HINT}`,
   '23514': `restored rows violate a check constraint or the bounds of a partition, or a default partition has rows within those bounds. ${INTO_HINT}`,
   '57014': 'attaching a large partition would block other tables for too long. Add --into NAME, and attach that table at a quiet time',
   '42P07': 'choose an unused table name: --into NAME',

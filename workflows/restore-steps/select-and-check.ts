@@ -33,7 +33,7 @@ export async function selectPoint(job: RestoreJob): Promise<RestorePoint> {
 
   run.warn('replica-used', fallbackWarning)
   run.addWarnings(warnings)
-  if (note) run.notes.push(note)
+  if (note && !run.notes.includes(note)) run.notes.push(note)
   return { ...selected, source, isFixed: repository !== undefined }
 }
 

@@ -16,7 +16,7 @@ import {
   type VerificationRecord,
 } from '../../core/records.ts'
 import { choosePoint } from '../../core/select-point.ts'
-import { describeTableShrink, findShrinkHold, findUnacceptedShrink, listOtherTableShrinks, shrinkWarning } from '../../core/shrink.ts'
+import { describeTableShrinks, findShrinkHold, findUnacceptedShrink, listOtherTableShrinks, shrinkWarning } from '../../core/shrink.ts'
 import { listOwnerIds } from '../../repository/catalog/layout.ts'
 import { listRetiredSources } from '../../storage/retired-sources.ts'
 import { suggestUndelete } from '../../storage/undelete.ts'
@@ -156,7 +156,10 @@ function showPoint(context: CommandContext, { source, recoveryPoint, repository:
         others.length > 0 ? `in ${repository}; also in ${others.join(', ')}` : undefined,
         ...readers.map((recipient) => `readable with the key ${abbreviateRecipient(recipient)}`),
         shrink && findShrinkHold(points)?.id === id ? shrinkWarning(source, shrink) : undefined,
-        ...listOtherTableShrinks(points).flatMap((table) => (table.heldId === id ? describeTableShrink(source, table) : [])),
+        ...describeTableShrinks(
+          source,
+          listOtherTableShrinks(points).filter(({ heldId }) => heldId === id),
+        ),
         ...verifications.flatMap(formatVerificationRecord),
         ...holds.map(formatHold),
       ],

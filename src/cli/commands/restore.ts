@@ -176,6 +176,8 @@ function validateRestoreFlags(used: ReadonlySet<string | undefined>, options: Re
   }
   const target = TARGET_FLAGS.find((flag) => used.has(flag))
 
+  if (options.time !== undefined && !/^\d{4}-/.test(options.time))
+    throw refuse('--time', `cannot be "${options.time}"`, "write a time with its offset, like 2026-01-15T12:00:00+01:00, or like '20m ago'")
   if (used.has('--offline') && used.has('--in-place')) refuseCombination('--offline --in-place', ['--into', '--format', '--end-of-log'])
   if (used.has('--server')) {
     const walFlags = TARGET_FLAGS.filter((flag) => flag !== '--sequence' && flag !== '--time')

@@ -10,7 +10,7 @@ import { EXPORT_KIT_COMMAND, findKitReminder } from '../../status/recovery-kit.t
 import { describeMissingSandboxes } from '../../temporal/task-queues.ts'
 import { type CommandContext, withServices } from '../context.ts'
 import type { OpenedServices } from '../../status/opened-services.ts'
-import { describeTableShrink } from '../../core/shrink.ts'
+import { describeTableShrinks } from '../../core/shrink.ts'
 import { isAwaitingConfirmation } from '../../status/failover-groups.ts'
 import { formatConfirmCommand } from '../../temporal/runs/format-decision.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
@@ -98,9 +98,7 @@ export function showStatus({ output }: Pick<CommandContext, 'output'>, overview:
     ...sources.flatMap(formatObjectives),
     ...sources.flatMap(formatReplicas),
     ...formatSiteLosses(overview.sources),
-    ...sources.flatMap(({ source, tableShrinks = [] }) =>
-      tableShrinks.map((shrink) => `${source}: ${describeTableShrink(source, shrink)}`),
-    ),
+    ...sources.flatMap(({ source, tableShrinks = [] }) => describeTableShrinks(source, tableShrinks).map((line) => `${source}: ${line}`)),
     ...repositories.map(formatRepositoryUsage),
     ...overview.drills.map((status) => `drill ${status.drill}: ${describeDrillState(status, Date.parse(overview.at))}`),
     ...(window && windows.length === 0 ? ['no recoverable window: no source archives its WAL'] : windows),

@@ -69,6 +69,10 @@ export function buildTableChoices(
   return { tables: all, isCompared: live !== undefined }
 }
 
+/** Renders the number of rows that a table had before it shrank, if it did. */
+export const renderShrinkBadge = (rows: number | undefined): string =>
+  rows === undefined ? '' : badge('warn', `Had ${formatRowCount(rows)}`)
+
 /** Renders a checkbox for each table. Names can also be typed, because the inventory of a physical backup lacks partitioned tables. */
 export function renderTablePicker({ tables, isCompared, selected, canPropose }: TableChoices, isPointInTime: boolean): string {
   const typed = inputField('tables[]', tables.length === 0 ? 'Table names' : 'Other tables', {
@@ -77,7 +81,7 @@ export function renderTablePicker({ tables, isCompared, selected, canPropose }: 
   if (tables.length === 0) return html`<p class="quiet">The tables of this recovery point are not known.</p>!${typed}`
   const rows = tables.map(
     ({ name, rows, isMissing, shrankFrom }) =>
-      html`<label class="choice"><input type="checkbox" name="tables[]" value="${name}"!${normalizeQuoting(name) === selected ? ' checked' : ''}><span>${name} !${isMissing ? badge('bad', 'Missing') : ''} !${shrankFrom === undefined ? '' : badge('warn', `Had ${formatRowCount(shrankFrom)}`)}</span><span class="quiet">${formatRowCount(rows)}</span></label>`,
+      html`<label class="choice"><input type="checkbox" name="tables[]" value="${name}"!${normalizeQuoting(name) === selected ? ' checked' : ''}><span>${name} !${isMissing ? badge('bad', 'Missing') : ''} !${renderShrinkBadge(shrankFrom)}</span><span class="quiet">${formatRowCount(rows)}</span></label>`,
   )
   const hints = [
     isCompared

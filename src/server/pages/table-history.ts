@@ -5,8 +5,7 @@ import { sourcePagePath } from '../../contract/urls.ts'
 import { formatRowCount, plural } from '../../core/format.ts'
 import type { TableShrink } from '../../core/records.ts'
 import { findNewestPoint } from '../../core/select-point.ts'
-import { countRootRows } from '../../core/table-history.ts'
-import { describeTableLoss } from '../../core/table-shrinks.ts'
+import { describeTableLoss, listTableShrinks } from '../../core/table-shrinks.ts'
 import { listRecoveryPoints, openPoint } from '../../status/list-points.ts'
 import { describeTableState, readTableReport } from '../../status/table-report.ts'
 import type { WebContext } from '../api.ts'
@@ -14,6 +13,7 @@ import { emptyState, linkButton, notice, pageHeading, panel, renderTable, render
 import { renderPage, sendHtml } from './layout.ts'
 import { withQuery } from './lists.ts'
 import { renderPlot } from './recovery-points.ts'
+import { buildTableChoices, renderShrinkBadge } from './restore-tables.ts'
 
 /** Returns the URL of a table's history, or of the list of tables. */
 export const tableHistoryUrl = (source: string, table?: string): string => withQuery(`${sourcePagePath(source)}/tables`, { table })
@@ -23,12 +23,13 @@ const restoreUrl = (source: string, point: string, table: string) => withQuery(`
 /** Registers the page. `?table=NAME` selects a table. */
 export function addTableHistoryPage(server: FastifyInstance, { config, services }: WebContext): void {
   async function renderTableList(source: string): Promise<string> {
-    const newest = findNewestPoint((await listRecoveryPoints(services, config, source)).points)
+    const { points } = await listRecoveryPoints(services, config, source)
+    const newest = findNewestPoint(points)
     const content = newest && (await openPoint(services, config, newest)).manifest.content
     if (!content) return panel(undefined, emptyState('No tables are known', 'The newest backup does not record any.'))
-    const rows = [...countRootRows(content)].map(([table, count]) => [
-      html`<a href="${tableHistoryUrl(source, table)}">${table}</a>`,
-      formatRowCount(count),
+    const rows = buildTableChoices(content, undefined, listTableShrinks(points)).tables.map(({ name, rows, shrankFrom }) => [
+      html`<a href="${tableHistoryUrl(source, name)}">${name}</a> !${renderShrinkBadge(shrankFrom)}`,
+      formatRowCount(rows),
     ])
     return panel('Tables of the newest backup', renderTable('Tables', ['Table', 'Rows'], rows))
   }

@@ -7,9 +7,11 @@ import { getConfigEntry, getDrillConfig, getSourceConfig, selectRepositories } f
 import { type Config, isDump, isPostgres, type SourceConfig } from '../../config/schema.ts'
 import type { ParsedInput, WorkflowType } from '../../contract/inputs.ts'
 import { errors } from '../../core/errors.ts'
-import type { Manifest, PointSummary } from '../../core/records.ts'
+import type { PointSummary } from '../../core/records.ts'
 import { choosePoint, newestFirst } from '../../core/select-point.ts'
+import { quoteShellArg } from '../../core/shell.ts'
 import { suggestName } from '../../core/spelling.ts'
+import { countTableRows, matchTables } from '../../core/table-history.ts'
 import { loadDriver } from '../../drivers/registry.ts'
 import { refuseUnsupportedOptions } from '../../drivers/source.ts'
 import type { Catalog } from '../../repository/catalog/catalog.ts'
@@ -67,7 +69,9 @@ export async function checkRunRequest(services: CatalogOpener, config: Config, t
   if (unknown)
     throw errors.notFound(`${id ? `The recovery point ${id} has no` : `No recovery point of ${source} has a`} table "${unknown.table}"`, {
       object: unknown.table,
-      next: suggestName(unknown.table, unknown.known, `correct the name${id ? ', or choose another recovery point' : ''}`),
+      next: unknown.quoted
+        ? `write capitals in double quotes: --table ${quoteShellArg(unknown.quoted)}`
+        : suggestName(unknown.table, unknown.known, `correct the name${id ? ', or choose another recovery point' : ''}`),
       details: { isUnknownName: true },
     })
 }
@@ -129,24 +133,20 @@ async function findUnknownTable(points: readonly StoredPoint[], tables: readonly
     signal.throwIfAborted()
     const { manifest } = await catalog.readManifest(source, id)
     if (!manifest.content) return undefined
-    for (const name of listTableNames(manifest)) known.add(name)
-    missing = missing.filter((table) => ![...known].some((name) => canMean(table, name)))
+    for (const name of countTableRows(manifest.content).keys()) known.add(name)
+    const omitted = (manifest.omissions ?? []).flatMap(({ names }) => names)
+    missing = missing.filter((table) => matchTables(table, known).length === 0 && !omitted.some((name) => isSimilar(table, name)))
     if (missing.length === 0) return undefined
   }
 
   // A name without a schema is compared with the names without theirs.
   const [table = ''] = missing
-  return { table, known: [...known].map((name) => (table.includes('.') ? name : name.slice(name.indexOf('.') + 1))) }
+  const quoted = [...known].find((name) => isSimilar(table, name))
+  return { table, quoted, known: [...known].map((name) => (table.includes('.') ? name : name.slice(name.indexOf('.') + 1))) }
 }
 
-const listTableNames = ({ content, omissions = [] }: Manifest): string[] => [
-  ...Object.keys(content?.tables ?? {}),
-  ...Object.values(content?.partitionParents ?? {}),
-  ...omissions.flatMap(({ names }) => names),
-]
-
-/** Ignores quotes, case and a missing schema, so that only the run, which parses names as PostgreSQL does, refuses a doubtful name. */
-function canMean(typed: string, name: string): boolean {
+/** Returns true if two names of tables differ only in quotes, case or a missing schema. */
+function isSimilar(typed: string, name: string): boolean {
   const simplify = (text: string) => `.${text.replace(/["\s]/g, '').toLowerCase()}`
   return simplify(name).endsWith(simplify(typed))
 }

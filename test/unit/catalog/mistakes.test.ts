@@ -164,6 +164,7 @@ describe('a table that shrinks', () => {
     const db = openDatabase()
     const [from] = await db.run(60, () => ({ orders: 1000, items: 3000 }))
     await db.backUp({ orders: 0, items: 0 })
+    expect(await db.shrink()).toMatchObject({ tables: ['public.items', 'public.orders'] })
     await db.backUp({ orders: 0, items: 3000 })
     expect(await db.shrink(), 'new rows are no repair').toMatchObject({ table: 'public.items' })
     await db.repair({ from, tables: ['public.items'] })
@@ -210,6 +211,14 @@ describe('a table restore without a recovery point', () => {
     )
   })
 
+  it('names the backup before a column was removed, if no rows were lost', async () => {
+    const db = openDatabase()
+    const before = await db.backUp({ orders: 5 }, { columns: { 'public.orders': { id: 'integer', note: 'text' } } })
+    const newest = await db.backUp({ orders: 5 }, { columns: { 'public.orders': { id: 'integer' } } })
+    const note = expect.stringMatching(new RegExp(`column note \\(text\\) removed.*holdfast restore orders ${before} --table`))
+    expect(await db.latest({ tables: ['orders'] })).toMatchObject({ id: newest, note })
+  })
+
   it('precedes the losses of all named tables', async () => {
     const db = openDatabase()
     const ids = await db.run(4, (index) => ({ orders: index < 3 ? 500 : 0, items: index < 2 ? 900 : 0, notes: 100 - Math.sign(index) }))
@@ -223,7 +232,7 @@ it('a time selects the newest backup at or before it, even one that a later rest
   const times = (await db.points()).map(({ createdAt }) => Date.parse(createdAt))
   const at = (index: number, offsetMs: number) => db.latest({ notAfter: new Date((times[index] ?? 0) + offsetMs).toISOString() })
   await db.restoreInPlace(first)
-  expect(await at(1, 0)).toMatchObject({ id: second, warnings: [] })
+  expect(await at(1, 0)).toMatchObject({ id: second, warnings: [{ id: 'forked-history' }] })
   expect(await at(1, -1)).toMatchObject({ id: first, note: expect.stringContaining('15 min') })
   expect((await at(2, 120_000)).id).toBe(first)
   await expect(at(0, -1)).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
