@@ -112,6 +112,20 @@ it('warns of a backup that lacks a copy-back, if the closing backup fails', { ti
   expect(await restoreOffline('has-repair')).toMatchObject({ code: 0 })
 })
 
+it('counts copied rows once in the preview of a restore in place', async () => {
+  await sql('insert into orders (id) select generate_series(2001, 2400); analyze orders')
+  await backUp()
+  expect((await cli('point', 'diff', 'shop')).stdout).toContain('public.orders  (about 1400 rows now, 1400 in the backup)')
+  await sql('delete from orders where id > 2000')
+})
+
+it('explains a mistyped time and a table name that needs quotes, without a run', async () => {
+  await sql('create table "PriceList" ()')
+  await backUp()
+  expect((await cli('restore', 'shop', '--time', '2 minuts ago')).stderr).toContain(`like '20m ago'`)
+  expect((await cli('restore', 'shop', '--table', 'PriceList')).stderr).toContain(`--table 'public."PriceList"'`)
+})
+
 it('takes the newest backup if only the live table has lost rows', { timeout: 120_000 }, async () => {
   await sql('delete from orders where id > 900')
   const newest = await backUp()
