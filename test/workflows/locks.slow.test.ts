@@ -135,7 +135,7 @@ describe('locks', () => {
       const held = await start('verifyRestore', { source: type })
       await gate.reached()
       const refused = await start(type, { source: type, recoveryPoint: 'typo', ...(type === 'restore' && { requestedBy: 'ana' }) })
-      await expect(refused.result()).rejects.toMatchObject({ cause: { type: 'NOT_FOUND' } })
+      await expect(refused.result()).rejects.toMatchObject({ cause: { cause: { type: 'NOT_FOUND' } } })
       gate.open()
       await held.result()
     })

@@ -42,7 +42,10 @@ test('the description of the safety backup names the recovery point and the requ
   const published: unknown[] = []
   await stage.play(sourceFakes({ publish: async (input) => published.push(input) }), async () => {
     await (await restore(LIVE)).result()
-    expect(published).toMatchObject([{ kind: 'pre_restore', description: `before the restore of ${POINT} by ana` }])
+    expect(published).toMatchObject([
+      { kind: 'pre_restore', description: `before the restore of ${POINT} by ana` },
+      { kind: 'post_restore', description: `after the restore of ${POINT}` },
+    ])
   })
 })
 
@@ -51,7 +54,10 @@ test('skips the safety backup if safetyBackup is false', async () => {
     const result = await (await restore({ ...LIVE, safetyBackup: false })).result()
     expect(result).toMatchObject({ keptAs: 'shop_pre_restore' })
     expect(result).not.toHaveProperty('safetyBackup')
-    expect(steps()).toEqual(['resolvePoint', 'checkRestore', 'verifyPoint', 'stageRestore', 'commitRestore', 'writeAuditRecord'])
+    expect(steps().slice(0, 5)).toEqual(['resolvePoint', 'checkRestore', 'verifyPoint', 'stageRestore', 'commitRestore'])
+
+    // The closing backup fails for the same reason, which only degrades the run.
+    expect(result).toMatchObject({ outcome: 'degraded', warnings: [{ message: expect.stringContaining('No backup has this repair yet') }] })
   })
 })
 
@@ -86,7 +92,7 @@ const fakesWithDependents = (did: string[], own: Parameters<typeof sourceFakes>[
       return { projection, response: {} }
     },
     dump: async (input) => {
-      did.push('safety backup')
+      did.push('backup')
       return sourceFakes()['dump']?.(input)
     },
     commitRestore: async (input) => {
@@ -101,7 +107,7 @@ test('stops dependent applications for the restore, restarts them as they were, 
   await stage.play(fakesWithDependents(did), async () => {
     expect(await (await restore(LIVE)).result()).toMatchObject({ outcome: 'success' })
     const back = ['start jobs 1', 'start api 5', 'rebuild graph']
-    expect(did).toEqual(['stop api', 'stop jobs', 'safety backup', 'swap', ...back])
+    expect(did).toEqual(['stop api', 'stop jobs', 'backup', 'swap', ...back, 'backup'])
   })
 })
 

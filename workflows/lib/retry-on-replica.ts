@@ -17,7 +17,10 @@ export interface PointLocation {
   isFixed: boolean
 }
 
-/** Selects a recovery point and its repository. Only the database host can tell which of several pgBackRest repositories answers, and the proposal for a table restore reads the live database. */
+/**
+ * Selects a recovery point and its repository. Only the database host can tell which of several pgBackRest repositories answers, and the
+ * proposal for a table restore reads the live database.
+ */
 export function resolvePoint({ host, isBackedUpSeparately }: ResolvedSource, query: PointQuery) {
   if (isBackedUpSeparately) return dataWorker(host, 'restore').resolvePoint({ ...query, host })
   return (query.tables && query.recoveryPoint === 'latest' ? dataWorker(host, 'restore') : control).resolvePoint(query)
