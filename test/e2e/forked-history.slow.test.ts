@@ -14,6 +14,7 @@ import { holdfast } from '../support/cli.ts'
 import { copyCluster } from '../support/copy-cluster.ts'
 import { createPhysicalSource, type PhysicalSource } from '../support/physical.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
+import { startAsChild } from '../support/workflows/child-run.ts'
 
 let stack: SourceStack
 let east: Cluster
@@ -143,16 +144,13 @@ describe('a physical source', { timeout: 300_000 }, () => {
     const staging = await backUp('staging')
 
     const [system] = await queryColumn(physical.cluster.connection(), 'select system_identifier::text from pg_control_system()')
-    const restored = await cli(
-      'restore',
-      'cluster',
-      target.id,
-      '--in-place',
-      '--confirm',
-      `here:${physical.cluster.dataDir}:${system}`,
-      '--no-safety-backup',
-    )
-    expect(restored.stdout + restored.stderr).toContain('timeline 2')
+    // As a child, the restore takes no closing backup, which would show the new timeline by itself.
+    const input = { source: 'cluster', recoveryPoint: target.id, target: 'in-place', requestedBy: 'ana', safetyBackup: false }
+    const restore = await startAsChild(stack.client, 'restore', 'restore-cluster', {
+      ...input,
+      confirm: `here:${physical.cluster.dataDir}:${system}`,
+    })
+    expect(JSON.stringify(await restore.result())).toContain('timeline 2')
     expect(await restoreDefault('cluster')).toMatchObject({ notes: ['shared'] })
     expect(await listMarks('cluster')).toEqual({ [target.id]: 'current', [later.id]: 'abandoned' })
     expect(await listMarks('dump')).toEqual({ [dump.id]: 'abandoned' })

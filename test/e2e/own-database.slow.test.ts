@@ -42,12 +42,8 @@ async function readCommands(heading: string): Promise<string[]> {
 }
 
 it('the commands of the README lead to verified backups, and all exit with 0', { timeout: 600_000 }, async () => {
-  const commands = await readCommands('Holdfast')
-  expect(commands).toEqual([
-    expect.stringContaining(`holdfast init --connection ${CONNECTION}`),
-    expect.stringMatching(/^holdfast up /),
-    expect.stringMatching(/^holdfast service install /),
-  ])
+  const commands = await readCommands('3. Take the first backups')
+  expect(commands).toEqual([expect.stringContaining(`holdfast init --connection ${CONNECTION}`), 'holdfast up', 'holdfast service install'])
   const [init = '', up = ''] = commands
   const env = { PATH: `${join(ROOT, 'scripts')}:${process.env['PATH']}`, TMPDIR: dir }
   const inShell = (command: string) => ({ program: 'sh', args: ['-c', `exec ${command}`], cwd: dir, env })
@@ -57,7 +53,7 @@ it('the commands of the README lead to verified backups, and all exit with 0', {
   const config = join(dir, 'holdfast.yaml')
   await writeFile(config, (await readFile(config, 'utf8')).replace('127.0.0.1:7233', `127.0.0.1:${await freePort()}`))
   const logFile = join(dir, 'up.log')
-  const server = await startDaemon(inShell(up.replace(' up ', ` up --port ${await freePort()} `)), { logFile })
+  const server = await startDaemon(inShell(`${up} --port ${await freePort()}`), { logFile })
   onTestFinished(async () => {
     await server.stop({ graceMs: 60_000 })
     // Stops the restored instance.

@@ -282,6 +282,18 @@ describe('with a real source', () => {
     expect(JSON.stringify(hook.received)).toContain('Holdfast test message')
   })
 
+  it('verifies a recovery point of a retired source', async () => {
+    const retired = { ...config, sources: {}, drills: {} }
+    const server = await startWebServer({ services: openServices(retired), config: retired, port: 0 })
+    cleanup.add(() => server.stop())
+    const page = await signInAs(server.url, await createToken(config.access.tokensFile, { name: 'cy', role: 'operator' }))
+    await page.goto('/sources/shop')
+    await page.getByText('Retired', { exact: true }).waitFor()
+    await submitForm(page, 'Verify')
+    await page.getByText(/has passed (\d+) of \1 checks/).waitFor()
+    await page.close()
+  })
+
   it('signs out, and signs in with a link', async () => {
     await submit('Sign out')
     await tab.getByRole('heading', { name: 'Sign in' }).waitFor()

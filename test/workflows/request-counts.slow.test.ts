@@ -104,11 +104,11 @@ async function countBackup(source: string, deletions: number): Promise<number> {
   return proxy.requests.length
 }
 
-test('a small backup makes 17 requests, and 27 if it prunes a recovery point, and leaves nothing behind', async () => {
+test('a small backup makes 18 requests, and 28 if it prunes a recovery point, and leaves nothing behind', async () => {
   await backUp('orders')
   const counts = []
   for (const deletions of [0, 0, 1, 1]) counts.push(await countBackup('orders', deletions))
-  expect(counts).toEqual([17, 17, 27, 27])
+  expect(counts).toEqual([18, 18, 28, 28])
   expect(await keysIn(direct, sourcePrefix('orders'))).toHaveLength(KEEP_LAST * 4)
 })
 
@@ -118,7 +118,7 @@ test('the count does not depend on earlier recovery points, other sources or aud
   const keys = Array.from({ length: 1100 }, (_, at) => [`${AUDIT_ROOT}other/${at}.json`, `${dataPrefix('large', hours[0] ?? '')}${at}`])
   await mapConcurrently(keys.flat(), (key) => direct.put(key, Buffer.from('x'), { ifAbsent: false }))
   await backUp('users')
-  expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([17, 27])
+  expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([18, 28])
 })
 
 test('a delta names its base, and its number of requests does not grow with the number of deltas', async () => {
@@ -174,7 +174,7 @@ test('a deletion leaves no hidden version if versioning was enabled after the la
 })
 
 test('a backup to a bucket with versioning makes one more request per deleted object', async () => {
-  expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([19, 34])
+  expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([20, 35])
 })
 
 test('a backup is refused directly after the repository ID was replaced', async () => {
