@@ -1,6 +1,7 @@
 /** Generates folders of incompressible files for the benchmarks. */
 import { createCipheriv, randomBytes, randomInt } from 'node:crypto'
 import { mkdirSync, writeFileSync } from 'node:fs'
+import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setImmediate as yieldToEventLoop } from 'node:timers/promises'
 
@@ -21,6 +22,14 @@ export async function fillFolder(shape: FolderShape, signal: AbortSignal): Promi
 /** Adds 1 % more files, spread evenly over the subdirectories. Returns their paths. */
 export function addFiles(shape: FolderShape, signal: AbortSignal): Promise<string[]> {
   return writeFiles(shape, 'new', 100, signal)
+}
+
+/** Gives new contents to `count` random files. */
+export async function rewriteFiles({ root, files, averageBytes }: FolderShape, count: number): Promise<void> {
+  for (const number of Array.from({ length: count }, () => randomInt(files))) {
+    const path = join(root, `directory-${Math.floor(number / FILES_PER_DIRECTORY)}`, `file-${number}.bin`)
+    await writeFile(path, randomBytes(randomInt(1, 2 * averageBytes)))
+  }
 }
 
 async function writeFiles({ root, files, averageBytes }: FolderShape, name: string, step: number, signal: AbortSignal): Promise<string[]> {

@@ -1,6 +1,7 @@
 /** The list of benchmarks, grouped by the servers that they share. */
 import type { Bench } from './bench.ts'
 import { benchCost } from './cost.ts'
+import { benchDay, DAY_PARTS } from './day.ts'
 import { benchEvents } from './events.ts'
 import { benchLogical } from './logical.ts'
 import { benchMemory, MEMORY_PARTS } from './memory.ts'
@@ -38,6 +39,7 @@ export const GROUPS: readonly BenchGroup[] = [
   { parts: ['server'], run: async (bench) => benchServerRestore(bench, await startSource(bench)) },
   { parts: ['tenants'], run: benchTenants },
   { parts: RESTIC_PARTS, run: benchRestic },
+  { parts: DAY_PARTS, run: benchDay },
   { parts: ['tables'], run: benchTables },
   {
     parts: ['large'],

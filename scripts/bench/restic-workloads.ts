@@ -3,7 +3,7 @@ import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { type Cluster, createCluster, type PostgresVersion } from '../toolbox/postgres.ts'
 import { type Bench, raceWithAbort } from './bench.ts'
-import { addFiles, fillFolder } from './folder.ts'
+import { addFiles, fillFolder, rewriteFiles } from './folder.ts'
 import { DATABASE } from './names.ts'
 
 /** One row of the comparison. The goals are the highest acceptable ratios of Holdfast to restic. */
@@ -31,6 +31,8 @@ export interface Workload {
   changes: Change[]
   /** Brings the data into its original state. Runs at the start of each round. */
   reset(): Promise<unknown>
+  /** Applies the changes of one of the `steps` parts of a day. `step` counts from 1. */
+  advanceDay?(step: number, steps: number): Promise<unknown>
 }
 
 /** The disk space of one row in each of `orders` and `events`, with their index entries. */
@@ -75,11 +77,11 @@ async function startDatabase({ dir, say, signal, cleanup }: Bench, name: string,
   return { cluster, query, write, fill }
 }
 
-/** Starts a server for a database of `--size` with two tables. All changes are made to the smaller table, `orders`. */
+/** Starts a server for a database of `--size` with two tables. The `changes` are made to the smaller table, `orders`. */
 export async function createDumpWorkload(bench: Bench): Promise<Workload> {
   const rows = Math.max(1_000, Math.round(bench.size / BYTES_PER_ORDER))
   const percent = Math.round(rows / 100)
-  const { cluster, write, fill } = await startDatabase(bench, 'dump')
+  const { cluster, query, write, fill } = await startDatabase(bench, 'dump')
   const change = (sql: string) => () => write('orders', sql)
   return {
     source: 'dump',
@@ -102,7 +104,15 @@ export async function createDumpWorkload(bench: Bench): Promise<Workload> {
         apply: change('update orders set amount = amount + 1 where hashint8(id) % 1000 = 0'),
       },
     ],
-    reset: () => fill(rows, { orders: selectOrdersSql(1, rows), events: selectEventsSql(rows) }),
+    reset: () => fill(rows, { orders: selectOrdersSql(1, rows), events: selectEventsSql(1, rows) }),
+    // Over the day, both tables get 1 % more rows, and 0.5 % of their rows are updated at random. That is too little for autovacuum.
+    advanceDay(step, steps) {
+      const [from, to] = [step - 1, step].map((done) => rows + Math.round((percent * done) / steps)) as [number, number]
+      const chosen = `id = any(array(select 1 + floor(random() * ${rows})::bigint from generate_series(1, ${Math.round(percent / 2 / steps)})))`
+      return query(`select setseed(${step / steps});
+        insert into orders ${selectOrdersSql(from + 1, to)}; insert into events ${selectEventsSql(from + 1, to)};
+        update orders set amount = amount + 1 where ${chosen}; update events set at = at + interval '1 second' where ${chosen}`)
+    },
   }
 }
 
@@ -112,11 +122,11 @@ const selectOrdersSql = (from: number, to: number) =>
     timestamptz '2026-01-01' + (10 * n + (random() * 9)::int) * interval '1 second' as created
   from generate_series(${from}::bigint, ${to}) n`
 
-const selectEventsSql = (rows: number) =>
-  `select n as id, (random() * ${rows})::bigint as order_id, timestamptz '2026-01-01' + (10 * n + (random() * 9)::int) * interval '1 second' as at,
+const selectEventsSql = (from: number, to: number) =>
+  `select n as id, (random() * ${to})::bigint as order_id, timestamptz '2026-01-01' + (10 * n + (random() * 9)::int) * interval '1 second' as at,
     format('{"type": "%s", "session": "%s", "request": "%s", "milliseconds": %s, "client": "web shop"}',
       (array['viewed', 'added', 'paid'])[n % 3 + 1], md5('session' || n), md5('request' || n), (random() * 2000)::int) as payload
-  from generate_series(1::bigint, ${rows}) n`
+  from generate_series(${from}::bigint, ${to}) n`
 
 /** Starts a server with pgvector for one table of embeddings, which are stored in TOAST. */
 export async function createEmbeddingsWorkload(bench: Bench): Promise<Workload> {
@@ -161,5 +171,8 @@ export async function createFolderWorkload({ dir, size, say, signal }: Bench): P
     async reset() {
       for (const path of added.splice(0)) await rm(path)
     },
+    // Over the day, 1 % of the files get new contents.
+    advanceDay: (step, steps) =>
+      rewriteFiles(shape, Math.round((files * step) / steps / 100) - Math.round((files * (step - 1)) / steps / 100)),
   }
 }

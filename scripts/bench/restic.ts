@@ -84,7 +84,7 @@ export async function benchRestic(bench: Bench, selected: readonly string[]): Pr
 }
 
 /** Returns the sources of a workload in Holdfast's configuration, by name. */
-function configureSources({ source, data }: Workload, common: object): Record<string, object> {
+export function configureSources({ source, data }: Workload, common: object): Record<string, object> {
   if ('root' in data) {
     const files = { ...common, driver: 'files', root: data.root }
     return { [source]: files, [`warm-${source}`]: { ...files, root: join(data.root, 'directory-0') } }
@@ -184,7 +184,7 @@ function openHoldfast(
   }
 }
 
-function openRestic({ bench: { dir, signal } }: Fixture, { source, data }: Workload): Tool {
+export function openRestic({ bench: { dir, signal } }: Pick<Fixture, 'bench'>, { source, data }: Workload): Tool {
   const [repository, cache, program] = [join(dir, `restic-${source}`), join(dir, `restic-${source}-cache`), findProgram('restic')]
   const env = { RESTIC_REPOSITORY: repository, RESTIC_CACHE_DIR: cache, RESTIC_PASSWORD: 'a passphrase of the benchmarks' }
   const restic = (...args: string[]) => run({ program, args: ['--quiet', ...args], env }, { signal })
@@ -257,7 +257,7 @@ async function readCpuByProcess({ holdfast, postmasters }: Fixture): Promise<Cpu
 }
 
 /** Returns the size in bytes of each file below `dir`, by path. */
-async function listFileSizes(dir: string): Promise<Map<string, number>> {
+export async function listFileSizes(dir: string): Promise<Map<string, number>> {
   const entries = await readdir(dir, { recursive: true, withFileTypes: true })
   const paths = entries.filter((entry) => entry.isFile()).map(({ parentPath, name }) => join(parentPath, name))
   return new Map(await Promise.all(paths.map(async (path) => [path, (await stat(path)).size] as const)))
