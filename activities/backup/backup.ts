@@ -6,7 +6,7 @@ import {
   type NewBackup,
   selectBasePoint,
 } from '../../src/repository/catalog/select-backup-base.ts'
-import { reservationKey } from '../../src/repository/catalog/layout.ts'
+import { parsePointKey, reservationKey } from '../../src/repository/catalog/layout.ts'
 import { type StagedBackup, writeStagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/repository/key-files.ts'
 import { getConfigEntry, listReplicaTargets, listSourceRepositories, listStanzaCatalogs } from '../../src/config/lookup.ts'
@@ -14,10 +14,10 @@ import { createSemaphore, type Semaphore } from '../../src/concurrency/semaphore
 import { isCluster, type SourceConfig } from '../../src/config/schema.ts'
 import { findGroupOfPhysicalSource, findSourceGroup } from '../../src/config/sites.ts'
 import type { WalCatchUp } from '../../src/contract/results.ts'
-import { canUseBase, findSimilarPoint, planDelta, usesDeltas } from '../../src/core/delta-policy.ts'
+import { canUseBase, estimateNextBackup, listChainIds, planDelta, usesDeltas } from '../../src/core/delta-policy.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/ids.ts'
-import type { Manifest, PointSummary } from '../../src/core/records.ts'
+import { listStoredObjects, type Manifest, type PointSummary } from '../../src/core/records.ts'
 import { newestFirst } from '../../src/core/select-point.ts'
 import { checkRepositoryQuota, computeRepositoryUsage, type PlannedBackup } from '../../src/core/quota.ts'
 import { getWindowState, parseWindows } from '../../src/core/time-windows.ts'
@@ -34,6 +34,7 @@ import { getSlotRequest } from '../runtime/concurrency-limit.ts'
 import { resolveLiveHost, resolveRestoreHost, findPrimarySite, resolveRepositoryHost } from './source-host.ts'
 import { countStoredBytes, createPublishActivities } from './publish.ts'
 import { openSourceRepository, type RecoveryPointRef, resolveRepositoryName, type Services, getSourceConfig } from '../runtime/services.ts'
+import { recordDamage } from '../verify/record-result.ts'
 import { resolveSite } from '../failover/resolve-site.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
 import type { RecoveryObjectives } from '../../src/core/measurement.ts'
@@ -267,9 +268,8 @@ export async function checkQuota(
     if (!driver || !usesDeltas(driver.increments)) return undefined
     const own = points.filter(({ source }) => source === request.source)
     const { keyId } = services.config.signing
-    const { base } = canUseBase(request.kind, driver.increments) ? planDelta(own, deltas, keyId, Date.now()) : {}
-    // The size of a base's first delta is unknown.
-    return findSimilarPoint(own, base)?.storedBytes ?? (base && 0)
+    const { chain } = canUseBase(request.kind, driver.increments) ? planDelta(own, deltas, keyId, Date.now(), request.kind) : {}
+    return estimateNextBackup(own, listChainIds(chain?.at(-1)))
   }
   const check = (points: PointSummary[]) =>
     checkRepositoryQuota(computeRepositoryUsage(repository, limit, points), points, {
@@ -296,7 +296,8 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
   return stageBackup(services, context, input, async (createSink) => {
     const settings = getSourceConfig(services.config, source).deltas
     const planned = { source, id, kind, driver, settings, recipients: listRecipients(encryption), estimateBytes, signal }
-    const { base, deltas, note, warning } = await selectBasePoint(catalog, store, planned)
+    const { base, deltaNumber, deltas, note, warning, damage } = await selectBasePoint(catalog, store, planned)
+    if (damage) await recordDamage(catalog, damage, { source, depth: 'read', workflowId: context.workflowId, runId: context.runId })
     const sink = createSink({ base, deltas })
     const ownCatalogs = listStanzaCatalogs(services.config, source, repository).filter((shared) => shared.source === source)
     const recordedLabels = await listLabels(services, ownCatalogs)
@@ -324,13 +325,14 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
       },
       sink,
     )
-    const chunkIndex =
-      driver.increments === 'requested-deltas' || output.sizeBytes >= MIN_DELTA_SOURCE_BYTES
-        ? await sink.storeChunkIndex(output.artifacts)
-        : undefined
+
+    // A delta that shares nothing with its chain does not depend on it. It gets no index, because that would refer to the chain.
+    const isShared = listStoredObjects(output).some(({ key }) => parsePointKey(key)?.id !== id)
+    const isLarge = driver.increments === 'requested-deltas' || output.sizeBytes >= MIN_DELTA_SOURCE_BYTES
     return {
       ...output,
-      chunkIndex,
+      chunkIndex: isLarge && (isShared || !deltaNumber) ? await sink.storeChunkIndex(output.artifacts) : undefined,
+      delta: isShared && deltaNumber ? { parents: listChainIds(base), deltaNumber } : undefined,
       warnings: [...toWarnings('base-unusable', warning), ...output.warnings],
       note: note ?? output.note,
       versions,
@@ -358,7 +360,7 @@ export async function stageBackup(
   const uploaded = new Map<string, number>()
   const createSink = ({ base, deltas }: ChosenBase = {}) => {
     // An earlier backup is the best estimate, because the compressed size is unknown in advance.
-    const countUpload = measureTransfer(async () => findSimilarPoint(await catalog.listEarlierPoints(source, id), base)?.storedBytes)
+    const countUpload = measureTransfer(async () => estimateNextBackup(await catalog.listEarlierPoints(source, id), listChainIds(base)))
     return createArtifactSink({
       store,
       deltas,

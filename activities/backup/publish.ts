@@ -90,7 +90,7 @@ export function createPublishActivities(services: Services) {
       const measured = { source, id, kind, driver, label: reference?.label, createdAt, sizeBytes, counts, content }
       const guard = await checkSize(catalog, measured, points, threshold)
       const keys = listStoredObjects(staged).flatMap(({ key }) => (parsePointKey(key)?.id === id ? [] : key))
-      const parents = [...resolveParentIds(source, dependsOn, points), ...listOwnerIds(keys)]
+      const parents = staged.delta?.parents ?? [...resolveParentIds(source, dependsOn, points), ...listOwnerIds(keys)]
       // The locks were first extended when the base was selected.
       const isLong = Date.now() - Date.parse(staged.startedAt) > LOCK_EXTENSION_VALID_MS
       const refusal = isLong ? await extendLocks(store, { source, keys }) : undefined
@@ -124,6 +124,7 @@ export function createPublishActivities(services: Services) {
         versions: staged.versions,
         encryption: { recipients: listRecipients(config.encryption) },
         parents,
+        deltaNumber: staged.delta?.deltaNumber,
         warnings: [...(input.preflightWarnings ?? []), ...staged.warnings, ...toWarnings('object-lock', lockWarning)],
         omissions: staged.imported ? undefined : (staged.omissions ?? []),
         imported: staged.imported,

@@ -18,7 +18,7 @@ export const DAY_PARTS = ['day', 'day-dump', 'day-folder'] as const
 
 const BACKUPS = 96
 /** The bytes of the dump's 96 deltas as a multiple of its full backup, when each delta stored all changes since that full backup. */
-const BASELINE_FACTOR = 13.3
+const BASELINE_FACTOR = 12.53
 /** The steps at which restic is timed on the dump. It also backs up the step before each of them, so that it gets the same changes. */
 const RESTIC_DUMP_STEPS = [1, BACKUPS / 2, BACKUPS]
 const RESTORE_ROUNDS = 2

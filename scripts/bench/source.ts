@@ -15,7 +15,8 @@ import type { DriverDefinition } from '../../src/driver-kit/driver.ts'
 import { openSource, type Source } from '../../src/drivers/source.ts'
 import { run } from '../../src/process/run.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
-import { chooseChunkBytes, IndexBuilder, loadChunkIndex } from '../../src/repository/delta/chunk-index.ts'
+import { loadChunkIndex } from '../../src/repository/delta/chunk-index.ts'
+import { chooseChunkBytes, IndexBuilder } from '../../src/repository/delta/index-builder.ts'
 import { createRetryingStore } from '../../src/repository/stores/retrying.ts'
 import { createS3Store } from '../../src/repository/stores/s3.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
@@ -165,8 +166,8 @@ export async function takeBackup(
   const startedAt = new Date().toISOString()
   const { versions, estimateBytes = 0 } = await driver.preflight(context)
   const deltas = base?.chunkIndex
-    ? await loadChunkIndex(store, { ...base, chunkIndex: base.chunkIndex }, INDEX_SECRET)
-    : new IndexBuilder(INDEX_SECRET, chooseChunkBytes(estimateBytes))
+    ? { chain: await loadChunkIndex(store, [base], INDEX_SECRET) }
+    : { builder: new IndexBuilder(INDEX_SECRET, chooseChunkBytes(estimateBytes)) }
   const prefix = `holdfast/v1/bench/${id}/data/`
   const sink = createArtifactSink({ store, prefix, attempt: 1, recipients: [recipient], signal: context.signal, deltas })
   const request = { id, kind, attempt: 1 }

@@ -53,7 +53,7 @@ export const artifactSchema = z.looseObject({
   /** The artifact's purpose for the driver, such as `database`, `globals`, `settings` or `passphrase`. */
   role: z.string(),
   required: z.boolean(),
-  /** Set if the object is a delta: the objects of the full backup that its instructions copy from. */
+  /** Set if the object is a delta: the objects of earlier backups that its instructions copy from. They are never rebuilt first. */
   bases: z.array(storedObjectSchema).optional(),
   /** For the first segment of a stream of pg_dump data, the archive entries (such as tables) in the whole stream, in order. */
   blocks: z.array(blockSchema).optional(),
@@ -278,7 +278,7 @@ export const manifestSchema = defineRecord('manifest', {
   repairs: z.array(repairSchema).optional(),
   gap: gapSchema.optional(),
   artifacts: z.array(artifactSchema),
-  /** The index from which later backups compute their deltas. Only a full backup has one, and no restore needs it. */
+  /** The index from which later backups compute their deltas. No restore needs it. */
   chunkIndex: artifactSchema.optional(),
   reference: referenceSchema.optional(),
   consistency: z.looseObject({
@@ -300,7 +300,10 @@ export const manifestSchema = defineRecord('manifest', {
   inventory: inventorySchema.optional(),
   versions: z.record(z.string(), z.string()),
   encryption: z.object({ recipients: z.array(z.string()) }),
+  /** The recovery points that this one builds on, oldest first. */
   parents: z.array(z.string()),
+  /** Counts the deltas of one full backup, from 1. It determines on which of them the next delta builds; see `planDelta`. */
+  deltaNumber: z.number().int().positive().optional(),
   // Any ID is accepted, because a later version may add IDs.
   warnings: z.array(z.object({ id: z.string() as z.ZodType<WarningId>, message: z.string(), object: z.string().optional() })),
   /** The data of the source that the backup left out. Absent for an imported backup, whose omissions are unknown. */
@@ -413,7 +416,7 @@ export type AuditRecord = z.infer<typeof auditRecordSchema>
 /** The summary of a recovery point in listings. The repository's index caches the summary, which can always be rebuilt from the records. */
 export interface PointSummary
   extends Pick<Manifest, 'source' | 'id' | 'kind' | 'driver' | 'createdAt' | 'completedAt' | 'description' | 'schemaVersion' | 'tags'>,
-    Pick<Manifest, 'sizeBytes' | 'storedBytes' | 'fileCount' | 'counts' | 'parents' | 'gap'> {
+    Pick<Manifest, 'sizeBytes' | 'storedBytes' | 'fileCount' | 'counts' | 'parents' | 'deltaNumber' | 'gap'> {
   /** The repairs that the records of this recovery point name. */
   repairs?: Repair[]
   /** The shrunken tables that held a backup when this one was published. Use `listTableShrinks`. */

@@ -117,7 +117,7 @@ export interface BackupRequest {
   /** The labels among `recordedLabels` whose backups are on an abandoned timeline. They must not be a base. */
   abandonedLabels?: readonly string[]
   /**
-   * An earlier recovery point whose stored objects this backup may reuse. Absent if the driver does not set
+   * The recovery point that this backup builds on. It may also reuse the objects of that one's parents. Absent if the driver does not set
    * `increments`, or if this is a full backup.
    */
   base?: Manifest

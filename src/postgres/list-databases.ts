@@ -14,6 +14,8 @@ export interface DatabaseListing {
   existing: string[]
   /** The databases that need a backup: no templates, none that refuses connections or belongs to a provider or to Holdfast. */
   eligible: string[]
+  /** As in `Provider`. */
+  suspendsWhenIdle?: true
 }
 
 const DATABASES_SQL = `select datname::text as name, datallowconn and not datistemplate as "isUsable" from pg_database
@@ -21,6 +23,13 @@ const DATABASES_SQL = `select datname::text as name, datallowconn and not datist
 const IS_EMPTY_SQL = `select not exists (select from pg_class c join pg_namespace n on n.oid = relnamespace
   where relkind in ('r', 'p', 'm', 'S') and nspname !~ '^pg_' and nspname <> 'information_schema')`
 const MAX_LOGINS = 5
+
+const REST_MS = 3_600_000
+/** The time (`performance.now()`) at which this process last listed a server that suspends when it is idle, by connection string. */
+const wokenAt = new Map<string, number>()
+
+/** Returns true if a periodic check should leave this server alone. Frequent sessions would keep it from suspending, which costs money. */
+export const isResting = (connection: string): boolean => performance.now() - (wokenAt.get(connection) ?? -REST_MS) < REST_MS
 
 /**
  * Lists the databases of a server. The database `postgres` is eligible only if the login finds a table or sequence in it.
@@ -46,6 +55,7 @@ export async function listDatabases(
   for (const database of [...candidates].slice(0, MAX_LOGINS)) {
     try {
       const listing = await open(database, readListing)
+      if (listing.suspendsWhenIdle) wokenAt.set(connection, performance.now())
       const isSkipped = listing.eligible.includes('postgres') && (await isPostgresEmpty())
       return isSkipped ? { ...listing, eligible: listing.eligible.filter((name) => name !== 'postgres') } : listing
     } catch (error) {
@@ -58,8 +68,9 @@ export async function listDatabases(
 
 async function readListing(client: Client): Promise<DatabaseListing> {
   const rows = await queryRows<{ name: string; isUsable: boolean }>(client, DATABASES_SQL)
-  const reserved = (await detectProvider(client))?.databases ?? []
+  const { databases: reserved = [], suspendsWhenIdle } = (await detectProvider(client)) ?? {}
   return {
+    suspendsWhenIdle,
     serverId: await queryValue(client, 'select extract(epoch from pg_postmaster_start_time())::text'),
     existing: rows.map(({ name }) => name),
     eligible: rows.flatMap(({ name, isUsable }) => (isUsable && !reserved.includes(name) && !OWN_DATABASE.test(name) ? name : [])),

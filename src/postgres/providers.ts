@@ -21,6 +21,8 @@ export interface Provider {
   schemas: readonly string[]
   /** Extensions that the provider develops, and that the usual package repositories of PostgreSQL lack. */
   extensions: readonly string[]
+  /** True if a server without sessions is suspended, and costs less then. */
+  suspendsWhenIdle?: true
 }
 
 const names = (list: string): string[] => list.trim().split(/\s+/)
@@ -83,6 +85,7 @@ export const PROVIDERS: readonly Provider[] = [
     roles: names('cloud_admin neon_service neon_superuser'),
     schemas: names('neon neon_migration'),
     extensions: names('neon neon_utils pg_session_jwt'),
+    suspendsWhenIdle: true,
   },
 ]
 

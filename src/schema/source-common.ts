@@ -95,7 +95,7 @@ const deltas = z
       .string()
       .regex(/^([1-9][0-9]?|100)%$/, 'must be a percentage from 1% to 100%')
       .default('50%')
-      .describe('stored size of a delta, relative to its full backup, above which the next backup is a full backup'),
+      .describe('stored size of a delta or a chain of deltas, relative to the full backup, that causes a new full backup'),
   })
   .prefault({})
   .describe('store only the changes since the last full backup, if the driver supports it')

@@ -4,7 +4,7 @@ import { type Config, isCluster, type PostgresSourceConfig } from '../config/sch
 import { listWrittenSources } from '../config/server-sources.ts'
 import { findSourceGroup } from '../config/sites.ts'
 import { parseConnection } from '../postgres/conninfo.ts'
-import { type DatabaseListing, listDatabases } from '../postgres/list-databases.ts'
+import { type DatabaseListing, isResting, listDatabases } from '../postgres/list-databases.ts'
 import { formatAddress } from '../postgres/login-rights.ts'
 import { resolveSecret } from '../schema/secrets.ts'
 
@@ -34,7 +34,8 @@ export function createUnlistedDatabaseFinder(config: Config): () => Promise<Unli
     // The address of a source with its own worker may be valid only on that worker's machine.
     const login = members.find(({ name, settings }) => settings.host === undefined && !findSourceGroup(config, name))
     const options = { fallbacks: members.map(({ database }) => database), signal: AbortSignal.timeout(TIMEOUT_MS) }
-    if (login) listings.set(address, await listDatabases(login.connection, options))
+    if (!login || (listings.has(address) && isResting(login.connection))) return
+    listings.set(address, await listDatabases(login.connection, options))
   }
 
   return async () => {

@@ -16,7 +16,7 @@ import { errors, hasErrorCode, messageOf } from '../core/errors.ts'
 import { newestFirst } from '../core/select-point.ts'
 import { readRecordedSource } from '../drivers/postgres-logical/database-info.ts'
 import { parseConnection } from '../postgres/conninfo.ts'
-import { type DatabaseListing, listDatabases } from '../postgres/list-databases.ts'
+import { type DatabaseListing, isResting, listDatabases } from '../postgres/list-databases.ts'
 import { formatAddress, isSameServer } from '../postgres/login-rights.ts'
 import type { Catalog } from '../repository/catalog/catalog.ts'
 import type { InventoryEntry } from '../repository/catalog/database-inventory.ts'
@@ -99,6 +99,7 @@ async function planInventory(config: Config, services: DiscoveryServices, name: 
   if (problem !== undefined) throw new Error(problem)
   const known = inventory?.databases ?? []
   const connection = await services.liveConnection(name)
+  if (inventory && isResting(connection)) return known
   const fallbacks = known.flatMap(({ database, droppedAt }) => (droppedAt ? [] : database))
   const listing = await listDatabases(connection, { fallbacks, signal: AbortSignal.timeout(LIST_TIMEOUT_MS) })
   const databases = [

@@ -113,7 +113,7 @@ export async function takePoint(
   }
   // Like the workflow, remove the snapshot after every outcome, including cancellation.
   const captured = await capture().finally(() => driver.snapshots?.remove(contextFor(), request.id))
-  return addChunkIndex(sink, { ...manifestOf(driver.kind, request, captured, versions), source })
+  return addChunkIndex(sink, { ...manifestOf(driver.kind, request, captured, versions), source }, request.base)
 }
 
 export const failures = (checks: VerificationCheck[]): VerificationCheck[] => checks.filter(({ ok }) => !ok)

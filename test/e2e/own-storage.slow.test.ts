@@ -48,7 +48,7 @@ async function restoreFirstOfTwo(source: string, change: () => Promise<unknown>)
   const services = createServices(await loadConfig(stack.configFile), stack.client)
   const confirm = await (await services.driver(source)).inPlace?.fingerprint(createSilentContext()).finally(() => services.close())
   await answer(on('restore', source, first.id, '--in-place', '--confirm', confirm ?? ''))
-  expect((await listPoints(source)).map(({ kind }) => kind).sort()).toEqual(['manual', 'manual', 'pre_restore'])
+  expect((await listPoints(source)).map(({ kind }) => kind).sort()).toEqual(['manual', 'manual', 'post_restore', 'pre_restore'])
   for (const { id } of [first, second]) expect(await answer(on('verify', source, id))).toMatchObject({ ok: true })
   return first
 }

@@ -63,7 +63,10 @@ it('the list of runs filters by outcome, type and source, and the audit log show
   const read = async (path: string) => (await fetch(`${page.url}${path}`, { headers: { authorization: `Bearer ${tokens.vi}` } })).text()
   const listRuns = async (query: string) =>
     [...(await read(`/runs?${query}`)).matchAll(/"Run"><a href="\/runs\/[^>]+>([^<]+)/g)].map(([, name]) => name)
-  await api('/api/v1/admin/verify-restore', { body: { source: 'shop', recoveryPoint: '20200101_000000_manual' } })
+  // The API refuses an unknown recovery point before a run, but a run that is started in Temporal fails.
+  const unknown = { source: 'shop', recoveryPoint: '20200101_000000_manual' }
+  expect(await api('/api/v1/admin/verify-restore', { body: unknown })).toMatchObject({ status: 404 })
+  await expect(stack.run('verifyRestore', { ...unknown, requestedBy: 'op' })).rejects.toThrow()
   await expect.poll(() => listRuns('outcome=failed'), { timeout: 60_000 }).toEqual(['Verification of shop'])
   expect(await listRuns('outcome=problem&source=shop')).toEqual(['Verification of shop'])
   expect(await listRuns('outcome=success&type=backup')).toEqual(['Backup of shop'])
@@ -153,7 +156,8 @@ describe('the HTTP API', () => {
     const wanted = { source: 'shop', recoveryPoint: 'latest' }
     const [first, second] = await Promise.all([send(wanted), send(wanted)])
     expect([first.status, second.said.run]).toEqual([202, first.said.run])
-    expect(await send({ ...wanted, recoveryPoint: 'another' })).toMatchObject({ status: 400, said: { code: 'INPUT_INVALID' } })
+    const [other] = (await api<{ backups: PointSummary[] }>('/api/v1/admin/backups?source=shop')).said.backups
+    expect(await send({ ...wanted, recoveryPoint: other?.id })).toMatchObject({ status: 400, said: { code: 'INPUT_INVALID' } })
     const result = (await stack.client.workflow.getHandle(first.said.run).result()) as WorkflowResult<'restore'>
     expect((await api<{ input: object }>(first.said.status)).said.input).toMatchObject({ requestedBy: 'op' })
     // The key also applies after the run has finished.

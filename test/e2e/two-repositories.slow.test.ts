@@ -228,7 +228,8 @@ it('restores in place from west while both repositories of east are lost, after 
   const input = { source: 'shop', recoveryPoint, target: 'in-place', requestedBy: 'ana' } as const
   const restore = async () => stack.run('restore', { ...input, confirm: await fetchTargetFingerprint(stack.run, input) })
   const report = await withoutEast(() => withoutFolder(join(root, '..', 'hot'), restore))
-  expect(report).toMatchObject({ repository: 'dr', safetyBackup: (await listIds('west')).at(-1) })
+  // The closing backup follows the safety backup.
+  expect(report).toMatchObject({ repository: 'dr', safetyBackup: (await listIds('west')).at(-2) })
   expect(await queryValue(cluster.connection(), NAMES)).toBe(before)
 })
 

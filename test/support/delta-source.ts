@@ -95,9 +95,13 @@ export function createDeltaSource({ identity, hot = createMemoryStore(), dr = cr
   return {
     ...{ hot, dr, config, state, services, activities, catalogOf },
 
-    /** Overwrites `changedBytes` of the data, and takes a backup. Returns its manifest with the note of the run and the content. */
-    async backUp(kind: PointKind = 'scheduled', changedBytes = 10, workflowId = run.workflowId) {
-      state.data = Buffer.concat([noise.update(Buffer.alloc(changedBytes)), state.data.subarray(changedBytes)])
+    /** Overwrites `changedBytes` of the data from the byte `at`, and takes a backup. Returns its manifest with the note of the run and the content. */
+    async backUp(kind: PointKind = 'scheduled', changedBytes = 10, workflowId = run.workflowId, at = 0) {
+      state.data = Buffer.concat([
+        state.data.subarray(0, at),
+        noise.update(Buffer.alloc(changedBytes)),
+        state.data.subarray(at + changedBytes),
+      ])
       const point = { source, kind, versions: {}, id: await catalogOf('hot').reserveId(source, kind, new Date()) }
       const staged = await inActivity(() => uploader.dump(point))
       await state.beforePublish()

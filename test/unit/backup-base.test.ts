@@ -3,6 +3,7 @@ import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, vi } from 'vitest'
+import { planDelta, willBeBase } from '../../src/core/delta-policy.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { warningsOf } from '../support/warnings.ts'
 import { manifestKey } from '../../src/repository/catalog/layout.ts'
@@ -12,6 +13,7 @@ import { type Identity, makeIdentity } from '../support/age.ts'
 import { buildTestVerificationRecord, keysIn } from '../support/catalog.ts'
 import { createDeltaSource, source } from '../support/delta-source.ts'
 import { createMemoryStore } from '../support/memory-store.ts'
+import { point } from '../support/retention.ts'
 
 let dir: string
 let identity: Identity
@@ -54,7 +56,7 @@ it('the backup activity does not repeat the preflight that the workflow has alre
 })
 
 describe('a delta', () => {
-  it('needs only the last full backup, stores little, and is taken without a private key', async () => {
+  it('of the full backup stores little, and is taken without a private key', async () => {
     const { backUp, config, isRestorable } = open()
     config.encryption.identityFile = undefined
     const [full, , second] = [await backUp(), await backUp(), await backUp()]
@@ -62,6 +64,36 @@ describe('a delta', () => {
     expect(second.storedBytes).toBeLessThan(full.storedBytes / 20)
     config.encryption.identityFile = identity.file
     expect(await isRestorable(second)).toBe(true)
+  })
+
+  it('builds on the backup whose number is its own without the lowest set bit, also on another worker', async () => {
+    const { backUp, config, isRestorable } = open()
+    config.encryption.identityFile = undefined
+    const points: Point[] = []
+    for (let number = 0; number <= 9; number++) points.push(await backUp('scheduled', 10, undefined, number * 100_000))
+    const numbers = points.map(({ parents }) => parents.map((id) => points.findIndex((point) => point.id === id)))
+    expect(numbers).toEqual([[], [0], [0], [0, 2], [0], [0, 4], [0, 4], [0, 4, 6], [0], [0, 8]])
+    expect(points[9]?.storedBytes).toBeLessThan((points[8]?.storedBytes ?? 0) / 3)
+    config.encryption.identityFile = identity.file
+    for (const point of points) expect(await isRestorable(point)).toBe(true)
+  })
+
+  it('of the kind differential builds only on the full backup, and the next deltas build on it', async () => {
+    const { backUp } = open({ flags: { increments: 'requested-deltas' } })
+    const [full] = [await backUp('full'), await backUp('incremental'), await backUp('incremental')]
+    const differential = await backUp('differential')
+    const later = [await backUp('incremental'), await backUp('incremental'), await backUp('differential')]
+    expect([differential, ...later].map(({ parents }) => parents.join())).toEqual(
+      [[full], [full, differential], [full, differential], [full]].map((chain) => chain.map(({ id }) => id).join()),
+    )
+  })
+
+  it('is followed by a full backup if the deltas of its chain are large together', async () => {
+    const { backUp } = open()
+    const points: Point[] = []
+    for (let number = 0; number <= 7; number++) points.push(await backUp('scheduled', 350_000))
+    expect(points.map(({ parents }) => parents.length)).toEqual([0, 1, 1, 2, 1, 2, 2, 0])
+    expect(points[7]?.note).toContain('deltas.maxSize')
   })
 
   it('is followed by a full backup after the interval, even if the schedule is a minute early', async () => {
@@ -186,6 +218,68 @@ it.each<[string, (orders: Orders, full: Point, delta: Point) => Promise<unknown>
   const next = await orders.backUp()
   expect(next).toMatchObject({ parents: [], warnings: [{ message: expect.stringContaining(full.id) }] })
   expect(await orders.backUp()).toMatchObject({ parents: [next.id], warnings: [] })
+})
+
+describe.each([true, false])('in a store where checksums are %s', (hasChecksums) => {
+  async function openChain() {
+    const memory = createMemoryStore()
+    const downloads: string[] = []
+    const hot: Store = {
+      ...memory,
+      head: (key) => memory.head(key).then((found) => found && { ...found, ...(!hasChecksums && { crc32: undefined }) }),
+      get(key, options) {
+        downloads.push(key)
+        return memory.get(key, options)
+      },
+    }
+    const orders = open({ hot })
+    const points: Point[] = []
+    for (let number = 0; number <= 6; number++) points.push(await orders.backUp('scheduled', 10, undefined, number * 100_000))
+    return { ...orders, downloads, points, at: (number: number) => points[number] as Point }
+  }
+
+  it('a backup downloads no data of the full backup, and that of its chain only for lack of a checksum', async () => {
+    const { backUp, downloads, points, at } = await openChain()
+    downloads.length = 0
+    await backUp()
+    const read = points.filter(({ key }) => downloads.includes(key))
+    expect(read).toEqual(hasChecksums ? [] : [at(4), at(6)])
+  })
+
+  it.each<[string, (store: Store, key: string) => Promise<unknown>]>([
+    ['corrupt', corrupt],
+    ['missing', (store, key) => store.delete(key)],
+  ])('no backup builds on a %s delta, and only the recovery points that use it are marked', async (_, damage) => {
+    const { backUp, hot, catalogOf, isRestorable, at } = await openChain()
+    await damage(hot, at(4).key)
+    const next = await backUp()
+    expect(next).toMatchObject({ parents: [], warnings: [{ message: expect.stringContaining(`${at(4).id} is damaged`) }] })
+    const failed = (await catalogOf('hot').listPoints(source)).filter(({ verification }) => verification?.ok === false)
+    expect(failed.map(({ id }) => id)).toEqual([4, 5, 6].map((number) => at(number).id))
+    for (const point of [at(0), at(1), at(2), at(3), next]) expect(await isRestorable(point)).toBe(true)
+  })
+
+  it('damage to a delta outside the chain does not affect the next backup', async () => {
+    const { backUp, hot, at } = await openChain()
+    for (const number of [2, 5]) await corrupt(hot, at(number).key)
+    expect(await backUp()).toMatchObject({ parents: [0, 4, 6].map((number) => at(number).id), warnings: [] })
+  })
+})
+
+it('a delta depends on at most ten recovery points, however many deltas a full backup has', () => {
+  const settings = { enabled: true, fullEvery: '7d', maxSize: '50%' }
+  const now = Date.now()
+  const describePoint = (number: number) => ({ id: String(number), createdAt: new Date(now - 5000 + number).toISOString() })
+  let chain = [point(0, { ...describePoint(0), indexKeyId: 'key', storedBytes: 100 })]
+  let longest = 0
+  for (let number = 1; number <= 4200; number++) {
+    const { chain: links = [], number: deltaNumber = 0 } = planDelta(chain, settings, 'key', now)
+    const indexKeyId = willBeBase(deltaNumber) ? 'key' : undefined
+    chain = [...links, point(0, { ...describePoint(number), parents: links.map(({ id }) => id), deltaNumber, indexKeyId, storedBytes: 1 })]
+    longest = Math.max(longest, links.length)
+    expect(deltaNumber).toBe(number)
+  }
+  expect(longest).toBe(10)
 })
 
 describe("an engine's own incremental backup stores everything again", () => {

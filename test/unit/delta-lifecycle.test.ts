@@ -134,6 +134,65 @@ it('a delta and its base are readable with the new key alone after a rotation, a
   expect(await catalogOf('hot').findCommonRecipients(delta)).toContain(next.recipient)
 })
 
+/** Opens a source with a full backup and seven deltas. The last one builds on the fourth and the sixth. */
+async function openChain(options: Partial<Parameters<typeof createDeltaSource>[0]> = {}) {
+  const orders = createDeltaSource({ identity, ...options })
+  const points: Awaited<ReturnType<typeof orders.backUp>>[] = []
+  for (let number = 0; number <= 7; number++) points.push(await orders.backUp('manual', 10, undefined, number * 100_000))
+  const newest = points[7] as (typeof points)[number]
+  return { ...orders, points, newest, chain: points.filter((_, number) => [0, 4, 6, 7].includes(number)) }
+}
+
+it('retention, a hold and a replica keep the whole chain of a delta, and no other delta', async () => {
+  const settings = { retention: { keepLast: 1 }, replicas: [{ to: 'dr', newest: 1 }] }
+  const { newest, chain, backUp, replicate, prune, verify, isRestorable, activities, catalogOf } = await openChain({ settings })
+  const ids = chain.map(({ id }) => id)
+  await activities.holdPoint({ source, id: newest.id, held: true, actor: 'ana', reason: 'audit', at: new Date().toISOString() })
+  expect(await replicate()).toEqual([])
+  expect((await catalogOf('dr').listPoints(source)).map(({ id }) => id)).toEqual(ids)
+  await expect(activities.checkDeletable({ source, id: ids[2] as string })).rejects.toThrow(`it is the base of ${newest.id}`)
+
+  const next = await backUp('full')
+  await verify(next.id, 'read')
+  expect((await prune()).sort()).toEqual([...ids, next.id].sort())
+  expect([await isRestorable(newest), await isRestorable(newest, 'dr')]).toEqual([true, true])
+})
+
+it('the verification of a delta reads every object of its chain', async () => {
+  const { hot, newest, chain, verify } = await openChain()
+  for (const { key } of chain) {
+    await flipLastByte(hot, key)
+    expect(await verify(newest.id, 'read')).toMatchObject({ ok: false, failures: expect.arrayContaining([expect.stringContaining(key)]) })
+    await flipLastByte(hot, key)
+  }
+  expect(await verify(newest.id, 'read')).toMatchObject({ ok: true })
+})
+
+it('a whole chain is readable with the new key alone after a rotation', async () => {
+  const { newest, config, activities, isRestorable } = await openChain()
+  const next = await makeIdentity(dir, 'after-chain')
+  const both = join(dir, 'both-chain.txt')
+  await writeFile(both, [await readFile(identity.file), await readFile(next.file)])
+  Object.assign(config.encryption, { recipients: [next.recipient], identityFile: both })
+  await inActivity(() => activities.rotateKeys({ source, dryRun: false }))
+  config.encryption.identityFile = next.file
+  expect(await isRestorable(newest)).toBe(true)
+})
+
+it('a delta extends the object locks of its whole chain', async () => {
+  const locked = new Set<string>()
+  const locks: Store['locks'] = {
+    isLocked: async () => false,
+    getDefault: async () => ({ days: 30, mode: 'COMPLIANCE' }),
+    set: async (key) => void locked.add(key),
+  }
+  const { backUp, points } = await openChain({ hot: { ...createMemoryStore(), locks } })
+  const eighth = await backUp()
+  locked.clear()
+  await backUp()
+  expect([...locked].sort()).toEqual([points[0], eighth].flatMap((link) => [link?.key, manifestKey(source, link?.id ?? '')]).sort())
+})
+
 it('a backup that takes days extends the locks of its base again before it is published', async () => {
   const locked = new Map<string, number>()
   const locks: Store['locks'] = {

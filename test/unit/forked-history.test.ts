@@ -107,7 +107,7 @@ describe('a recovery point on an abandoned timeline', () => {
 
   it('is not a base', () => {
     expect(selectIncrementalBase(points)).toBe(west)
-    expect(planDelta(points, { enabled: true, fullEvery: '7d', maxSize: '50%' }, 'key', NOW.getTime()).base).toBe(west)
+    expect(planDelta(points, { enabled: true, fullEvery: '7d', maxSize: '50%' }, 'key', NOW.getTime()).chain).toEqual([west])
   })
 
   it('does not make the source fresh', () => {

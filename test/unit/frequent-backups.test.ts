@@ -9,7 +9,7 @@ import { loadConfig } from '../../src/config/load.ts'
 import { getConfigEntry } from '../../src/config/lookup.ts'
 import { resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
 import type { SourceConfig } from '../../src/config/schema.ts'
-import { planDelta } from '../../src/core/delta-policy.ts'
+import { planDelta, willBeBase } from '../../src/core/delta-policy.ts'
 import { formatPointId } from '../../src/core/ids.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { planRetention } from '../../src/core/retention-policy.ts'
@@ -35,8 +35,9 @@ const fullBackupTimes: number[] = []
 const beforeVerifications: { at: number; points: PointSummary[] }[] = []
 
 function addBackup(earlier: PointSummary[], at: number): PointSummary[] {
-  const { base } = planDelta(earlier, settings.deltas, 'key', at)
-  const content = base ? { parents: [base.id] } : { indexKeyId: 'key', storedBytes: 100 }
+  const { chain, number = 0 } = planDelta(earlier, settings.deltas, 'key', at)
+  const delta = { parents: chain?.map(({ id }) => id), deltaNumber: number, indexKeyId: willBeBase(number) ? 'key' : undefined }
+  const content = chain ? delta : { indexKeyId: 'key', storedBytes: 100 }
   const id = formatPointId(new Date(at), 'scheduled')
   return [point(0, { id, createdAt: iso(at), completedAt: iso(at), isScheduled: true, ...content }), ...earlier]
 }
@@ -90,7 +91,8 @@ describe('after a month of backups every 15 minutes', () => {
       const times = points.map(({ createdAt }) => Date.parse(createdAt))
       return Math.max(...times.map((time, index) => (time > END - age ? time - (times[index + 1] ?? 0) : 0)))
     }
-    expect([6 * HOUR, DAY, 21 * DAY].map(findLongestGap)).toEqual([15 * MINUTE, HOUR, DAY])
+    // The chains of the hourly recovery points fill some of the gaps between them.
+    expect([6 * HOUR, DAY, 21 * DAY].map(findLongestGap)).toEqual([15 * MINUTE, 45 * MINUTE, DAY])
     expect(points.at(-1)?.id).toBe('20260308_033000_scheduled')
     expect(points.length).toBeLessThan(100)
   })

@@ -18,6 +18,6 @@ it.each([
     const base = point('base', baseHours * 60, { parents: [], indexKeyId: 'key', storedBytes: 100 })
     const deltas = outdated.map((isOutdated, at) => point(`delta${at}`, 15 * (at + 1), { parents: ['base'], pages: { isOutdated } }))
     const plan = planDelta([base, ...deltas], { enabled: true, fullEvery: '7d', maxSize: '50%' }, 'key', NOW)
-    expect(plan).toEqual(isFull ? { note: expect.stringContaining('page index of base is outdated') } : { base })
+    expect(plan).toEqual(isFull ? { note: expect.stringContaining('page index of base is outdated') } : { chain: [base], number: 1 })
   },
 )

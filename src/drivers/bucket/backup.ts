@@ -1,6 +1,6 @@
 /**
  * Backs up a bucket into the repository as two streams: the data of all objects, and their index. A delta backup copies the data and the
- * index line of an unchanged object from its full backup, without downloading the object.
+ * index line of an unchanged object from its chain, without downloading the object.
  */
 import { json } from 'node:stream/consumers'
 import { GetBucketOwnershipControlsCommand } from '@aws-sdk/client-s3'
@@ -45,7 +45,7 @@ interface BackupState {
   vanished?: Omission
   batches: number
   artifacts: Artifact[]
-  /** The chunk index of each batch of a full backup. */
+  /** The chunk index of each batch, if the backup has one. */
   chunkIndexes: Artifact[]
 }
 
@@ -108,7 +108,7 @@ export function backUpToRepository(job: BucketBackupJob): Promise<BackupOutput> 
   })
 }
 
-/** An object to back up. It has no `body` if the full backup has its data and its index line. */
+/** An object to back up. It has no `body` if the chain has its data and its index line. */
 interface FetchedObject {
   info: ListedObject & { tags: Record<string, string> }
   body?: AsyncIterable<Buffer>

@@ -1,5 +1,5 @@
 /**
- * Turns a directory tree into tar members and index entries. Only paths that the last full backup lacks are read, in batches, by GNU tar.
+ * Turns a directory tree into tar members and index entries. Only paths that the chain lacks are read, in batches, by GNU tar.
  *
  * Index entries are computed from the tar stream itself, so they match the archive even if a file changes during the backup.
  */

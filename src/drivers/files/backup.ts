@@ -85,7 +85,7 @@ async function storeTree(job: FilesBackupJob, selection: FileSelection, report: 
   const { root, include = [] } = job.config
   const findOutsideTarget = await openLinkCheck(root)
   const mappedFiles = await listMappedFiles()
-  // A delta reads every file that its full backup stored without an identity, so only a full backup looks for open files.
+  // A delta reads every file that its chain has without an identity, so only a backup that gets an index looks for open files.
   const isOpenForWriting = job.sink.attachment?.write && (await findOpenFiles())
   const trust = await openTimestampTrust(job)
   job.onProgress({ phase: 'tree', bytes: 0 })

@@ -1,5 +1,5 @@
 /**
- * Decides which files a delta backup reads although their timestamps are unchanged, and compares them with the full backup.
+ * Decides which files a delta backup reads although their timestamps are unchanged, and compares them with its chain.
  *
  * Timestamps can miss a change: a `write` sets them before it copies the data, and an image of a file system may have fixed times. So a delta
  * skips a file only if two backups have read the same contents, and the file system is still the same. Each delta also reads a rotating
@@ -7,6 +7,7 @@
  */
 import { hash } from 'node:crypto'
 import { crc32 } from 'node:zlib'
+import type { Manifest } from '../../core/records.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
 import type { BackupJob } from '../../driver-kit/job.ts'
 import type { FilesSourceConfig } from './config.ts'
@@ -33,15 +34,15 @@ interface TrustState {
 }
 
 interface TimestampTrust {
-  /** Returns true if a path that the full backup has under this identity need not be read. */
+  /** Returns true if a path that the chain has under this identity need not be read. */
   isTrusted(path: BytePath, identity: string): boolean
   /**
-   * Records a path that was read. Returns true if the full backup has the same contents.
+   * Records a path that was read. Returns true if the chain has the same contents.
    *
-   * @param isStored - True if the full backup has a member with this identity.
+   * @param isStored - True if the chain has a member with this identity.
    */
   recordRead(entry: TreeEntry, identity: string, isStored: boolean): boolean
-  /** Call after the last path. A full backup stores its fingerprints in the chunk index. */
+  /** Call after the last path. Stores the fingerprints of the new members in the chunk index, if the backup has one. */
   finish(): { state: TrustState; warnings: Warning[] }
 }
 
@@ -49,7 +50,7 @@ interface TimestampTrust {
 const fingerprint = (text: string): number => Number.parseInt(hash('sha256', text, 'hex').slice(0, 13), 16)
 const fingerprintContents = ({ blake3, target, attributes }: TreeEntry, identity: string): number =>
   fingerprint(`${identity}\0${blake3}\0${target}\0${attributes}`)
-/** Marks a path whose contents the previous full backup did not have. */
+/** Marks a path whose contents only this backup has read. */
 const fingerprintUnconfirmed = (identity: string): number => fingerprint(`${identity}\0unconfirmed`)
 /** Marks all paths as unconfirmed. */
 const FIRST_BACKUP = 0
@@ -60,74 +61,105 @@ export async function openTimestampTrust(job: BackupJob<FilesSourceConfig>): Pro
   const fileSystems = await identifyFileSystems(config.root)
   const selection = hash('sha256', JSON.stringify(selectionSettings(config)), 'hex')
   const state: TrustState = { base: request.id, deltas: 0, fileSystems, selection, hasMissedChange: false }
-  const stored = await sink.attachment?.read()
-  // A full backup copies the fingerprints, so that the rest of the previous chunk index can be freed.
-  if (!request.base || sink.attachment?.write) return recordFingerprints(state, stored && Buffer.from(stored), sink.attachment?.write)
+  const stored = ((await sink.attachment?.read()) ?? []).map(({ bytes = Buffer.alloc(0) }) => bytes)
+  const added = collectFingerprints(sink.attachment?.write)
+  if (!request.base || sink.baseKey === undefined) {
+    // A full backup copies the fingerprints, so that the rest of the previous chunk indexes can be freed.
+    const copies = stored.map((bytes) => Buffer.from(bytes))
+    return recordFingerprints(state, copies, added)
+  }
 
-  const baseId = request.base.id
-  const previous = [await request.readPrevious?.(), request.base]
-    .map((manifest) => manifest?.consistency['timestamps'] as TrustState | undefined)
-    .find((recorded) => recorded?.base === baseId)
-  return compareFingerprints({ ...state, base: baseId }, previous, stored ?? Buffer.alloc(0), job)
+  const [fullId = request.base.id] = request.base.parents
+  const getState = (manifest?: Manifest) => manifest?.consistency['timestamps'] as TrustState | undefined
+  const newest = [await request.readPrevious?.(), request.base].find((manifest) => getState(manifest)?.base === fullId)
+  const previous = getState(newest)
+  // Each delta reads the unconfirmed paths of its chain, unless it selects other files. That leaves only the paths that it has added itself.
+  const unconfirmed = previous?.selection !== selection ? stored : newest?.id === request.base.id ? stored.slice(-1) : []
+  return compareFingerprints({ ...state, base: fullId }, previous, { stored, unconfirmed, added }, job)
 }
 
-/** Collects the fingerprints of a full backup. `previous` has those of the previous full backup. */
-function recordFingerprints(state: TrustState, previous: Buffer | undefined, write?: (bytes: Buffer) => void): TimestampTrust {
+type FingerprintCollector = ReturnType<typeof collectFingerprints>
+
+/** Collects fingerprints, and passes them to `write` in the end. Returns undefined if the backup has no chunk index. */
+function collectFingerprints(write?: (bytes: Buffer) => void) {
   let values = new Float64Array(1024)
   let count = 0
-  const add = (value: number) => {
-    if (count === values.length) values = new Float64Array(values.buffer.transfer(Math.ceil(count * 1.5) * 8))
-    values[count++] = value
-  }
-  if (!previous) add(FIRST_BACKUP)
+  return (
+    write && {
+      add(value: number): void {
+        if (count === values.length) values = new Float64Array(values.buffer.transfer(Math.ceil(count * 1.5) * 8))
+        values[count++] = value
+      },
+      finish(): void {
+        const sorted = values.subarray(0, count).sort()
+        const bytes = Buffer.from(sorted.buffer, 0, sorted.byteLength)
+        // The stored byte order must not depend on the machine.
+        for (let at = 0; at < count; at += 1) bytes.writeDoubleLE(sorted[at] ?? 0, at * 8)
+        write(bytes)
+      },
+    }
+  )
+}
+
+/** Collects the fingerprints of a full backup. `previous` has those of each backup of the previous chain. */
+function recordFingerprints(state: TrustState, previous: readonly Buffer[], added: FingerprintCollector): TimestampTrust {
+  if (previous.length === 0) added?.add(FIRST_BACKUP)
   return {
     isTrusted: () => false,
     recordRead(entry, identity) {
-      if (!write) return false
+      if (!added) return false
       const contents = fingerprintContents(entry, identity)
-      add(contents)
-      if (previous && !hasFingerprint(previous, contents)) add(fingerprintUnconfirmed(identity))
+      added.add(contents)
+      if (previous.length > 0 && !hasFingerprint(previous, contents)) added.add(fingerprintUnconfirmed(identity))
       return false
     },
     finish() {
-      const sorted = values.subarray(0, count).sort()
-      const bytes = Buffer.from(sorted.buffer, 0, sorted.byteLength)
-      // The stored byte order must not depend on the machine.
-      for (let at = 0; at < count; at += 1) bytes.writeDoubleLE(sorted[at] ?? 0, at * 8)
-      write?.(bytes)
+      added?.finish()
       return { state, warnings: [] }
     },
   }
 }
 
-/** Checks a delta against the fingerprints of its full backup. `previous` is the state of the newest backup with the same base. */
+interface ChainFingerprints {
+  /** The fingerprints of each backup of the chain. */
+  stored: readonly Buffer[]
+  /** Those of the backups whose unconfirmed paths no other backup has read yet. */
+  unconfirmed: readonly Buffer[]
+  added: FingerprintCollector
+}
+
+/** Checks a delta against the fingerprints of its chain. `previous` is the state of the newest backup with the same full backup. */
 function compareFingerprints(
   state: TrustState,
   previous: TrustState | undefined,
-  stored: Buffer,
+  { stored, unconfirmed, added }: ChainFingerprints,
   { source, config }: BackupJob<FilesSourceConfig>,
 ): TimestampTrust {
   const deltas = previous?.deltas ?? 0
   const wereTrusted = config.trustTimestamps && previous?.fileSystems === state.fileSystems && !previous.hasMissedChange
-  const areAllConfirmed = deltas > 0 && previous?.selection === state.selection
-  const isFirstBackup = hasFingerprint(stored, FIRST_BACKUP)
+  const isFirstBackup = hasFingerprint(unconfirmed, FIRST_BACKUP)
   const missed = { paths: [] as BytePath[], count: 0 }
   return {
     isTrusted(path, identity) {
-      if (!wereTrusted || missed.count > 0 || crc32(path) % SAMPLE_PERIOD === deltas % SAMPLE_PERIOD) return false
-      return areAllConfirmed || !(isFirstBackup || hasFingerprint(stored, fingerprintUnconfirmed(identity)))
+      if (!wereTrusted || isFirstBackup || missed.count > 0 || crc32(path) % SAMPLE_PERIOD === deltas % SAMPLE_PERIOD) return false
+      return unconfirmed.length === 0 || !hasFingerprint(unconfirmed, fingerprintUnconfirmed(identity))
     },
     recordRead(entry, identity, isStored) {
-      if (!isStored) return false
+      if (!isStored) {
+        added?.add(fingerprintContents(entry, identity))
+        added?.add(fingerprintUnconfirmed(identity))
+        return false
+      }
       if (hasFingerprint(stored, fingerprintContents(entry, identity))) return true
       if (++missed.count <= MAX_LISTED_PATHS) missed.paths.push(entry.path)
       return false
     },
     finish() {
+      added?.finish()
       const hasMissedChange = missed.count > 0 || previous?.hasMissedChange === true
       const warning =
-        `these files differ from the full backup ${state.base}, although their timestamps are unchanged: ${formatPathList(missed.paths, missed.count)}. ` +
-        'Earlier recovery points may have outdated contents for them, and this one for files that it did not read. ' +
+        `these files differ from an earlier backup, although their timestamps are unchanged: ${formatPathList(missed.paths, missed.count)}. ` +
+        `The recovery points since ${state.base} may have outdated contents for them, and this one for files that it did not read. ` +
         `Back up again: deltas now read every file until the next full backup. If this happens again, set sources.${source}.trustTimestamps to false`
       return {
         state: { ...state, deltas: deltas + 1, hasMissedChange },
@@ -137,8 +169,10 @@ function compareFingerprints(
   }
 }
 
+const hasFingerprint = (lists: readonly Buffer[], value: number): boolean => lists.some((sorted) => searchFingerprint(sorted, value))
+
 /** Searches sorted fingerprints, which are stored as little-endian doubles. */
-function hasFingerprint(sorted: Buffer, value: number): boolean {
+function searchFingerprint(sorted: Buffer, value: number): boolean {
   for (let low = 0, high = sorted.length / 8 - 1; low <= high; ) {
     const middle = (low + high) >>> 1
     const found = sorted.readDoubleLE(middle * 8)

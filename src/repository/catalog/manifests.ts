@@ -158,7 +158,8 @@ async function describeMismatches(store: Pick<StoreReader, 'head'>, manifest: Ma
   const checks = await checkStoredObjects(store, manifest)
   const mismatches = checks.flatMap(({ ok, name, expected, actual }) => (ok ? [] : `${name}: ${actual} instead of ${expected}`))
   // A deletion removes the manifest first, so the objects of a base can still exist although they are about to be deleted.
-  const bases = listOwnerIds(checks.map(({ name }) => name)).filter((id) => id !== manifest.id)
+  const owners = listOwnerIds(checks.map(({ name }) => name)).filter((id) => id !== manifest.id)
+  const bases = manifest.deltaNumber ? manifest.parents : owners
   const deleted = await mapConcurrently(bases, async (id) =>
     (await store.head(manifestKey(manifest.source, id))) ? [] : `its base ${id} was deleted`,
   )

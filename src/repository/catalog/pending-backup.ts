@@ -61,6 +61,8 @@ export type StagedBackup = BackupOutput & {
   completedAt?: string
   imported?: Manifest['imported']
   chunkIndex?: Manifest['chunkIndex']
+  /** Set for a delta. `parents` is its whole chain, because the next backups need all of its indexes. */
+  delta?: Pick<Manifest, 'parents' | 'deltaNumber'>
 }
 
 type BackupAttempt = { source: string; id: string; attempt: number }

@@ -29,6 +29,7 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     fileCount: manifest.fileCount,
     tags: manifest.tags,
     parents: manifest.parents,
+    deltaNumber: manifest.deltaNumber,
     isScheduled: SCHEDULED_RUN_ID.test(manifest.workflowId) || undefined,
     indexKeyId: manifest.chunkIndex && manifest.signature?.keyId,
     pages: pages && { skippedPages: pages.skippedPages, isOutdated: pages.isOutdated, violation: pages.violation },

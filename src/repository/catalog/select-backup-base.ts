@@ -1,12 +1,14 @@
-/** Selects the earlier recovery point whose objects a new backup may reuse, and checks that they are intact and stay locked. */
+/** Selects the earlier recovery points whose objects a new backup may reuse, and checks that they are intact and stay locked. */
 import {
   type BasePlan,
   canBeBase,
   canUseBase,
   type DeltaSettings,
+  listChainIds,
   planDelta,
   type Increments,
   usesDeltas,
+  willBeBase,
 } from '../../core/delta-policy.ts'
 import { hasErrorCode, ignoreErrorCodes } from '../../core/errors.ts'
 import type { PointKind } from '../../core/ids.ts'
@@ -14,11 +16,15 @@ import { listStoredObjects, type Manifest, type PointSummary } from '../../core/
 import { newestFirst } from '../../core/select-point.ts'
 import { isArchiveClass } from '../../core/storage-classes.ts'
 import { mapConcurrently } from '../../concurrency/parallel.ts'
-import { chooseChunkBytes, IndexBuilder, loadChunkIndex } from '../delta/chunk-index.ts'
+import { noteProgress } from '../../concurrency/watchdog.ts'
+import { type Attachment, loadChunkIndex } from '../delta/chunk-index.ts'
 import type { Deltas } from '../delta/chunk-writer.ts'
-import type { Store } from '../stores/store.ts'
+import { chooseChunkBytes, IndexBuilder } from '../delta/index-builder.ts'
+import type { ObjectInfo, Store } from '../stores/store.ts'
+import { downloadArtifact } from '../stream/download.ts'
 import type { Catalog } from './catalog.ts'
 import { extendLocks } from './extend-locks.ts'
+import { parsePointKey } from './layout.ts'
 import { checkStoredObjects } from './manifests.ts'
 import { isAbandonedPoint } from '../../core/forked-history.ts'
 
@@ -39,74 +45,130 @@ export interface NewBackup {
 }
 
 /** The base of a backup, or the reason why it has none. */
-export interface ChosenBase extends Omit<BasePlan, 'base'> {
+export interface ChosenBase extends Pick<BasePlan, 'note' | 'warning'> {
+  /** The newest recovery point of the chain that the backup builds on. */
   base?: Manifest
-  /** The chunk index of the base, or a builder for the index of a full backup. */
+  /** Set if the backup is a delta. */
+  deltaNumber?: number
   deltas?: Deltas
+  /** Descriptions of the damaged objects that were found in the planned chain, by key. */
+  damage?: Map<string, string>
 }
 
+/** The errors of a chunk index that cannot be used. */
+const INDEX_ERRORS = ['INTEGRITY', 'KEY_WRONG', 'NOT_FOUND', 'POINT_ARCHIVED'] as const
+
 /**
- * Selects the base of a new backup, and extends its object locks. Without a base, all data is stored again. The number of requests depends
- * only on the number of the base's objects.
+ * Selects the base of a new backup, and extends the object locks of its chain. Without a base, all data is stored again. The number of
+ * requests depends only on the number of the chain's objects.
  */
 export async function selectBasePoint(catalog: Catalog, store: Store, backup: NewBackup): Promise<ChosenBase> {
   const { source, id, kind, driver, settings } = backup
   const keyId = catalog.getSigningKeyId()
   const plan = async (): Promise<BasePlan> => {
     const listPoints = () => catalog.listEarlierPoints(source, id)
-    if (!usesDeltas(driver.increments))
-      return driver.increments && kind === 'incremental' ? { base: selectIncrementalBase(await listPoints()) } : {}
+    if (!usesDeltas(driver.increments)) {
+      const base = driver.increments && kind === 'incremental' && selectIncrementalBase(await listPoints())
+      return base ? { chain: [base] } : {}
+    }
     if (!settings.enabled || !canUseBase(kind, driver.increments)) return {}
     if (keyId === undefined) return { note: 'the worker that reads the source has no usable signing.privateKeyFile' }
-    return planDelta(await listPoints(), settings, keyId, Date.now())
+    return planDelta(await listPoints(), settings, keyId, Date.now(), kind)
   }
-  const { base: planned, ...reasons } = await plan()
-  const chosen: ChosenBase = planned ? await openBase(catalog, store, backup, planned.id) : reasons
+  const planned = await plan()
+  const chosen: ChosenBase = planned.chain ? await openChain(catalog, store, backup, planned) : planned
   if (chosen.base) return chosen
+
   const isIndexed = usesDeltas(driver.increments) && settings.enabled && canBeBase(kind) && keyId !== undefined
   const explain = (reason?: string) => reason && `this is a full backup, because ${reason}`
-  const readPreviousAttachment = async () => {
-    const [previous] = (await catalog.listEarlierPoints(source, id)).filter(({ indexKeyId }) => indexKeyId === keyId).sort(newestFirst)
-    const { chunkIndex, artifacts = [] } = (previous && (await catalog.findManifest(source, previous.id))) ?? {}
-    const load = chunkIndex && loadChunkIndex(store, { chunkIndex, artifacts }, catalog.getIndexSecret(), backup.signal)
-    return (await load?.catch(ignoreErrorCodes('INTEGRITY', 'KEY_WRONG', 'NOT_FOUND', 'POINT_ARCHIVED')))?.attachment
-  }
-  const createBuilder = () => new IndexBuilder(catalog.getIndexSecret(), chooseChunkBytes(backup.estimateBytes))
+  const openDeltas = (): Deltas => ({
+    builder: new IndexBuilder(catalog.getIndexSecret(), chooseChunkBytes(backup.estimateBytes)),
+    readPreviousAttachments: () => readNewestAttachments(catalog, store, backup),
+  })
   return {
-    deltas: isIndexed ? Object.assign(createBuilder(), { readPreviousAttachment }) : undefined,
+    deltas: isIndexed ? openDeltas() : undefined,
     note: explain(chosen.note),
     warning: explain(chosen.warning),
+    damage: chosen.damage,
   }
 }
 
-/** Checks the objects of a planned base, loads its chunk index and extends its locks. If a step fails, returns the reason instead. */
-async function openBase(catalog: Catalog, store: Store, backup: NewBackup, id: string): Promise<ChosenBase> {
+/** Reads the attachments of the newest chain whose indexes have this worker's key. Returns none if one of them is unusable. */
+async function readNewestAttachments(catalog: Catalog, store: Store, { source, id, signal }: NewBackup): Promise<Attachment[]> {
+  const points = await catalog.listEarlierPoints(source, id)
+  const [newest] = points.filter(({ indexKeyId }) => indexKeyId === catalog.getSigningKeyId()).sort(newestFirst)
+  const chain = await mapConcurrently(listChainIds(newest), (link) => catalog.findManifest(source, link))
+  if (chain.length === 0 || !chain.every((manifest) => manifest !== undefined)) return []
+  const index = await loadChunkIndex(store, chain, catalog.getIndexSecret(), signal).catch(ignoreErrorCodes(...INDEX_ERRORS))
+  return index?.attachments ?? []
+}
+
+/** Checks the objects of a planned chain, loads its chunk indexes and extends its locks. If a step fails, returns the reason instead. */
+async function openChain(catalog: Catalog, store: Store, backup: NewBackup, { chain: points = [], number }: BasePlan): Promise<ChosenBase> {
   const { source, driver, recipients, signal } = backup
-  const base = await catalog.findManifest(source, id)
-  if (!base) return { warning: `${id} was deleted` }
+  const id = points.at(-1)?.id
+  const chain = await mapConcurrently(points, (point) => catalog.findManifest(source, point.id))
+  if (!chain.every((manifest) => manifest !== undefined)) return { warning: `${points[chain.indexOf(undefined)]?.id} was deleted` }
+
   // A removed key could still read the shared data, and a new key could not.
-  if (base.encryption.recipients.toSorted().join() !== recipients.toSorted().join())
-    return { note: `${id} was encrypted for other recipients` }
-  const keys = listStoredObjects(base).map(({ key }) => key)
+  const rekeyed = chain.find(({ encryption }) => encryption.recipients.toSorted().join() !== recipients.toSorted().join())
+  if (rekeyed) return { note: `${rekeyed.id} was encrypted for other recipients` }
+
+  // A new backup must not depend on an object that is damaged, or that takes hours to retrieve.
+  const keys = listStoredObjects({ artifacts: chain.flatMap(({ artifacts }) => artifacts) }).map(({ key }) => key)
   const found = new Map(await mapConcurrently(keys, async (key) => [key, await store.head(key)] as const))
-  const damage = (await checkStoredObjects({ head: async (key) => found.get(key) }, base)).find(({ ok }) => !ok)
-  if (damage) {
-    const reason = `${damage.name}: ${damage.actual} instead of ${damage.expected}`
-    return { warning: `${id} is damaged (${reason}). Check it: holdfast verify ${source} ${id}` }
+  const archived = keys.find((key) => isArchiveClass(found.get(key)?.storageClass))
+  if (archived) return { note: `${parsePointKey(archived)?.id} is in an archive storage class` }
+  const damage = await findDamage(store, chain, found, signal)
+  const [damagedKey] = damage.keys()
+  if (damagedKey) {
+    const owner = parsePointKey(damagedKey)?.id
+    return { warning: `${owner} is damaged (${damage.get(damagedKey)}). Check it: holdfast verify ${source} ${owner}`, damage }
   }
-  if ([...found.values()].some((object) => isArchiveClass(object?.storageClass))) return { note: `${id} is in an archive storage class` }
-  const { chunkIndex } = base
+
   let deltas: Deltas | undefined
   try {
-    deltas = chunkIndex && (await loadChunkIndex(store, { ...base, chunkIndex }, catalog.getIndexSecret(), signal))
+    deltas = number === undefined ? undefined : await loadDeltas(catalog, store, chain, number, signal)
   } catch (error) {
-    if (!hasErrorCode(error, 'INTEGRITY', 'KEY_WRONG', 'NOT_FOUND', 'POINT_ARCHIVED')) throw error
+    if (!hasErrorCode(error, ...INDEX_ERRORS)) throw error
     return { warning: `the chunk index of ${id} is unusable: ${error.message}` }
   }
+
   const refusal = await extendLocks(store, { source, keys })
-  if (refusal === undefined) return { base, deltas }
+  if (refusal === undefined) return { base: chain.at(-1), deltaNumber: number, deltas }
   const alternative = usesDeltas(driver.increments) ? `, or set sources.${source}.deltas.enabled to false` : ''
   return { warning: `the object lock of ${id} would end too early: ${refusal}${alternative}` }
+}
+
+async function loadDeltas(catalog: Catalog, store: Store, manifests: Manifest[], number: number, signal: AbortSignal): Promise<Deltas> {
+  const chain = await loadChunkIndex(store, manifests, catalog.getIndexSecret(), signal)
+  return { chain, builder: willBeBase(number) ? new IndexBuilder(chain.secret, chain.averageChunkBytes, chain.entryCount) : undefined }
+}
+
+/**
+ * Compares the objects of a chain with their manifests, and returns the problem of each damaged one by its key. Where the store has no
+ * checksum, the objects of deltas are downloaded to check their digests, which needs no key. Those of the full backup are too large for that.
+ *
+ * @param found - The store's metadata of each object.
+ */
+async function findDamage(store: Store, chain: Manifest[], found: Map<string, ObjectInfo | undefined>, signal: AbortSignal) {
+  const artifacts = chain.flatMap((manifest) => manifest.artifacts)
+  const failed = (await checkStoredObjects({ head: async (key) => found.get(key) }, { artifacts })).filter(({ ok }) => !ok)
+  const damage = new Map(failed.map(({ name, actual, expected }) => [name, `${name}: ${actual} instead of ${expected}`]))
+
+  const deltaIds = chain.flatMap(({ id, deltaNumber }) => (deltaNumber ? id : []))
+  const unchecked = listStoredObjects({ artifacts }).filter(
+    ({ key }) => deltaIds.includes(parsePointKey(key)?.id ?? '') && !damage.has(key) && found.get(key)?.crc32 === undefined,
+  )
+  await mapConcurrently(unchecked, async (object) => {
+    try {
+      for await (const _ of downloadArtifact(store, object, { signal }).stream) noteProgress()
+    } catch (error) {
+      if (!hasErrorCode(error, 'INTEGRITY', 'NOT_FOUND')) throw error
+      damage.set(object.key, error.message)
+    }
+  })
+  return damage
 }
 
 /**

@@ -1,21 +1,30 @@
 /**
- * Cuts a stream into chunks. In a full backup, every chunk is stored and added to the chunk index. In a delta backup, a chunk that the full
- * backup already has is replaced by an instruction to copy it.
+ * Cuts a stream into chunks, stores them and adds them to the chunk index. In a delta backup, a chunk that its chain already has is replaced
+ * by an instruction to copy it.
  */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { Hasher as GearHasher } from 'gearhash-jit'
 import type { Artifact, StoredObject } from '../../core/records.ts'
 import { noteProgress } from '../../concurrency/watchdog.ts'
-import { type BaseRange, ChunkIndex, chooseChunkBytes, createDigest, IndexBuilder, type StreamEntries } from './chunk-index.ts'
-import { INSTRUCTION_BYTES } from './instructions.ts'
+import type { Attachment, BaseRange, ChunkIndex, ContentRange, IndexMatch } from './chunk-index.ts'
+import { chooseChunkBytes, createDigest, type IndexBuilder, type StreamEntries } from './index-builder.ts'
+import { getOwnerPrefix, INSTRUCTION_BYTES } from './instructions.ts'
 import { type ChunkedPart, type ObjectUpload, type PendingInstruction, SegmentUploader } from './segment-uploader.ts'
 
-/** The index that a full backup builds, or the index that a delta backup searches. */
-export type Deltas = IndexBuilder | ChunkIndex
+/** The indexes that a backup searches and builds. */
+export interface Deltas {
+  /** The index of the chain that a delta builds on. Absent for a full backup. */
+  chain?: ChunkIndex
+  /** Absent if no later backup will build on this one. */
+  builder?: IndexBuilder
+  /** For a full backup: reads the attachments of the newest chain. */
+  readPreviousAttachments?(): Promise<Attachment[]>
+}
 
 /**
- * A restore reads base objects sequentially, so returning to earlier data means reading an object again. This is allowed once the new data
- * since the last return amounts to this fraction of the object. Otherwise one moved chunk could double the time of a restore.
+ * A restore reads the objects of each backup of the chain sequentially, so returning to earlier data means reading an object again. This is
+ * allowed once the new data since the last return amounts to this fraction of the object. Otherwise one moved chunk could double the time of
+ * a restore.
  */
 const REREAD_FRACTION = 1 / 16
 /** The cost of opening an object, as a number of bytes that could be read in the same time. */
@@ -41,6 +50,7 @@ export class ChunkWriter {
   readonly #gear: GearHasher
   /** `append` ends a chunk at this size. */
   readonly #maxChunkBytes: number
+  readonly #hasOnlyChunks: boolean
   #content: Blake3Hasher | undefined
 
   // The block has the output so far, followed by the current chunk from `#chunkStart` to `#filled`.
@@ -50,21 +60,26 @@ export class ChunkWriter {
   #instructions: PendingInstruction[] = []
   /** The stream position and the number of index entries at the start of the block. */
   #flushed = { position: 0, entries: 0 }
-  #itemChunks = 0
+  /** The number of index entries before the current item. Undefined until the item's first chunk has ended. */
+  #itemStart: number | undefined
 
-  /** The end of the last copied range, and the index entry after it. */
-  #cursor: { object?: StoredObject; offset: number; entry: number } = { offset: 0, entry: 0 }
+  /** The last range that was copied from each backup of the chain, by `getOwnerPrefix`. */
+  readonly #lastCopies = new Map<string, BaseRange>()
+  /** The entry after the last match in the index of each backup of the chain. */
+  readonly #nextEntries: number[] = []
   readonly #visited = new Set<StoredObject>()
   #rereadCredit = 0
   /** Recent results of `has`, so that `reuse` does not hash the identity again. */
-  readonly #found = new Map<string, number>()
+  readonly #found = new Map<string, IndexMatch>()
 
-  constructor(options: ChunkedPart, upload: ObjectUpload, deltas?: Deltas) {
-    this.averageChunkBytes = Math.max(options.minChunkBytes ?? 0, deltas?.averageChunkBytes ?? chooseChunkBytes(0))
+  constructor(options: ChunkedPart, upload: ObjectUpload, { chain, builder }: Deltas = {}) {
+    const index = chain ?? builder
+    this.averageChunkBytes = Math.max(options.minChunkBytes ?? 0, index?.averageChunkBytes ?? chooseChunkBytes(0))
     this.#uploader = new SegmentUploader(options, upload)
-    this.#base = deltas instanceof ChunkIndex ? deltas : undefined
-    this.#entries = deltas instanceof IndexBuilder ? deltas.openStream() : undefined
-    this.#digests = deltas && { chunk: createDigest(deltas.secret, 'chunk'), item: createDigest(deltas.secret, `item ${options.role}`) }
+    this.#base = chain
+    this.#entries = builder?.openStream()
+    this.#hasOnlyChunks = options.hasOnlyChunks === true
+    this.#digests = index && { chunk: createDigest(index.secret, 'chunk'), item: createDigest(index.secret, `item ${options.role}`) }
     // The high bits of a gear hash depend on the last 64 bytes. The first half of an average chunk is not searched.
     const bits = BigInt(Math.log2(this.averageChunkBytes) - 1)
     this.#gear = new GearHasher(((1n << bits) - 1n) << (64n - bits))
@@ -99,16 +114,21 @@ export class ChunkWriter {
   cut(): void {
     if (this.#filled === this.#chunkStart) return
     const digest = this.#digests?.chunk(this.#block.subarray(this.#chunkStart, this.#filled))
-    const entry = digest && this.#base?.find(digest, this.#cursor.entry)
-    const [range] = (entry !== undefined && this.#base?.locate(entry)) || []
-    this.#itemChunks += 1
-    if (entry === undefined || !range || !this.#mayCopy(range)) {
+    const match = digest && this.#base?.find(digest, this.#nextEntries)
+    const [range] = (match && this.#base?.locate(match)) || []
+    // A chunk is stored in one piece.
+    const [stored] = (range && this.#base?.resolve(range)) || []
+    if (this.#itemStart === undefined) {
+      this.#entries?.endCopy()
+      this.#itemStart = this.#entries?.count ?? 0
+    }
+    if (!match || !range || !stored || !this.#mayCopy(stored)) {
       this.#insert(digest)
       return
     }
     this.#filled = this.#chunkStart
-    this.#copy(range, entry)
-    this.#flushIfFull()
+    this.#nextEntries[match.member] = match.entry + 1
+    this.#copy(stored, this.#hasOnlyChunks ? 0 : range.object.number, range.offset)
   }
 
   /**
@@ -124,57 +144,52 @@ export class ChunkWriter {
 
   /** Ends the item that began after the previous item. Without an identity, later backups can find only its chunks. */
   endItem(identity?: string): void {
-    const digest = identity === undefined ? undefined : this.#digests?.item(identity)
+    // An identity has only one entry in a chain. With two, it would be unclear which of them a driver has compared with the source.
+    const isNew = identity !== undefined && this.#entries !== undefined && this.#findItem(identity) === undefined
+    const digest = isNew ? this.#digests?.item(identity) : undefined
     // An item of one chunk needs only one index entry.
-    if (digest && this.#itemChunks === 0) this.#insert(digest)
+    if (digest && this.#itemStart === undefined) this.#insert(digest)
     else {
       this.cut()
-      if (digest) this.#entries?.addItem(digest, this.#itemChunks)
+      if (digest) this.#entries?.addItem(digest, this.#itemStart ?? 0)
     }
-    this.#itemChunks = 0
+    this.#itemStart = undefined
   }
 
-  /** Returns true if this is a delta backup, and its full backup has an item with this identity in a stream of the same role. */
+  /** Returns true if this is a delta backup, and its chain has an item with this identity in a stream of the same role. */
   has(identity: string): boolean {
-    const entry = this.#findItem(identity)
+    const match = this.#findItem(identity)
     if (this.#found.size === MAX_FOUND_ITEMS) this.#found.clear()
-    if (entry !== undefined) this.#found.set(identity, entry)
-    return entry !== undefined
+    if (match) this.#found.set(identity, match)
+    return match !== undefined
   }
 
   /**
-   * Appends an item of the full backup without reading it. Items should be reused in their original order, which a restore reads fastest.
+   * Appends an item of the chain without reading it. Items should be reused in their original order, which a restore reads fastest.
    *
    * @returns The length of the item in bytes.
    */
   reuse(identity: string): number {
-    const entry = this.#found.get(identity) ?? this.#findItem(identity)
-    if (entry === undefined) throw new Error('the full backup has no item with this identity')
+    const match = this.#found.get(identity) ?? this.#findItem(identity)
+    if (!match) throw new Error('the chain has no item with this identity')
     this.#found.delete(identity)
     this.endItem()
-    this.#content = undefined
+    this.#nextEntries[match.member] = match.entry + 1
     const start = this.position
-    for (const range of this.#base?.locate(entry) ?? []) {
-      this.position += range.length
-      if (range.length === 0) continue
-      if (this.#isReread(range)) this.#rereadCredit -= getRereadCost(range)
-      this.#copy(range, entry)
-      this.#flushIfFull()
-    }
+    // Later backups find the item in the same place as this one did, so the index need not say where its bytes are.
+    for (const range of this.#base?.locate(match) ?? []) this.#reuseContent(range, 0)
     return this.position - start
   }
 
-  /** Appends `length` bytes at `offset` in the content of an object of the full backup, without reading them. */
+  /**
+   * Appends `length` bytes at `offset` in the content of an artifact of the chain, without reading them. If that artifact is a delta, its
+   * stream must have been written without `reuse` and `hasOnlyChunks`.
+   */
   reuseRange(key: string, offset: number, length: number): void {
     const object = this.#base?.findObject(key)
-    if (!object) throw new Error(`the full backup has no object ${key}`)
+    if (!object) throw new Error(`the chain has no object ${key}`)
     this.cut()
-    this.#content = undefined
-    this.position += length
-    const range = { object, offset, length }
-    if (this.#isReread(range)) this.#rereadCredit -= getRereadCost(range)
-    this.#copy(range, this.#cursor.entry - 1)
-    this.#flushIfFull()
+    this.#reuseContent({ object, offset, length }, object.number)
   }
 
   /** Resolves when the upload can accept more data. Rejects with the upload's error if it failed. */
@@ -197,8 +212,20 @@ export class ChunkWriter {
     return this.#uploader.abort(reason)
   }
 
-  #findItem(identity: string): number | undefined {
-    return this.#digests && this.#base?.find(this.#digests.item(identity), this.#cursor.entry)
+  #findItem(identity: string): IndexMatch | undefined {
+    return this.#digests && this.#base?.find(this.#digests.item(identity))
+  }
+
+  /** @param origin - The number of the range's object, or 0 to leave it out of the index. */
+  #reuseContent(range: ContentRange, origin: number): void {
+    this.#content = undefined
+    let { offset } = range
+    for (const stored of this.#base?.resolve(range) ?? []) {
+      this.position += stored.length
+      if (this.#isReread(stored)) this.#rereadCredit -= getRereadCost(stored)
+      this.#copy(stored, origin, offset)
+      offset += stored.length
+    }
   }
 
   #take(bytes: Buffer): void {
@@ -222,7 +249,8 @@ export class ChunkWriter {
   }
 
   #isReread({ object, offset }: BaseRange): boolean {
-    return object === this.#cursor.object ? offset < this.#cursor.offset : this.#visited.has(object)
+    const last = this.#lastCopies.get(getOwnerPrefix(object))
+    return object === last?.object ? offset < last.offset + last.length : this.#visited.has(object)
   }
 
   #mayCopy(range: BaseRange): boolean {
@@ -235,20 +263,25 @@ export class ChunkWriter {
     return true
   }
 
-  #copy({ object, offset, length }: BaseRange, entry: number): void {
+  /** Adds the instruction for a stored range. `origin` and `originOffset` are its `object` and `offset` in a `CopyEntry`. */
+  #copy(range: BaseRange, origin: number, originOffset: number): void {
+    const { object, offset, length } = range
     const last = this.#instructions.at(-1) as PendingInstruction
     const continues = last.object === undefined || (last.object === object && last.offset + last.copyBytes === offset)
     const instruction = continues && last.insertBytes === 0 ? last : (this.#startInstruction() as PendingInstruction)
     if (!instruction.object) Object.assign(instruction, { object, offset })
     instruction.copyBytes += length
     this.#visited.add(object)
-    this.#cursor = { object, offset: offset + length, entry: entry + 1 }
+    this.#lastCopies.set(getOwnerPrefix(object), range)
+    this.#entries?.addCopy(origin, originOffset, length)
+    this.#flushIfFull()
   }
 
   #startInstruction(): PendingInstruction | undefined {
     if (!this.#base) return undefined
     const instruction = { at: this.#filled, offset: 0, copyBytes: 0, insertBytes: 0 }
     this.#instructions.push(instruction)
+    this.#entries?.countInstruction()
     this.#filled += INSTRUCTION_BYTES
     this.#chunkStart = this.#filled
     return instruction
@@ -270,6 +303,7 @@ export class ChunkWriter {
   }
 
   #flush(isLast: boolean): void {
+    this.#entries?.endCopy()
     const before = this.#flushed
     this.#flushed = { position: this.position, entries: this.#entries?.count ?? 0 }
     const counts = { plainBytes: this.position - before.position, entries: this.#flushed.entries - before.entries }

@@ -1,7 +1,8 @@
 /**
  * Defines the content of a delta object, and rebuilds the original bytes from it. docs/format.md specifies the format.
  *
- * A delta is a sequence of instructions. Each copies a range from an object of the full backup, and then inserts the bytes that follow it.
+ * A delta is a sequence of instructions. Each copies a range from an object of an earlier backup, and then inserts the bytes that follow it.
+ * If that object is a delta too, the range is a part of its inserted bytes, so a restore never has to rebuild an earlier delta.
  */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
@@ -37,6 +38,9 @@ export interface ByteRange {
   start: number
   end: number
 }
+
+/** Returns the start of an object's key that identifies its recovery point. A restore keeps one object of each recovery point open. */
+export const getOwnerPrefix = ({ key }: StoredObject): string => key.slice(0, key.indexOf('/data/') + 1)
 
 /** Yields the decrypted and decompressed content of one stored object, and fails at the end if its digest does not match. */
 type ObjectReader = (object: StoredObject) => Promise<AsyncIterable<Buffer>>
@@ -74,7 +78,13 @@ function createRangeReader(readObject: ObjectReader) {
  */
 export async function* readContent(artifact: Artifact, readObject: ObjectReader, ranges?: readonly ByteRange[]): AsyncGenerator<Buffer> {
   const own = createRangeReader(readObject)
-  const bases = createRangeReader(readObject)
+  const readers = new Map<string, typeof own>()
+  const getReader = (object: StoredObject) => {
+    if (object === artifact) return own
+    const reader = readers.get(getOwnerPrefix(object)) ?? createRangeReader(readObject)
+    readers.set(getOwnerPrefix(object), reader)
+    return reader
+  }
   const { key, plainBytes = 0, contentBlake3 } = artifact
   const wanted = ranges ?? [{ start: 0, end: plainBytes }]
   const hasher = ranges || contentBlake3 === undefined ? undefined : new Blake3Hasher()
@@ -82,13 +92,13 @@ export async function* readContent(artifact: Artifact, readObject: ObjectReader,
   let next = 0
 
   /** Yields the wanted parts of the next `length` bytes of the content, which are at `offset` in `object`. */
-  async function* emit(reader: typeof own, object: StoredObject | undefined, offset: number, length: number): AsyncGenerator<Buffer> {
+  async function* emit(object: StoredObject | undefined, offset: number, length: number): AsyncGenerator<Buffer> {
     const start = position
     position += length
     for (let range = wanted[next]; length > 0 && range && range.start < position; range = wanted[++next]) {
       if (!object) throw errors.integrity(`${key} copies from an object that its manifest does not list`, { object: key })
       const from = Math.max(range.start, start)
-      for await (const chunk of reader.read(object, offset + from - start, Math.min(range.end, position) - from)) {
+      for await (const chunk of getReader(object).read(object, offset + from - start, Math.min(range.end, position) - from)) {
         hasher?.update(chunk)
         yield chunk
       }
@@ -97,21 +107,21 @@ export async function* readContent(artifact: Artifact, readObject: ObjectReader,
   }
 
   try {
-    if (!artifact.bases) yield* emit(own, artifact, 0, plainBytes)
+    if (!artifact.bases) yield* emit(artifact, 0, plainBytes)
     for (let at = 0; position < plainBytes && next < wanted.length; ) {
       const header = Buffer.concat(await Array.fromAsync(own.read(artifact, at, INSTRUCTION_BYTES)))
       const { base, offset, copyBytes, insertBytes } = parseInstruction(header)
-      yield* emit(bases, artifact.bases?.[base], offset, copyBytes)
-      yield* emit(own, artifact, at + INSTRUCTION_BYTES, insertBytes)
+      yield* emit(artifact.bases?.[base], offset, copyBytes)
+      yield* emit(artifact, at + INSTRUCTION_BYTES, insertBytes)
       at += INSTRUCTION_BYTES + insertBytes
     }
-    await Promise.all([own.finish(), bases.finish()])
+    await Promise.all([own, ...readers.values()].map((reader) => reader.finish()))
     if (hasher && hasher.digest('hex') !== contentBlake3)
       throw errors.integrity(`${key} and its base do not give the content that was backed up`, {
         object: key,
         details: { isDamaged: true },
       })
   } finally {
-    await Promise.all([own.close(), bases.close()])
+    await Promise.all([own, ...readers.values()].map((reader) => reader.close()))
   }
 }

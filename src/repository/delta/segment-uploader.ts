@@ -15,6 +15,8 @@ export interface ChunkedPart extends Pick<Artifact, 'part' | 'role' | 'required'
   minChunkBytes?: number
   /** `auto` compresses unless a sample is incompressible. The default is `auto` with `segmentBytes`, and otherwise true. */
   compress?: boolean | 'auto'
+  /** Keeps the index of a delta small. Set it unless later backups reuse items or ranges that a delta has stored in this stream. */
+  hasOnlyChunks?: boolean
 }
 
 /** Compresses, encrypts and uploads one object. */
@@ -94,9 +96,10 @@ export class SegmentUploader {
     const [only, second] = block.instructions
     if (!only || second) return false
     const { role, required } = this.#options
+    const { entries } = block
     if (!only.object) this.add({ ...block, bytes: block.bytes.subarray(INSTRUCTION_BYTES), instructions: [] }, true)
-    else if (only.insertBytes > 0 || only.copyBytes !== only.object.plainBytes) return false
-    else this.#results.push(Promise.resolve({ artifact: { ...only.object, part: this.#nextPart(), role, required }, entries: 0 }))
+    else if (only.insertBytes > 0 || only.offset > 0 || only.copyBytes !== only.object.plainBytes) return false
+    else this.#results.push(Promise.resolve({ artifact: { ...only.object, part: this.#nextPart(), role, required }, entries }))
     return true
   }
 

@@ -1,5 +1,5 @@
 /**
- * Stores a file that is never modified as one object, or reuses the full backup's object. The file is not cut into chunks, so zstd can read
+ * Stores a file that is never modified as one object, or reuses the object of an earlier backup. The file is not cut into chunks, so zstd can read
  * it directly, which saves a third of the CPU time.
  */
 import { open, stat } from 'node:fs/promises'
@@ -7,37 +7,36 @@ import { errors } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
 import { digestOfFile } from '../../filesystem/digest.ts'
 import { runAllOrStop } from '../../concurrency/parallel.ts'
-import { ChunkIndex, createDigest, IndexBuilder } from './chunk-index.ts'
 import type { Deltas } from './chunk-writer.ts'
+import { createDigest } from './index-builder.ts'
 import { isCompressible, SAMPLE_BYTES } from './segment-uploader.ts'
 
 export interface ImmutableFile extends Pick<Artifact, 'part' | 'role' | 'required'> {
   file: string
-  /** A string that changes if the file is replaced. A file whose identity the full backup has is not read. */
+  /** A string that changes if the file is replaced. A file whose identity the chain has is not read. */
   identity: string
 }
 
 /**
- * Returns the full backup's object if it has the same identity or content, and otherwise calls `upload`.
+ * Returns an object of the chain if it has the same identity or content, and otherwise calls `upload`.
  *
  * @throws INTEGRITY if the file is modified meanwhile.
  */
 export async function storeImmutableFile(
   { file, identity, ...part }: ImmutableFile,
-  { deltas, signal }: { deltas?: Deltas; signal?: AbortSignal },
+  { deltas: { chain, builder } = {}, signal }: { deltas?: Deltas; signal?: AbortSignal },
   upload: (isCompressed: boolean) => Promise<Artifact>,
 ): Promise<Artifact> {
   const find = (purpose: string, value: string) => {
-    if (!(deltas instanceof ChunkIndex)) return undefined
-    const entry = deltas.find(createDigest(deltas.secret, purpose)(value))
-    return entry === undefined ? undefined : deltas.locate(entry)[0]?.object
+    const match = chain?.find(createDigest(chain.secret, purpose)(value))
+    return match && chain?.locate(match)[0]?.object.stored
   }
   const unchanged = find('file identity', identity)
   if (unchanged) return { ...unchanged, ...part }
 
   const before = await stat(file)
   // A full backup hashes the file during the upload.
-  const digest = deltas instanceof ChunkIndex ? await digestOfFile(file, signal) : undefined
+  const digest = chain && (await digestOfFile(file, signal))
   const copied = digest && find('file content', digest)
   if (copied) return { ...copied, ...part }
   const [artifact, contentBlake3] = await runAllOrStop(
@@ -48,11 +47,11 @@ export async function storeImmutableFile(
   if (after.size !== before.size || after.mtimeMs !== before.mtimeMs)
     throw errors.integrity(`${file} changed during the backup`, { object: file, next: 'start the backup again' })
 
-  if (deltas instanceof IndexBuilder) {
+  if (builder) {
     // These entries only name the object, so their length is not used.
-    const entries = deltas.openStream()
-    entries.addChunk(createDigest(deltas.secret, 'file identity')(identity), 0)
-    entries.addChunk(createDigest(deltas.secret, 'file content')(contentBlake3), 0)
+    const entries = builder.openStream()
+    entries.addChunk(createDigest(builder.secret, 'file identity')(identity), 0)
+    entries.addChunk(createDigest(builder.secret, 'file content')(contentBlake3), 0)
     entries.objects.push({ key: artifact.key, entries: entries.count })
   }
   return { ...artifact, plainBytes: before.size, contentBlake3 }

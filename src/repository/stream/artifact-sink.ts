@@ -6,7 +6,7 @@ import type { Artifact } from '../../core/records.ts'
 import type { Progress } from '../../core/progress.ts'
 import { startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
-import { ChunkIndex, IndexBuilder } from '../delta/chunk-index.ts'
+import type { Attachment } from '../delta/chunk-index.ts'
 import { ChunkWriter, type Deltas } from '../delta/chunk-writer.ts'
 import type { ChunkedPart } from '../delta/segment-uploader.ts'
 import { type ImmutableFile, storeImmutableFile } from '../delta/whole-file.ts'
@@ -26,23 +26,23 @@ export interface ArtifactSink {
   /** Stores a stream and records its content digest. If the stream fails, nothing is stored. */
   storeStream(part: PartDescription & { stream: Readable }): Promise<Artifact>
   storeBytes(part: PartDescription & { bytes: Buffer }): Promise<Artifact>
-  /** Like `storeStream`, but a delta backup stores only the chunks that its full backup lacks. */
-  storeChunked(part: Omit<ChunkedPart, 'segmentBytes'> & { stream: Readable }): Promise<Artifact>
+  /** Like `storeStream`, but a delta backup stores only the chunks that its chain lacks. */
+  storeChunked(part: Omit<ChunkedPart, 'segmentBytes' | 'hasOnlyChunks'> & { stream: Readable }): Promise<Artifact>
   /** Like `storeChunked`, for a driver that chooses the chunk boundaries, reuses items or splits the stream into several artifacts. */
   openChunked(part: ChunkedPart): ChunkWriter
   /** Stores a file that is never modified, and records its content digest. A delta backup reuses the whole file or nothing of it. */
   storeImmutable(part: ImmutableFile): Promise<Artifact>
-  /** Stores the chunk index of a full backup with these artifacts. Returns undefined if this backup builds no index, or it is empty. */
+  /** Stores the chunk index of a backup with these artifacts. Returns undefined if this backup builds no index, or it is empty. */
   storeChunkIndex(artifacts: readonly Artifact[], part?: string): Promise<Artifact | undefined>
   /** For a retry that keeps artifacts of an earlier attempt: adds the index that was stored for them with `storeChunkIndex`. */
   resumeChunkIndex(partial: Artifact): Promise<void>
-  /** Identifies the full backup if this backup is a delta. A retry may keep artifacts of an earlier attempt only if it has the same value. */
+  /** Identifies the chain if this backup is a delta. A retry may keep artifacts of an earlier attempt only if it has the same value. */
   readonly baseKey?: string
   /**
-   * Data that a driver keeps in the chunk index. `read` returns the data of the newest full backup. Only a full backup has `write`. Absent if the
-   * backup neither builds nor uses an index.
+   * Data that a driver keeps in the chunk index. `read` returns the data of each backup of this delta's chain, oldest first; for a full
+   * backup, of the newest chain. `write` is absent if no backup will build on this one. Absent if the backup neither builds nor uses an index.
    */
-  readonly attachment?: { read(): Promise<Buffer | undefined>; write?(bytes: Buffer): void }
+  readonly attachment?: { read(): Promise<Attachment[]>; write?(bytes: Buffer): void }
 }
 
 interface SinkOptions {
@@ -94,7 +94,7 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
     store,
     openChunked,
     async storeChunked({ stream, ...part }) {
-      const writer = openChunked(part)
+      const writer = openChunked({ ...part, hasOnlyChunks: true })
       try {
         for await (const chunk of addAbortSignal(options.signal ?? new AbortController().signal, stream) as AsyncIterable<Buffer>) {
           writer.write(chunk)
@@ -108,13 +108,13 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
         throw fail(`Cannot read ${part.part}: ${messageOf(error)}`, { object: part.part, cause: error })
       }
     },
-    baseKey: options.deltas instanceof ChunkIndex ? options.deltas.baseKey : undefined,
+    baseKey: options.deltas?.chain?.baseKey,
     attachment: options.deltas && openAttachment(options.deltas),
     async resumeChunkIndex(partial) {
-      if (options.deltas instanceof IndexBuilder) await options.deltas.resume(options.store, partial, options.signal)
+      await options.deltas?.builder?.resume(options.store, partial, options.signal)
     },
     async storeChunkIndex(artifacts, name = 'chunk-index') {
-      const encoded = options.deltas instanceof IndexBuilder ? options.deltas.encode(artifacts) : undefined
+      const encoded = options.deltas?.builder?.encode(artifacts)
       const part = { part: name, role: 'chunk-index', required: false }
       return encoded && store({ ...part, stages: [], stdin: Readable.from(encoded), compression: 'none', encryption: 'none' })
     },
@@ -157,10 +157,10 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
   }
 }
 
-const openAttachment = (deltas: Deltas): ArtifactSink['attachment'] =>
-  deltas instanceof ChunkIndex
-    ? { read: async () => deltas.attachment }
-    : { read: deltas.readPreviousAttachment, write: (attachment) => void Object.assign(deltas, { attachment }) }
+const openAttachment = ({ chain, builder, readPreviousAttachments }: Deltas): ArtifactSink['attachment'] => ({
+  read: async () => chain?.attachments ?? readPreviousAttachments?.() ?? [],
+  write: builder && ((attachment) => void Object.assign(builder, { attachment })),
+})
 
 async function storeObject(options: SinkOptions, request: StoreRequest): Promise<Artifact> {
   const { part, role, required, stages, stdin, file, isDelta, onStderr, onInputWritten } = request

@@ -103,6 +103,18 @@ describe('a delta', () => {
     await expectSameTree(manifest)
   })
 
+  it('reads a file of an earlier delta once more to confirm it, and never stores it again', async () => {
+    await fillTree(root)
+    const { manifest: full } = await takeConfirmed()
+    await writeFile(join(root, 'added'), randomBytes(500_000))
+    const { manifest: first } = await take(full, {}, '', full)
+    const second = await take(first, {}, '', first)
+    const third = await take(first, {}, '', second.manifest)
+    expect([second.read.includes('added'), third.read.includes('added')]).toEqual([true, false])
+    expect([second.manifest.storedBytes, third.manifest.storedBytes].filter((bytes) => bytes > 10_000)).toEqual([])
+    await expectSameTree(third.manifest)
+  })
+
   it('follows a changed selection, and scans files that the full backup did not scan', async () => {
     await put('kept')
     await put('new')
@@ -150,6 +162,17 @@ describe('unchanged timestamps', () => {
     const { manifest: second } = await take(full, {}, '', first)
     await expectSameTree(second)
     expect(second.warnings).toEqual([])
+  })
+
+  it('do not hide the end of a write that spanned a delta, from any later link of its chain', async () => {
+    await put('kept', 'x'.repeat(10_000))
+    const { manifest: full } = await takeConfirmed()
+    await put('slow', 'new-bytes')
+    const outdated = await takeOutdated(full, {}, '', full)
+    const { manifest: first } = await take(outdated, {}, '', outdated)
+    expect(first.warnings).toEqual([{ id: 'left-out', message: expect.stringContaining('although their timestamps are unchanged: slow.') }])
+    await expectSameTree(first)
+    await expectSameTree((await take(first, {}, '', first)).manifest)
   })
 
   it('are not trusted for a file that differed between two full backups', async () => {

@@ -129,7 +129,7 @@ describe('a delta reads a table with COPY, which locks no index,', () => {
     const base = await backUp(driver())
     const rebuilder = await open()
     const wrap = (sink: ArtifactSink): Partial<ArtifactSink> => ({
-      attachment: { read: () => rebuilder.query('begin; reindex index orders_pkey').then(() => sink.attachment?.read()) },
+      attachment: { read: () => rebuilder.query('begin; reindex index orders_pkey').then(() => sink.attachment?.read() ?? []) },
     })
     expect((await backUp(withSink(driver(), wrap), base)).consistency.pages?.readWhole).toEqual(reason)
   })

@@ -102,7 +102,7 @@ describe('the checks of a delta', () => {
     const withoutVersion = (index: Buffer) => Buffer.from(index.toString('latin1').replace(/"version":\d+,/, ''), 'latin1')
     const wrapSink = ({ attachment, ...sink }: ArtifactSink): ArtifactSink => ({
       ...sink,
-      attachment: { read: async () => undefined, write: (index) => attachment?.write?.(withoutVersion(index)) },
+      attachment: { read: async () => [], write: (index) => attachment?.write?.(withoutVersion(index)) },
     })
     const { manifest: base } = await backUp(cluster.connection(database), { wrapSink })
     const reason = 'another version of Holdfast wrote the page index'

@@ -1,6 +1,6 @@
 /**
  * Compares deltas that skip pages with a plain pg_dump of the same snapshot, under random writers, long transactions, VACUUM, schema changes,
- * restarts and failovers. The backups use a role that has only `pg_read_all_data`. One table has the words of Holdfast's SQL as its columns.
+ * restarts and failovers. Most deltas build on the previous one, and the others on an earlier link of its chain. The backups use a role that has only `pg_read_all_data`. One table has the words of Holdfast's SQL as its columns.
  *
  * `DIFFERENTIAL_MINUTES` sets the duration per version instead of a fixed number of rounds. `DIFFERENTIAL_SEED` selects other changes.
  */
@@ -186,7 +186,9 @@ it.each([14, 15, 18, 19] as const)(
     const random = createRandom(SEED * 100 + version)
     const site = await openSite(random)
     const totals = { fulls: 0, deltas: 0, onStandby: 0, skippedPages: 0, readPages: 0, refused: 0, restarts: 0, failovers: 0, restores: 0 }
-    let base: Manifest | undefined
+    let longestChain = 0
+    /** The last backup, preceded by those that it builds on. */
+    let chain: Manifest[] = []
 
     async function backUp(isFull: boolean, change = random(10) === 0 ? chooseSchemaChange(random) : undefined): Promise<void> {
       // On a standby, the replay of a schema change would wait for the backup, and the plain pg_dump for that replay.
@@ -194,10 +196,11 @@ it.each([14, 15, 18, 19] as const)(
       if (change && site.readsStandby()) await site.changeSchema(change).then(site.replayAll)
       const server = site.source()
       const asReader = { binDir: server.binDir, connection: (name?: string) => `${server.connection(name)} user=reader` }
+      const links = isFull || random(6) > 0 ? chain : chain.slice(0, 1 + random(chain.length))
       const backup = backUpAndCompare(
         asReader,
         DB,
-        isFull ? { previous: base } : { base },
+        isFull ? { previous: links.at(-1) } : { base: links.at(-1) },
         random(2) ? { minParallelBytes: 64 * 1024 } : {},
       )
       const [result] = await Promise.all([
@@ -208,7 +211,8 @@ it.each([14, 15, 18, 19] as const)(
       if (!result) return void totals.refused++
       const { manifest, differences, pages, driver } = result
       expect({ differences, violation: pages.violation }, JSON.stringify({ totals, pages })).toEqual({ differences: [] })
-      if (isFull) base = manifest
+      chain = isFull ? [manifest] : [...links, manifest]
+      longestChain = Math.max(longestChain, chain.length - 1)
       totals[isFull ? 'fulls' : 'deltas']++
       totals.onStandby += Number(!isFull && site.readsStandby())
       totals.skippedPages += pages.skippedPages ?? 0
@@ -226,13 +230,13 @@ it.each([14, 15, 18, 19] as const)(
       else await site.replayAll()
       await site.write()
       await backUp(true)
-      for (let delta = 0; delta < 5 && base; delta++) {
+      for (let delta = 0; delta < (round % 6 > 3 ? 10 : 5) && chain.length > 0; delta++) {
         if (delta === 3 && event === 'restart') await site.restart().then(() => totals.restarts++)
         if (delta === 3 && event === 'failover') await site.failOver().then(() => totals.failovers++)
         await backUp(false, delta === 3 && event === 'rewrite' ? SLOW_REWRITE : undefined)
       }
     }
     expect(totals.skippedPages).toBeGreaterThan(totals.readPages)
-    process.stdout.write(`PostgreSQL ${version}, seed ${SEED}: ${JSON.stringify(totals)}\n`)
+    process.stdout.write(`PostgreSQL ${version}, seed ${SEED}: ${JSON.stringify({ ...totals, longestChain })}\n`)
   },
 )

@@ -62,6 +62,57 @@ it.each([
   expect((await restoreAndAsk(driver, manifest)).checks.filter(({ ok }) => !ok)).toEqual([])
 })
 
+/** Like `startCase`, but each delta builds on the previous one. */
+async function startChain(sql = '') {
+  const { database, base, query } = await startCase(sql)
+  let newest = base
+  const addLink = async (change: string, more = {}) => {
+    await query(change)
+    const delta = await backUpAndCompare(cluster, database, { base: newest }, more)
+    expect([delta.differences, delta.pages.violation]).toEqual([[], undefined])
+    newest = delta.manifest
+    return delta
+  }
+  return { database, base, addLink }
+}
+
+it('reads only the pages that changed since the previous link of a chain, and indexes only those', async () => {
+  const { base, addLink } = await startChain()
+  await addLink(`update t set state = 'paid' where id % 200 = 0; insert into t (id, note) select generate_series(20001, 25000), 'added'`)
+  const changes = ['delete from t where id = 200', 'delete from t where id = 22222', `update t set note = '' where id = 7777`, 'select']
+  for (const change of changes) {
+    const { pages, manifest } = await addLink(change)
+    expect(pages.readPages).toBeLessThanOrEqual(2)
+    expect(manifest.chunkIndex?.storedBytes).toBeLessThan((base.chunkIndex?.storedBytes ?? 0) / 10)
+  }
+  const { manifest, driver } = await addLink('delete from t where id > 21000')
+  expect((await restoreAndAsk(driver, manifest)).checks.filter(({ ok }) => !ok)).toEqual([])
+})
+
+it('follows a table of a chain that shrinks on disk and grows again', async () => {
+  const { addLink } = await startChain()
+  await addLink('delete from t where id > 15000')
+  await addLink('vacuum t')
+  await addLink(`insert into t (id, note) select generate_series(15001, 60000), 'added'`)
+  expect((await addLink('delete from t where id = 59000')).pages.readPages).toBe(1)
+})
+
+it('skips pages again after a link of the chain that read everything', async () => {
+  const { addLink } = await startChain()
+  await addLink('delete from t where id % 1000 = 0')
+  await addLink('delete from t where id = 1', { skipPages: false })
+  expect((await addLink('delete from t where id = 7777')).pages).toMatchObject({ readPages: 2, readWhole: {} })
+})
+
+it('finds a hidden change in a page that a link of the chain has stored, in the next full backup', async () => {
+  const { database, addLink } = await startChain(
+    'create extension pg_surgery; create table roomy (id int, note text) with (fillfactor = 50); insert into roomy select id, note from t',
+  )
+  const { manifest } = await addLink('delete from roomy where id = 5001')
+  await updateInvisibly((sql) => cluster.query(sql, database), 'roomy', `note = 'hidden'`, 'id = 5000')
+  expect((await backUpAndCompare(cluster, database, { previous: manifest })).pages.violation?.tables).toEqual(['public.roomy'])
+})
+
 it('finds the update of a transaction that was open during the full backup', async () => {
   await createDatabase(
     'open',

@@ -64,7 +64,7 @@ try {
   const onStart = (step: Step) => say(`${String(done.push(step)).padStart(4)} ${step.action} ${step.source} ${step.choice}`)
   const commands = steps.map((step) => toCommand(step, onStart, () => Date.now() < deadline))
   await fc.asyncModelRun(() => ({ model: oracle, real: undefined }), commands)
-  say(`${done.length} steps and ${oracle.comparisons} compared restores, without a failure`)
+  say(`${done.length} steps and ${oracle.comparisons} compared restores with up to ${oracle.longestChain} parents, without a failure`)
 } catch (error) {
   process.exitCode = 1
   say(`FAILED in step ${done.length}: ${messageOf(error)}`)

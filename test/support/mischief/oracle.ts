@@ -56,6 +56,8 @@ export class Oracle {
   readonly damages: Damage[] = []
   /** The number of restores that were compared with the model. */
   comparisons = 0
+  /** The most parents that a recovery point had whose restore was compared. */
+  longestChain = 0
   readonly #states: Record<SourceName, State[]> = { shop: [], site: [] }
   /** The claims that were checked since the stored objects of the source last changed. */
   readonly #checked: Record<SourceName, Set<string>> = { shop: new Set(), site: new Set() }
@@ -101,6 +103,7 @@ export class Oracle {
   #findStates(source: SourceName, id: string): State[] {
     const point = this.#points.get(`${source}/${id}`)
     if (!point) throw new Error(`${source}/${id} was restored, but never listed`)
+    this.longestChain = Math.max(this.longestChain, point.parents.length)
     const [start, end] = [Date.parse(point.dataTime ?? point.createdAt), Date.parse(point.completedAt) + 1000]
     return this.#states[source].filter(({ from, until }) => until >= start && from <= end)
   }

@@ -39,6 +39,8 @@ export async function fillSources(oracle: Oracle): Promise<void> {
   const { root } = oracle.installation
   await mkdir(join(root, 'media'))
   for (const [number, name] of [...FILES, 'cache.tmp'].entries()) await writeFile(join(root, name), createText(-number, 400_000))
+  // Without this file, a few rewritten files would exceed `deltas.maxSize`, and chains would stay short.
+  await writeFile(join(root, 'archive'), createText(-100, 6_000_000))
   for (const source of SOURCES) await oracle.record(source, async () => {})
 }
 
@@ -80,7 +82,7 @@ async function overwriteSilently(path: string, choice: number): Promise<void> {
 const write: Action = (oracle, source, choice) => oracle.record(source, () => (source === 'shop' ? writeRows : writeFiles)(oracle, choice))
 
 const backUp: Action = async (oracle, source, choice) => {
-  const options = [pick([[], [], [], ['--kind', 'full']], choice, 10), pick([[], ['--verify', 'full']], choice, 11)].flat()
+  const options = [pick([[], [], [], [], [], [], [], ['--kind', 'full']], choice, 10), pick([[], ['--verify', 'full']], choice, 11)].flat()
   const before = await oracle.listPoints(source)
   await oracle.installation.command('backup', source, ...options)
   // Retention has deleted something, which the other recovery points may have needed.
@@ -208,6 +210,18 @@ const fillDiskDuringRun: Action = async (oracle, source, choice) => {
 }
 
 const writeAndBackUp: Action = (...args) => write(...args).then(() => backUp(...args))
+
+/** Takes many deltas without a check in between, so that other steps meet long chains. Then verifies the last one. */
+const growChain: Action = async (oracle, source, choice) => {
+  for (let count = pick([3, 6, 7, 15], choice, 70); count > 0; count--) {
+    await write(oracle, source, choice + count)
+    await oracle.installation.command('backup', source)
+  }
+  await oracle.listPoints(source)
+  oracle.recheck(source)
+  await oracle.installation.command('verify', source, 'latest', '--depth', 'full')
+}
+
 const damageAndRestoreInPlace: Action = async (oracle, source, choice) => {
   const path = join(oracle.installation.root, pick(FILES, choice))
   await oracle.record(source, () => (source === 'site' ? overwriteSilently(path, choice) : writeRows(oracle, choice)))
@@ -218,6 +232,7 @@ const damageAndRestoreInPlace: Action = async (oracle, source, choice) => {
 const ACTIONS = {
   write: [write, 4],
   writeAndBackUp: [writeAndBackUp, 12],
+  growChain: [growChain, 5],
   migrateDuringBackup: [migrateDuringBackup, 2],
   verify: [verify, 4],
   restore: [restore, 2],

@@ -119,13 +119,15 @@ describe('docs/format.md', () => {
         writer.write(bytes)
         return writer.end()
       })
-      return addChunkIndex(sink, manifestOf('orders', id, (await Promise.all(stored)).flat()))
+      return addChunkIndex(sink, manifestOf('orders', id, (await Promise.all(stored)).flat()), base)
     }
     const [noise, text, kept] = [randomBytes(600_000), Buffer.from(randomBytes(300_000).toString('hex')), randomBytes(1000)]
     const full = await take('20251017_214530_manual', { changed: Buffer.concat([noise, text]), kept })
-    const changed = Buffer.concat([noise.subarray(5000), randomBytes(300_000), text.subarray(0, 500_000), Buffer.from('the end')])
-    const delta = await take(ID, { changed, 'folder/kept': kept }, full)
-    expect(delta.storedBytes).toBeLessThan(400_000)
+    const earlier = Buffer.concat([noise.subarray(5000), randomBytes(300_000), text.subarray(0, 500_000), Buffer.from('the end')])
+    const link = await take('20251017_224530_manual', { changed: earlier, kept }, full)
+    const changed = Buffer.concat([earlier.subarray(0, 700_000), randomBytes(100), earlier.subarray(700_000)])
+    const delta = await take(ID, { changed, 'folder/kept': kept }, link)
+    expect([link.storedBytes < 400_000, delta.storedBytes < 100_000]).toEqual([true, true])
 
     const cwd = join(root, 'holdfast/v1/orders', ID)
     await writeFile(join(cwd, 'manifest.json'), JSON.stringify(delta))
@@ -136,7 +138,7 @@ describe('docs/format.md', () => {
 
     const [next, other] = [await makeIdentity(root, 'next.txt'), await makeIdentity(root, 'other.txt')]
     const identities = await readAgeIdentities(identity.file)
-    for (const { id, artifacts } of [full, delta])
+    for (const { id, artifacts } of [full, link, delta])
       for (const [index, { recipient }] of [other, next, other].entries()) {
         const rotate = async ({ key }: { key: string }) => {
           const fileKey = unwrapFileKey(await readAgeHeader(store, key), identities, key) ?? Buffer.alloc(0)

@@ -12,7 +12,7 @@ import { readRanges, readSegments } from '../../../src/repository/delta/segments
 import { readObject, type StoreReader } from '../../../src/repository/stores/store.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
-import { INDEX_SECRET, openDeltas } from '../../support/deltas.ts'
+import { INDEX_SECRET, openDeltas, storeIndex } from '../../support/deltas.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 
 const KB = 1024
@@ -32,12 +32,11 @@ const noise = (bytes: number, seed: number | string = 0) =>
 type Point = { artifacts: Artifact[]; chunkIndex?: Artifact }
 
 async function backUp(fill: Buffer | ((writer: ChunkWriter) => void), base?: Point, options: Partial<ChunkedPart> = {}): Promise<Point> {
-  const sink = createArtifactSink({ store, prefix: `${++serial}/`, attempt: 1, recipients: [], deltas: await openDeltas(store, base) })
+  const sink = createArtifactSink({ store, prefix: `${++serial}/data/`, attempt: 1, recipients: [], deltas: await openDeltas(store, base) })
   const writer = sink.openChunked({ ...PART, compress: 'auto', ...options })
   if (Buffer.isBuffer(fill)) writer.write(fill)
   else fill(writer)
-  const artifacts = await writer.end()
-  return { artifacts, chunkIndex: await sink.storeChunkIndex(artifacts) }
+  return storeIndex(sink, await writer.end(), base)
 }
 
 function source() {
@@ -92,6 +91,78 @@ describe('a delta of a stream', () => {
       expect((await buffer(readRanges(source(), delta.artifacts, ranges))).equals(expected)).toBe(true)
     })
     await fc.assert(property, { numRuns: 60 })
+  })
+
+  it('restores the same bytes at every link of a chain', async () => {
+    const rounds = fc.array(fc.array(change, { maxLength: 4 }), { minLength: 2, maxLength: 6 })
+    const layout = fc.record({ segmentBytes: fc.constantFrom(undefined, 200 * KB), hasOnlyChunks: fc.boolean() })
+    const property = fc.asyncProperty(position, rounds, layout, async (size, rounds, layout) => {
+      store = createMemoryStore()
+      const options = { ...layout, compress: false }
+      let data: Buffer = noise(size)
+      let point = await backUp(data, undefined, options)
+      for (const changes of rounds) {
+        data = changes.reduce(applyChange, data)
+        point = await backUp(data, point, options)
+        expect((await restore(point)).equals(data)).toBe(true)
+      }
+    })
+    await fc.assert(property, { numRuns: 40 })
+  })
+
+  it('can reuse any range of the previous link of a chain', async () => {
+    const piece = fc.record({ from: position, length, isNew: fc.boolean(), endsSegment: fc.boolean() })
+    const property = fc.asyncProperty(fc.array(fc.array(piece, { maxLength: 8 }), { minLength: 2, maxLength: 5 }), async (rounds) => {
+      store = createMemoryStore()
+      const options = { segmentBytes: 200 * KB, compress: false }
+      let data: Buffer = noise(1500 * KB)
+      let point = await backUp(data, undefined, options)
+      for (const pieces of rounds) {
+        const written: Buffer[] = []
+        const fill = (writer: ChunkWriter) => {
+          for (const { from, length, isNew, endsSegment } of pieces) {
+            const start = from % (data.length + 1)
+            const bytes = isNew ? noise(length, from) : data.subarray(start, start + length)
+            written.push(bytes)
+            if (isNew) writer.write(bytes)
+            let offset = start
+            for (const { key, plainBytes = 0 } of isNew ? [] : point.artifacts) {
+              const [first, end] = [Math.max(0, offset), Math.min(plainBytes, offset + bytes.length)]
+              if (first < end) writer.reuseRange(key, first, end - first)
+              offset -= plainBytes
+            }
+            if (endsSegment) writer.endSegment()
+          }
+        }
+        point = await backUp(fill, point, options)
+        data = Buffer.concat(written)
+        expect((await restore(point)).equals(data)).toBe(true)
+      }
+    })
+    await fc.assert(property, { numRuns: 60 })
+  })
+
+  it('stores only its own changes at the end of a chain of ten, and a restore reads each object once', async () => {
+    let data: Buffer = noise(3000 * KB)
+    let point = await backUp(data, undefined, { segmentBytes: 500 * KB })
+    for (let link = 1; link <= 10; link++) {
+      for (const at of [100, 1100, 2100]) data = splice(data, (at + link * 70) * KB, 10, noise(20, link))
+      point = await backUp(data, point, { compress: false, hasOnlyChunks: true })
+      expect(storedBytes(point)).toBeLessThan(100 * KB)
+    }
+    downloads = []
+    expect((await restore(point)).equals(data)).toBe(true)
+    expect(downloads).toEqual([...new Set(downloads)])
+    expect(new Set(downloads.map((key) => key.split('/')[0])).size).toBe(11)
+  })
+
+  it('reuses reordered data that an earlier link of the chain has stored again', async () => {
+    const parts = Array.from({ length: 16 }, (_, index) => noise(128 * KB, index))
+    const reversed = Buffer.concat(parts.toReversed())
+    const first = await backUp(reversed, await backUp(Buffer.concat(parts)))
+    const second = await backUp(reversed, first)
+    expect(storedBytes(second)).toBeLessThan(storedBytes(first) / 4)
+    expect((await restore(second)).equals(reversed)).toBe(true)
   })
 
   it.each([
@@ -177,6 +248,46 @@ describe('items', () => {
     })
     await fc.assert(property, { numRuns: 60 })
   })
+
+  it('that a delta has stored, even in part, are reused by the later links of its chain', async () => {
+    const size = fc.oneof(fc.constant(0), fc.nat(3 * KB), fc.nat(600 * KB))
+    const edit = fc.record({ file: fc.nat(7), kind: fc.constantFrom('replace', 'append', 'rename', 'delete'), size })
+    const rounds = fc.array(fc.array(edit, { maxLength: 6 }), { minLength: 3, maxLength: 6 })
+    const property = fc.asyncProperty(rounds, fc.constantFrom(undefined, 200 * KB), async (rounds, segmentBytes) => {
+      store = createMemoryStore()
+      const files: ({ identity: string; data: Buffer; isStored?: boolean } | undefined)[] = []
+      let point: Point | undefined
+      for (const edits of rounds) {
+        for (const { file, kind, size } of edits) {
+          const kept = kind === 'replace' ? [] : [files[file]?.data ?? noise(0)]
+          const data = Buffer.concat([...kept, noise(kind === 'rename' ? 0 : size, ++serial)])
+          files[file] = kind === 'delete' ? undefined : { identity: `version ${serial}`, data }
+        }
+        const current = files.filter((file) => file !== undefined)
+        const fill = (writer: ChunkWriter) => {
+          for (const file of current) {
+            expect(writer.has(file.identity)).toBe(file.isStored === true)
+            if (file.isStored) expect(writer.reuse(file.identity)).toBe(file.data.length)
+            else writer.write(file.data)
+            if (!file.isStored) writer.endItem(file.identity)
+            file.isStored = true
+          }
+        }
+        point = await backUp(fill, point, { segmentBytes, compress: false })
+        expect((await restore(point)).equals(Buffer.concat(current.map(({ data }) => data)))).toBe(true)
+      }
+    })
+    await fc.assert(property, { numRuns: 60 })
+  })
+
+  it('keep their first contents in a chain if a delta stores other contents under the same identity', async () => {
+    const write = (data: Buffer) => (writer: ChunkWriter) => {
+      writer.write(data)
+      writer.endItem('file')
+    }
+    const delta = await backUp(write(noise(50 * KB, 2)), await backUp(write(noise(50 * KB, 1))))
+    expect((await restore(await backUp((writer) => writer.reuse('file'), delta))).equals(noise(50 * KB, 1))).toBe(true)
+  })
 })
 
 it('limits how often a restore reads the base if new items are duplicates of later items', async () => {
@@ -216,8 +327,8 @@ describe('segments', () => {
 describe('the chunk index', () => {
   it('cannot be used with another secret, or if it is damaged', async () => {
     const full = (await backUp(noise(100 * KB))) as Required<Point>
-    await expect(loadChunkIndex(store, full, Buffer.alloc(32))).rejects.toMatchObject({ code: 'KEY_WRONG' })
+    await expect(loadChunkIndex(store, [full], Buffer.alloc(32))).rejects.toMatchObject({ code: 'KEY_WRONG' })
     store.overwrite(full.chunkIndex.key, noise(full.chunkIndex.storedBytes))
-    await expect(loadChunkIndex(store, full, INDEX_SECRET)).rejects.toMatchObject({ code: 'INTEGRITY' })
+    await expect(loadChunkIndex(store, [full], INDEX_SECRET)).rejects.toMatchObject({ code: 'INTEGRITY' })
   })
 })

@@ -42,7 +42,7 @@ export interface StoreArchiveOptions {
 export async function storeArchive(archive: ArchiveReader, { sink, sizes, stream, recorder }: StoreArchiveOptions): Promise<Artifact[]> {
   const { number = 0, mapId = (id: number) => id } = stream ?? {}
   const part = `database/data${number === 0 ? '' : `-${number}`}`
-  const writer = sink.openChunked({ part, role: DATA_ROLE, required: true, segmentBytes: sizes.object })
+  const writer = sink.openChunked({ part, role: DATA_ROLE, required: true, segmentBytes: sizes.object, hasOnlyChunks: true })
   const splitter = createSplitter(writer, sizes, stream ? 0 : sizes.own - archive.contents.length)
   const chunker = createRowChunker(writer, splitter.add)
   let rowBytes = 0
@@ -81,7 +81,7 @@ export async function storeArchive(archive: ArchiveReader, { sink, sizes, stream
     return [await store('database', 'database', [archive.contents, ...pieces])]
   }
   const blocks = splitter.blocks.map(([id, kind, length]): DumpBlock => [mapId(id), kind, length])
-  // A segment may be an artifact of the full backup, with that backup's blocks.
+  // A segment may be an artifact of an earlier backup, with that backup's blocks.
   const segments = (await writer.end()).map(({ blocks: _, ...segment }, index) => (index === 0 ? { ...segment, blocks } : segment))
   return number === 0 ? [await store('database/contents', TOC_ROLE, [archive.contents]), ...segments] : segments
 }

@@ -1,5 +1,5 @@
 /**
- * Checks the pages that a delta is about to skip. A verification cannot do that, because the delta takes their digest from the full backup.
+ * Checks the pages that a delta is about to skip. A verification cannot do that, because the delta takes their digest from the page index.
  * The checks do not rely on the scan that found the pages unchanged.
  */
 import { RowDigest } from '../../../postgres/row-digest.ts'
@@ -61,7 +61,7 @@ export async function checkSkipping(session: PageSession, plan: SkipPlan, round:
   }
 }
 
-/** Returns evenly spaced ranges that are to be skipped. The spacing stays the same for all deltas of one full backup. */
+/** Returns evenly spaced ranges that are to be skipped. The spacing changes only as the table grows. */
 function chooseSample({ indexed, changed, cacheBudget }: SkipPlan, round: number): RangeRun[] {
   const length = countRanges(indexed)
   const wanted = Math.ceil(Math.min(cacheBudget, MAX_SAMPLE_PAGES) / indexed.pagesPerRange)

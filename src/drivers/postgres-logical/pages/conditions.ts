@@ -173,15 +173,20 @@ const MAX_TRANSACTIONS = 1_000_000_000n
  *
  * @param horizon - The horizon of the current snapshot.
  */
-export function matchIndex(index: PageIndex, { shared }: LargeTables, table: PagedTable, horizon: string): IndexedTable | string {
+export function matchIndex<Table extends IndexedTable>(
+  index: PageIndex<Table>,
+  { shared }: LargeTables,
+  table: PagedTable,
+  horizon: string,
+): Table | string {
   if (index.version !== PAGE_INDEX_VERSION) return 'another version of Holdfast wrote the page index'
   if (wasRefused(index, table)) return 'the full backup could not map its rows to pages'
   const indexed = index.tables.find(({ oid }) => oid === table.relation.oid)
   if (!indexed) return findChange(shared, index.tables[0]?.conditions) ?? 'the full backup has no page index for it'
   const changed = findChange(table.conditions, indexed.conditions)
   if (changed !== undefined) return changed
-  const distance = BigInt(horizon) - BigInt(index.horizon)
-  return distance > MAX_TRANSACTIONS ? 'the full backup is a billion transactions old' : indexed
+  const distance = BigInt(horizon) - BigInt(indexed.horizon)
+  return distance > MAX_TRANSACTIONS ? 'its page index is a billion transactions old' : indexed
 }
 
 /** Returns true if the table met the conditions of the index, but could not be indexed. Another full backup would fare no better. */

@@ -1,8 +1,12 @@
 /**
- * Defines the page index of a full backup: for each range of a table's pages, its rows and their place in the COPY text. It is stored inside
- * the chunk index, so a worker reads it without an age identity, and no restore needs it.
+ * Defines the page index: for each range of a table's pages, its rows and their place in the COPY text. A full backup has the whole index,
+ * and a delta only the ranges that it has read. Both are stored inside the chunk index, so a worker reads them without an age identity, and no
+ * restore needs them.
  */
 import type { PageViolation } from '../../../core/page-report.ts'
+import type { Artifact } from '../../../core/records.ts'
+import type { Attachment } from '../../../repository/delta/chunk-index.ts'
+import { findSplitArchive, type LocatedBlock } from '../dump/split-archive.ts'
 
 /** The numbers that the index has for each range, in this order. The digest is the sum of the rows' hashes, as in `RowDigest`. */
 export const ROWS = 0
@@ -15,6 +19,8 @@ export interface IndexedTable {
   oid: number
   /** The digests of the conditions that must still hold, by the reason to give if one differs. */
   conditions: Record<string, string>
+  /** The oldest transaction that was still running for the snapshot that `ranges` describes, as an `xid8`. */
+  horizon: string
   /** A power of two. */
   pagesPerRange: number
   /** The dump ID of the table's rows in the backup's archive. */
@@ -25,16 +31,30 @@ export interface IndexedTable {
   ranges: Uint32Array
 }
 
-/** No backup skips pages by an index of another version. Indexes without a version may have wrong counts. */
-export const PAGE_INDEX_VERSION = 2
+/** A table in the page index of a chain. */
+export interface ChainTable extends IndexedTable {
+  /** The COPY text that `ranges` describes: a block of the stream `data`. Absent if the dump was too small to have blocks. */
+  text?: { data: readonly Artifact[]; block: LocatedBlock }
+  /** The start of the table's block in the full backup. */
+  order: number
+}
 
-export interface PageIndex {
+/** What a delta changes in the index of one table. `length` is the new number of ranges. */
+export interface TablePatch extends Pick<IndexedTable, 'oid' | 'horizon' | 'id'> {
+  length: number
+  /** For each range that was read, its number and then its `RANGE_FIELDS`. */
+  ranges: Uint32Array
+}
+export const PATCH_FIELDS = 1 + RANGE_FIELDS
+
+/** No backup skips pages by an index of another version. Indexes without a version may have wrong counts. */
+export const PAGE_INDEX_VERSION = 3
+
+export interface PageIndex<Table = IndexedTable> {
   version?: number
-  /** The ID of the recovery point. */
+  /** The ID of the full backup. */
   id: string
-  /** The oldest transaction that was still running for the backup's snapshot, as an `xid8`. */
-  horizon: string
-  tables: IndexedTable[]
+  tables: Table[]
   /** The OIDs of all tables that met the conditions and whose scan did not fail, even if they could not be indexed. */
   candidates: number[]
   /** If set, the index is empty. */
@@ -42,13 +62,16 @@ export interface PageIndex {
 }
 
 /** Stands for the index of a full backup that has none. */
-export const EMPTY_INDEX: PageIndex = { version: PAGE_INDEX_VERSION, id: '', horizon: '0', tables: [], candidates: [] }
+export const EMPTY_INDEX: PageIndex<ChainTable> = { version: PAGE_INDEX_VERSION, id: '', tables: [], candidates: [] }
 
 /** Limits the memory of an index to 16 MB. */
 const MAX_RANGES = 2 ** 20
 
 /** Limits the memory of a scan on the server to about 75 MB, because it keeps one counter for each range. */
 const MAX_TABLE_RANGES = 2 ** 19
+
+/** A delta indexes the pages that were added to a table up to this number of ranges, at which a scan still fits into its memory. */
+export const MAX_GROWN_RANGES = 1.5 * MAX_TABLE_RANGES
 
 /** Returns the size of a table's ranges, given its pages and those of all indexed tables. */
 export const choosePagesPerRange = (tablePages: number, allPages: number): number =>
@@ -70,7 +93,8 @@ export function sumDigests(ranges: Uint32Array, runs: readonly { first: number; 
   return [DIGEST_ONE, DIGEST_TWO].map((field) => sumHalf(field).toString(16).padStart(8, '0')).join('')
 }
 
-export function encodePageIndex({ tables, ...index }: PageIndex): Buffer {
+/** Encodes the index of a full backup, or the patches of a delta. */
+export function encodePageIndex({ tables, ...index }: PageIndex | { tables: TablePatch[] }): Buffer {
   const header = JSON.stringify({ ...index, tables: tables.map((table) => ({ ...table, ranges: table.ranges.length })) })
   return Buffer.concat([
     Buffer.from(`${header}\n`),
@@ -78,13 +102,48 @@ export function encodePageIndex({ tables, ...index }: PageIndex): Buffer {
   ])
 }
 
-export function decodePageIndex(bytes: Buffer): PageIndex {
+function decodePageIndex<Table extends { ranges: Uint32Array }>(bytes: Buffer): PageIndex<Table> {
   let at = bytes.indexOf('\n') + 1
   const { tables, ...index } = JSON.parse(bytes.toString('utf8', 0, at))
-  const readTable = (table: Omit<IndexedTable, 'ranges'> & { ranges: number }): IndexedTable => {
+  const readTable = (table: { ranges: number }) => {
     const ranges = new Uint32Array(table.ranges)
     at += bytes.copy(Buffer.from(ranges.buffer), 0, at)
     return { ...table, ranges }
   }
   return { ...index, tables: tables.map(readTable) }
+}
+
+/**
+ * Returns the page index of a chain, or undefined if its full backup has none. A table for which a delta has no patch keeps its earlier
+ * entry, which stays valid because the rule for unchanged pages holds against any earlier snapshot.
+ */
+export function readPageIndex([full, ...deltas]: readonly Attachment[]): PageIndex<ChainTable> | undefined {
+  if (!full?.bytes) return undefined
+  const index = decodePageIndex<IndexedTable>(full.bytes)
+  const findFullText = openTexts(full)
+  const tables = new Map<number, ChainTable>()
+  for (const table of index.tables) {
+    const text = findFullText(table.id)
+    tables.set(table.oid, { ...table, text, order: text?.block.start ?? 0 })
+  }
+
+  for (const delta of deltas) {
+    const findText = openTexts(delta)
+    for (const { oid, horizon, id, length, ranges: changes } of delta.bytes ? decodePageIndex<TablePatch>(delta.bytes).tables : []) {
+      const table = tables.get(oid) as ChainTable
+      const ranges = new Uint32Array(length * RANGE_FIELDS)
+      ranges.set(table.ranges)
+      for (let at = 0; at < changes.length; at += PATCH_FIELDS)
+        ranges.set(changes.subarray(at + 1, at + PATCH_FIELDS), (changes[at] as number) * RANGE_FIELDS)
+      Object.assign(table, { horizon, id, ranges, text: findText(id) })
+    }
+  }
+  return { ...index, tables: [...tables.values()] }
+}
+
+/** Returns a function that finds the COPY text of a backup's archive entry by its dump ID. */
+function openTexts({ artifacts }: Attachment): (id: number) => ChainTable['text'] {
+  const { data = [], blocks = [] } = findSplitArchive({ artifacts: [...artifacts] }) ?? {}
+  const texts = new Map(blocks.map((block) => [block.id, { data, block }]))
+  return (id) => texts.get(id)
 }

@@ -6,7 +6,7 @@ import { countFreeSlots } from '../dump/parallel-limits.ts'
 import type { DumpJob } from '../dump/pg-dump.ts'
 import type { SourceRelation } from '../dump/resolve-selection.ts'
 import { findLargeTables, isIndexOutdated, type LargeTables, lockLargeTables } from './conditions.ts'
-import { decodePageIndex, EMPTY_INDEX, encodePageIndex, type PageIndex } from './page-index.ts'
+import { type ChainTable, EMPTY_INDEX, encodePageIndex, type PageIndex, readPageIndex } from './page-index.ts'
 import { openPageSession } from './page-session.ts'
 import { createPageRecorder, type PageRecorder } from './record-pages.ts'
 import { createPageSkipper, type PageSkipper } from './skip-pages.ts'
@@ -19,7 +19,7 @@ export interface PagePlan {
   lock?(): Promise<void>
   recorder?: PageRecorder | undefined
   skipper?: PageSkipper | undefined
-  /** Closes the session, and attaches the page index of a full backup. Call it as soon as the dump has ended. */
+  /** Closes the session, and attaches the page index or its patches. Call it as soon as the dump has ended. */
   finish(): Promise<PageReport | undefined>
 }
 
@@ -35,19 +35,20 @@ export async function planPages(monitor: Client, job: DumpJob, relations: readon
   const { attachment } = job.sink
   if (job.config.skipPages === false || !attachment) return readAll()
 
-  // A full backup keeps a violation in its index. A delta has no index, so it passes one on in its manifest.
-  const stored = await attachment.read()
-  const index = stored ? decodePageIndex(stored) : EMPTY_INDEX
+  // A full backup keeps a violation in its index. A delta passes one on in its manifest.
+  const isDelta = job.sink.baseKey !== undefined
+  const stored = readPageIndex(await attachment.read())
+  const index = stored ?? EMPTY_INDEX
   // Without an index, no delta has skipped a page, and a small database saves the request.
   const previous = stored && (await job.request.readPrevious?.(({ kind }) => canBeBase(kind)))?.consistency.pages
   const violation = index.violation ?? previous?.violation
   if (violation) {
-    attachment.write?.(encodePageIndex({ ...EMPTY_INDEX, violation }))
+    if (!isDelta) attachment.write?.(encodePageIndex({ ...EMPTY_INDEX, violation }))
     return readAll({ violation })
   }
 
   // The queries for pages may be what failed.
-  if (!attachment.write && job.request.attempt > 1) return readAllBecause('an earlier attempt failed')
+  if (isDelta && job.request.attempt > 1) return readAllBecause('an earlier attempt failed')
   const large = await findLargeTables(monitor, job, relations)
   if (!large) return readAll()
   if (large.tables.length === 0) return readAll({ readWhole: Object.fromEntries(large.readWhole) })
@@ -62,13 +63,13 @@ export async function planPages(monitor: Client, job: DumpJob, relations: readon
 async function openPlan(
   monitor: Client,
   job: DumpJob,
-  { large, index, round }: { large: LargeTables; index: PageIndex; round: number },
+  { large, index, round }: { large: LargeTables; index: PageIndex<ChainTable>; round: number },
 ): Promise<PagePlan> {
-  const { base, id } = job.request
+  const { id } = job.request
   const writeIndex = job.sink.attachment?.write
   const session = await openPageSession(monitor, job)
-  const recorder = writeIndex && createPageRecorder(session, large, index)
-  const skipper = !recorder && base ? createPageSkipper({ session, large, index, base, round }) : undefined
+  const recorder = job.sink.baseKey === undefined ? createPageRecorder(session, large, index) : undefined
+  const skipper = recorder ? undefined : createPageSkipper({ session, large, index, round })
 
   async function finish(): Promise<PageReport | undefined> {
     const recorded = await recorder?.finish(id)
@@ -77,6 +78,7 @@ async function openPlan(
     const tables = recorded?.violations ?? skipper?.violations ?? []
     const violation = tables.length > 0 ? { base: index.id, foundBy: id, tables } : undefined
     if (recorded) writeIndex?.(encodePageIndex(violation ? { ...EMPTY_INDEX, violation } : recorded.index))
+    if (skipper) writeIndex?.(encodePageIndex({ tables: skipper.patches }))
     if (violation) {
       job.onWarning({ id: 'page-skipping', message: describeViolation(violation) })
       return { violation }

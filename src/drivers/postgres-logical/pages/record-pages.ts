@@ -30,7 +30,7 @@ type TableRecorder = ReturnType<typeof recordTable>
 /**
  * Adds the tables whose scan fails to `large.readWhole`.
  *
- * @param previous - The index of the previous full backup.
+ * @param previous - The index of the previous chain.
  */
 export function createPageRecorder(session: PageSession, large: LargeTables, previous: PageIndex) {
   const byOid = new Map(large.tables.map((table) => [table.relation.oid, table]))
@@ -48,7 +48,7 @@ export function createPageRecorder(session: PageSession, large: LargeTables, pre
     // The previous index can be compared only if it is still valid, and its ranges are no larger.
     const matched = matchIndex(previous, large, table, session.horizon)
     const before = typeof matched === 'object' && matched.pagesPerRange <= pagesPerRange ? matched : undefined
-    const scan = () => countRangeRows(session, { relation, pagesPerRange, length, horizon: before && previous.horizon })
+    const scan = () => countRangeRows(session, { relation, pagesPerRange, length, horizon: before?.horizon })
 
     // A failed scan leaves this table without an index. It fails neither the backup nor the other tables.
     const counts = after
@@ -76,7 +76,7 @@ export function createPageRecorder(session: PageSession, large: LargeTables, pre
         const table = byOid.get(oid) as PagedTable
         const { recorder, counts, pagesPerRange } = openTable(table, lastScan)
         const toc = tocs.get(id)?.toString('base64') ?? ''
-        const indexed = { oid, conditions: table.conditions, pagesPerRange, id: mapId(id), contents: toc }
+        const indexed = { oid, conditions: table.conditions, horizon: session.horizon, pagesPerRange, id: mapId(id), contents: toc }
         recorded.push({ name: table.relation.name, recorder, indexed })
         recorders.set(id, recorder)
         lastScan = counts
@@ -106,7 +106,7 @@ export function createPageRecorder(session: PageSession, large: LargeTables, pre
         if (isViolated) violations.push(name)
         if (isConsistent) tables.push({ ...indexed, ranges: recorder.ranges })
       }
-      return { index: { version: PAGE_INDEX_VERSION, id, horizon: session.horizon, tables, candidates: [...candidates] }, violations }
+      return { index: { version: PAGE_INDEX_VERSION, id, tables, candidates: [...candidates] }, violations }
     },
   }
 }

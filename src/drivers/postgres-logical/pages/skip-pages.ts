@@ -1,29 +1,40 @@
-/** Stores the rows of large tables in a delta: reads the changed ranges of pages, and refers to the full backup for the others. */
+/** Stores the rows of large tables in a delta: reads the changed ranges of pages, and refers to its chain for the others. */
 import { errors } from '../../../core/errors.ts'
-import type { Artifact, DumpBlock, Manifest } from '../../../core/records.ts'
+import type { Artifact, DumpBlock } from '../../../core/records.ts'
 import { BLOCK_TABLE_DATA, parseCopyTarget } from '../../../postgres/dump-toc.ts'
 import { addRowDigests, RowDigest } from '../../../postgres/row-digest.ts'
 import type { ChunkWriter } from '../../../repository/delta/chunk-writer.ts'
 import { getSplitSizes } from '../config.ts'
 import { type ArchiveReader, type DumpStats, openArchive } from '../dump/measure-archive.ts'
 import type { DumpJob } from '../dump/pg-dump.ts'
-import { DATA_ROLE, findSplitArchive, type LocatedBlock } from '../dump/split-archive.ts'
+import { DATA_ROLE } from '../dump/split-archive.ts'
 import { createRowChunker } from '../dump/store-archive.ts'
 import { checkSkipping, type SkipPlan } from './check-skipping.ts'
 import { type LargeTables, matchIndex, type PagedTable } from './conditions.ts'
-import { BYTES, countRanges, type IndexedTable, type PageIndex, ROWS, sumDigests, sumRanges } from './page-index.ts'
+import {
+  BYTES,
+  type ChainTable,
+  countRanges,
+  MAX_GROWN_RANGES,
+  type PageIndex,
+  ROWS,
+  sumDigests,
+  sumRanges,
+  type TablePatch,
+} from './page-index.ts'
 import { PageQueryError, type PageSession } from './page-session.ts'
+import { type PatchRecorder, recordPatch } from './record-patch.ts'
 import { countRangeRows, type RangeRun, selectRanges } from './scan-pages.ts'
 
-/** A table of which only the changed pages are read. `block` is its COPY text in the full backup. */
+/** A table of which only the changed pages are read. */
 interface SkippedTable {
   table: PagedTable
-  indexed: IndexedTable
-  block: LocatedBlock
+  indexed: ChainTable
+  text: NonNullable<ChainTable['text']>
 }
 
-/** Without `changed`, the table is read whole. */
-type PlannedTable = SkippedTable & Omit<SkipPlan, 'changed'> & Partial<SkipPlan> & { archive: ArchiveReader }
+/** Without `changed`, the table is read whole. Without `patch`, it keeps its entry in the page index. */
+type PlannedTable = SkippedTable & Omit<SkipPlan, 'changed'> & Partial<SkipPlan> & { archive: ArchiveReader; patch?: PatchRecorder }
 
 export type PageSkipper = NonNullable<ReturnType<typeof createPageSkipper>>
 
@@ -35,17 +46,14 @@ const RING_PAGES = 32
 interface SkipperInput {
   session: PageSession
   large: LargeTables
-  index: PageIndex
-  base: Manifest
+  index: PageIndex<ChainTable>
   /** Selects the sample of skipped pages that is checked. */
   round: number
 }
 
 /** Returns undefined if no table meets the conditions. Adds the reasons of the others to `large.readWhole`. */
-export function createPageSkipper({ session, large, index, base, round }: SkipperInput) {
-  const { data = [], blocks = [] } = findSplitArchive(base) ?? {}
-
-  // Pages can be skipped only if the index is still valid for the table, and the full backup has its rows as a block.
+export function createPageSkipper({ session, large, index, round }: SkipperInput) {
+  // Pages can be skipped only if the index is still valid for the table, and the chain has its rows as a block.
   const tables: SkippedTable[] = []
   for (const table of large.tables) {
     const indexed = matchIndex(index, large, table, session.horizon)
@@ -53,16 +61,16 @@ export function createPageSkipper({ session, large, index, base, round }: Skippe
       large.readWhole.set(table.relation.name, indexed)
       continue
     }
-    const block = blocks.find(({ id }) => id === indexed.id)
-    if (block) tables.push({ table, indexed, block })
+    if (indexed.text) tables.push({ table, indexed, text: indexed.text })
     else large.readWhole.set(table.relation.name, 'the full backup is too small')
   }
   if (tables.length === 0) return undefined
 
-  // A restore reads the objects of the full backup fastest in their order.
-  tables.sort((a, b) => a.block.start - b.block.start)
+  // A restore reads the objects of the chain fastest in their order, which is that of the full backup.
+  tables.sort((a, b) => a.indexed.order - b.indexed.order)
   const totals = { readPages: 0, skippedPages: 0, skippedBytes: 0, sampledPages: 0, sampledBytes: 0 }
   const violations: string[] = []
+  const patches: TablePatch[] = []
   const allRanges = tables.reduce((sum, { indexed }) => sum + countRanges(indexed), 0)
 
   /** Finds the changed ranges of a table, and checks the others. */
@@ -78,7 +86,7 @@ export function createPageSkipper({ session, large, index, base, round }: Skippe
 
     // A failed query costs only the saving for this table, which is then read whole.
     try {
-      const planned = { ...whole, changed: await findChangedRuns(session, skipped, index.horizon) }
+      const planned = { ...whole, ...(await findChangedRuns(session, skipped)) }
       const { ok, sampledPages, sampledBytes } = await checkSkipping(session, planned, round)
       if (!ok) violations.push(relation.name)
       totals.sampledPages += sampledPages
@@ -96,6 +104,8 @@ export function createPageSkipper({ session, large, index, base, round }: Skippe
     totals,
     /** The names of the tables that failed the checks. */
     violations,
+    /** The changes to the page index. They are complete once `store` has resolved. */
+    patches,
     /** One table of contents per table. */
     contents: tables.map(({ indexed }) => Buffer.from(indexed.contents, 'base64')),
     /** @param ids - The dump ID of each table's rows in the new archive. */
@@ -112,9 +122,13 @@ export function createPageSkipper({ session, large, index, base, round }: Skippe
       try {
         for (const [at, table] of planned.entries()) {
           const start = writer.position
-          stats.push(await storeTable({ session, writer, data, totals, readWhole: large.readWhole }, table))
+          stats.push(await storeTable({ session, writer, totals, readWhole: large.readWhole }, table))
           stored.push([ids[at] as number, BLOCK_TABLE_DATA, writer.position - start])
           writer.endSegment()
+
+          // If the changed ranges were not read as planned, the earlier entry stays in force.
+          const changes = table.changed && !large.readWhole.has(table.relation.name) ? table.patch?.finish() : undefined
+          if (changes) patches.push({ oid: table.relation.oid, horizon: session.horizon, id: ids[at] as number, ...changes })
         }
       } catch (error) {
         await writer.abort(error)
@@ -128,31 +142,31 @@ export function createPageSkipper({ session, large, index, base, round }: Skippe
   }
 }
 
-/** Returns the runs of ranges that have new rows, or another number of rows than in the full backup. */
-async function findChangedRuns(session: PageSession, { table, indexed }: SkippedTable, horizon: string): Promise<SkipPlan['changed']> {
-  const { ranges, pagesPerRange } = indexed
-  const length = countRanges(indexed)
+/** Returns the runs of ranges that have new rows, or another number of rows than in the index. */
+async function findChangedRuns(session: PageSession, { table, indexed }: SkippedTable) {
+  const { ranges, pagesPerRange, horizon } = indexed
+  const grownLength = Math.max(countRanges(indexed), Math.ceil(table.pages / pagesPerRange))
+  const isIndexable = grownLength <= MAX_GROWN_RANGES
+  const length = isIndexable ? grownLength : countRanges(indexed)
   const counts = await countRangeRows(session, { relation: table.relation, pagesPerRange, length, horizon })
   const runs: SkipPlan['changed'] = []
   for (const [first, rows] of counts.rows.entries()) {
     if (!counts.hasNewRows[first] && rows === sumRanges(ranges, ROWS, first, first + 1)) continue
 
-    // The last count is for all pages that were added since the full backup.
-    const end = first < length ? first + 1 : Math.ceil(table.pages / pagesPerRange)
+    // The last count is for all added pages that are not counted separately.
+    const end = first < length ? first + 1 : grownLength
 
     // Adjacent ranges form one run, which keeps the query short.
     const last = runs.at(-1)
     if (last?.end === first) Object.assign(last, { end, rows: last.rows + rows })
     else runs.push({ first, end, rows })
   }
-  return runs
+  return { changed: runs, patch: isIndexable && runs.length > 0 ? recordPatch(runs, counts.rows) : undefined }
 }
 
 interface TableStore {
   session: PageSession
   writer: ChunkWriter
-  /** The segments of the full backup. */
-  data: readonly Artifact[]
   totals: Record<'readPages' | 'skippedPages' | 'skippedBytes', number>
   readWhole: LargeTables['readWhole']
 }
@@ -230,17 +244,17 @@ async function storeChangedRuns({ session, totals, readWhole }: TableStore, plan
 const NEWLINE = 10
 type TableOutput = ReturnType<typeof openTableOutput>
 
-/** Writes the COPY text of one table from new rows and from ranges of the full backup, and computes its row count and digest. */
-function openTableOutput({ writer, data, totals }: TableStore, { indexed, block }: SkippedTable) {
+/** Writes the COPY text of one table from new rows and from ranges of the chain, and computes its row count and digest. */
+function openTableOutput({ writer, totals }: TableStore, { indexed, text: { data, block }, patch }: PlannedTable) {
   const { ranges, pagesPerRange } = indexed
   const chunker = createRowChunker(writer)
   const read = new RowDigest()
   const skipped: RangeRun[] = []
-  // The next range, and its position in the full backup.
+  // The next range, and its position in the earlier text.
   let range = 0
   let position = block.start
 
-  /** Refers to bytes of the full backup, which may span several of its segments. */
+  /** Refers to bytes of the earlier text, which may span several of its segments. */
   function reuse(start: number, bytes: number): void {
     chunker.pause()
     let offset = start
@@ -270,6 +284,7 @@ function openTableOutput({ writer, data, totals }: TableStore, { indexed, block 
           const isWanted = beginRow()
           const to = isWanted ? read.updateRow(view, from, lines.length) : lines.indexOf(NEWLINE, from) + 1
           if (isWanted) chunker.row(lines, from, to, read.lastRowHash >>> 0)
+          if (isWanted) patch?.addRow(to - from, read)
           from = to
         }
         chunker.pause()
