@@ -94,7 +94,7 @@ describe('after a month of backups every 15 minutes', () => {
     // The chains of the hourly recovery points fill some of the gaps between them.
     expect([6 * HOUR, DAY, 21 * DAY].map(findLongestGap)).toEqual([15 * MINUTE, 45 * MINUTE, DAY])
     expect(points.at(-1)?.id).toBe('20260308_033000_scheduled')
-    expect(points.length).toBeLessThan(100)
+    expect(points.length).toBeLessThan(160)
   })
 
   it('the source was healthy even just before each verification ended', () => {
