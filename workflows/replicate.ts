@@ -137,7 +137,7 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
 
   // A failed verification is recorded in the replica repository, so the next run replicates the recovery point again.
   for (const id of [...copied, ...unverified]) {
-    const input = { source, recoveryPoint: id, depth: target.verify, repository: to }
+    const input = { source, recoveryPoint: id, depth: target.verify, isReadBack: true, repository: to }
     const verification = await runChild('verifyRestore', `${to}/${id}`, input).catch(warnOnFailure(`the replica of ${id} is damaged`))
     if (!verification) continue
     warn(describeMissingRecord(verification))

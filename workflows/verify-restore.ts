@@ -35,7 +35,7 @@ export const verifyRestore = defineWorkflow('verifyRestore', {
 })
 
 async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promise<VerificationResult> {
-  const { source, recoveryPoint, depth, keep, retrieve } = input
+  const { source, recoveryPoint, depth, isReadBack, keep, retrieve } = input
   const { workflowId, runId } = workflowInfo()
   // Depth `list` reads no data and also works on archived objects. Other depths prefer a readable recovery point, unless `retrieve` is set.
   const readsData = depth !== 'list'
@@ -49,7 +49,7 @@ async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promi
   const owner = keep ? getStartedBy() : undefined
   const verifyIn = async (repository: string | undefined) => {
     const verifyAt = (depth: VerificationDepth) =>
-      worker.verifyPoint({ source, id, repository, depth, keep, workflowId, runId, owner }, `${id} ${depth}`)
+      worker.verifyPoint({ source, id, repository, depth, isReadBack, keep, workflowId, runId, owner }, `${id} ${depth}`)
     try {
       return await verifyAt(depth)
     } catch (error) {

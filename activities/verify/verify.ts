@@ -4,11 +4,17 @@ import { hostname } from 'node:os'
 import { basename, join } from 'node:path'
 import type { VerificationResult } from '../../src/contract/results.ts'
 import { ERRORS, hasErrorCode, HoldfastError } from '../../src/core/errors.ts'
-import { type Artifact, listStoredObjects, type VerificationCheck, type VerificationDepth } from '../../src/core/records.ts'
+import {
+  type Artifact,
+  listStoredObjects,
+  type StoredObject,
+  type VerificationCheck,
+  type VerificationDepth,
+} from '../../src/core/records.ts'
 import { formatWarning } from '../../src/core/warnings.ts'
 import { mapConcurrently } from '../../src/concurrency/parallel.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
-import { DOWNLOAD_CONCURRENCY, readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
+import { checkDecryptable, DOWNLOAD_CONCURRENCY, readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
 import { instanceDir } from '../restore/instance-dirs.ts'
 import { recordInstance, recordUnfinishedInstance } from '../restore/instance-records.ts'
 import { createRetrievalActivities } from '../restore/retrieve-archived.ts'
@@ -16,11 +22,14 @@ import { createPointSelectionActivities } from '../restore/resolve-point.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { suggestUndeleteOnce } from '../runtime/hidden-objects.ts'
 import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
+import { findRecentReads, type ObjectReads } from './read-back.ts'
 import { findPageViolation, getObjectDamage, type ObjectDamage, recordDamage, recordVerification } from './record-result.ts'
 import { formatFailedCheck } from '../../src/driver-kit/checks.ts'
 
 interface VerifyPointInput extends RecoveryPointRef {
   depth: VerificationDepth
+  /** At depth `read`, skips the objects that were recently read in this repository. See `findRecentReads`. */
+  isReadBack?: boolean
   keep: boolean
   /** The person for whom the instance is kept. */
   owner?: string
@@ -43,7 +52,11 @@ interface VerificationJob extends VerifyPointInput, Awaited<ReturnType<typeof op
   damage: ObjectDamage
 }
 
-type CheckResults = Pick<VerificationResult, 'connection' | 'instance' | 'notes'> & { checks: VerificationCheck[] }
+type CheckResults = Pick<VerificationResult, 'connection' | 'instance' | 'notes'> & {
+  checks: VerificationCheck[]
+  /** True if a read-back has skipped objects. */
+  isPartial?: boolean
+}
 
 /** Maximum number of problems in the result. A lost disk can cause thousands. */
 const MAX_PROBLEMS_LISTED = 20
@@ -60,14 +73,20 @@ export function createVerifyActivities(services: Services) {
 
     verifyInstance: withContext((input: VerifyInstanceInput, context) => verifyInstance(services, context, input)),
 
-    /** Verifies a recovery point at the given depth. Failed checks are returned with `ok: false` instead of thrown. */
+    /**
+     * Verifies a recovery point at the given depth. Failed checks are returned with `ok: false` instead of thrown. A read-back that skips
+     * objects and passes has the depth `list`, in its result and in its record.
+     */
     verifyPoint: withContext(async (input: VerifyPointInput, context): Promise<VerificationResult> => {
-      const { source, id, depth, workflowId, runId } = input
+      const { source, id, workflowId, runId } = input
       const started = Date.now()
       const job = { ...input, ...(await openRecoveryPoint(services, input, context.signal)), services, context, damage: new Map() }
-      const results = depth === 'list' || depth === 'read' ? await checkIntegrity(job) : await restoreAndCompare(job, depth)
+      const { isPartial, ...results } =
+        job.depth === 'list' || job.depth === 'read' ? await checkIntegrity(job) : await restoreAndCompare(job, job.depth)
       const marks = job.manifest.consistency.pages?.skippedPages ? await findPageViolation(job.catalog, source, id) : []
       const checks = [...marks, ...requireAnyCheck(results.checks)]
+      // A partial read must not count as a read of the whole chain. Its failure keeps the depth `read`, so that no `list` can clear it.
+      const depth = isPartial && checks.every(({ ok }) => ok) ? 'list' : job.depth
       const seconds = (Date.now() - started) / 1000
       await context.requireCurrent()
       const verification = { source, id, depth, seconds, manifestDigest: job.digest, checks, workflowId, runId }
@@ -202,44 +221,83 @@ function withDefaultName<T extends { name?: string }>(check: T): T & { name: str
  * each delta from its base. The chunk index is not checked, because no restore needs it. Damaged and missing objects are returned as failed checks.
  */
 async function checkIntegrity(job: VerificationJob): Promise<CheckResults> {
-  const metadata = await checkObjectMetadata(job)
-  const contents = job.depth === 'read' ? await checkObjectContents(job) : []
-  const engine = job.manifest.reference ? await checkEngineRepository(job) : []
-  return { checks: [...metadata, ...engine, ...contents] }
+  const { catalog, manifest, depth, isReadBack } = job
+  const at = new Date().toISOString()
+  const { metadata, modifiedAt } = await checkObjectMetadata(job)
+  const checkEngine = async () => (manifest.reference ? checkEngineRepository(job) : [])
+  if (depth === 'list') return { checks: [...metadata, ...(await checkEngine())] }
+
+  const skipped: ObjectReads = isReadBack ? await findRecentReads(catalog, manifest, modifiedAt) : new Map()
+  const isPartial = skipped.size > 0
+  const contents = await (isPartial ? checkUnreadObjects(job, skipped) : checkArtifacts(job))
+
+  // Later read-backs decide by these times which objects they can skip.
+  if (contents.every(({ ok }) => ok))
+    for (const check of metadata) {
+      const modified = modifiedAt.get(check.object)
+      if (modified) check.lastRead = skipped.get(check.object) ?? { at, modifiedAt: modified }
+    }
+  return { checks: [...metadata, ...(await checkEngine()), ...contents], isPartial }
 }
 
-async function checkObjectMetadata({ store, manifest, damage }: VerificationJob): Promise<VerificationCheck[]> {
-  const checks: VerificationCheck[] = []
-  for (const { key, part, storedBytes, storeChecksum } of listStoredObjects(manifest)) {
-    const owner = parsePointKey(key)?.id
+/** Compares the size and checksum of each stored object with the manifest. Also returns the modification times, by key. */
+async function checkObjectMetadata({ store, manifest, damage }: VerificationJob) {
+  const modifiedAt = new Map<string, string>()
+  const checkObject = async (stored: StoredObject): Promise<VerificationCheck & { object: string }> => {
+    const { key, storedBytes, storeChecksum } = stored
     const object = await store.head(key)
     const hasSameChecksum = !object?.crc32 || !storeChecksum || object.crc32 === storeChecksum.value
     const check = {
       id: 'stored-object',
       object: key,
-      name: owner === manifest.id ? `object ${part}` : `object ${part} of ${owner}`,
+      name: `object ${describeObject(stored, manifest.id)}`,
       ok: object?.size === storedBytes && hasSameChecksum,
       expected: `${storedBytes} bytes, crc32 ${storeChecksum?.value ?? 'not recorded'}`,
       actual: object ? `${object.size} bytes, crc32 ${object.crc32 ?? 'not recorded'}` : 'absent',
     }
-    checks.push(check)
+    if (object) modifiedAt.set(key, object.modified.toISOString())
     if (!check.ok) damage.set(key, check.actual)
+    return check
   }
-  return checks
+  return { metadata: await mapConcurrently(listStoredObjects(manifest), checkObject), modifiedAt }
 }
 
-async function checkObjectContents({ store, manifest, readOptions, damage }: VerificationJob): Promise<VerificationCheck[]> {
-  const check = async (artifact: Artifact): Promise<VerificationCheck> => {
-    try {
-      await readAndDiscardArtifact(store, artifact, readOptions)
-      return { id: 'artifact', name: `read ${artifact.part}`, ok: true, expected: artifact.blake3, actual: artifact.blake3 }
-    } catch (error) {
-      if (!hasErrorCode(error, 'INTEGRITY', 'NOT_FOUND')) throw error
-      for (const [key, cause] of getObjectDamage(error)) damage.set(key, cause)
-      return failedCheck('artifact', `read ${artifact.part}`, artifact.blake3, error.message)
-    }
-  }
+/** Names an object of the recovery point `id`, with the recovery point that stores it if that is another one. */
+function describeObject({ key, part }: StoredObject, id: string): string {
+  const owner = parsePointKey(key)?.id
+  return owner === id ? part : `${part} of ${owner}`
+}
+
+/** Reads each artifact, and rebuilds it from its bases if it is a delta. */
+function checkArtifacts(job: VerificationJob): Promise<VerificationCheck[]> {
+  const { store, manifest, readOptions } = job
+  const check = (artifact: Artifact) => checkRead(job, artifact.part, artifact, readAndDiscardArtifact(store, artifact, readOptions))
   return mapConcurrently(manifest.artifacts, check, DOWNLOAD_CONCURRENCY)
+}
+
+/** Downloads, decrypts and decompresses each stored object that is not in `skipped`. Deltas are not rebuilt, because that reads their bases. */
+function checkUnreadObjects(job: VerificationJob, skipped: ObjectReads): Promise<VerificationCheck[]> {
+  const options = { ...job.readOptions, wholeUpTo: Number.POSITIVE_INFINITY }
+  const check = (object: StoredObject) => checkRead(job, describeObject(object, job.id), object, checkDecryptable(object, options))
+  const unread = listStoredObjects(job.manifest).filter(({ key }) => !skipped.has(key))
+  return mapConcurrently(unread, check, DOWNLOAD_CONCURRENCY)
+}
+
+/** Converts the outcome of a read to a check, and collects the damaged objects. */
+async function checkRead(
+  { damage }: VerificationJob,
+  name: string,
+  { blake3 }: StoredObject,
+  read: Promise<unknown>,
+): Promise<VerificationCheck> {
+  try {
+    await read
+    return { id: 'artifact', name: `read ${name}`, ok: true, expected: blake3, actual: blake3 }
+  } catch (error) {
+    if (!hasErrorCode(error, 'INTEGRITY', 'NOT_FOUND')) throw error
+    for (const [key, cause] of getObjectDamage(error)) damage.set(key, cause)
+    return failedCheck('artifact', `read ${name}`, blake3, error.message)
+  }
 }
 
 async function checkEngineRepository({

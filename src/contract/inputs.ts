@@ -103,6 +103,10 @@ export const WORKFLOWS = {
         source,
         recoveryPoint: pointRef.default('latest'),
         depth: z.enum(VERIFICATION_DEPTHS).default('full'),
+        isReadBack: z
+          .boolean()
+          .optional()
+          .describe('internal, and refused in a request: a replication sets it to skip recently read objects'),
         keep: z.boolean().default(false),
         repository,
         asOf,
@@ -466,9 +470,10 @@ export const WORKFLOWS = {
 
 /**
  * The input values that only a parent workflow may set, by field. They discard a standby's data, lift the quota and the queue order of a
- * backup, or change how it is replicated and pruned.
+ * backup, or change how it is replicated, verified and pruned.
  */
 const INTERNAL_VALUES: Record<string, unknown[]> = {
+  isReadBack: [true],
   discardOldData: [true],
   kind: ['pre_restore', 'post_restore', 'post_failover'],
   tags: [FALLBACK_TAG, IMPORTED_TAG],

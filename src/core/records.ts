@@ -330,6 +330,8 @@ export const checkResultSchema = z.object({
   isEmpty: z.literal(true).optional(),
   /** Set if the item could not be checked. `ok` is then true, and `actual` gives the reason. */
   isSkipped: z.literal(true).optional(),
+  /** For a stored object: when it was last read completely in this repository, and its modification time in the store at that moment. */
+  lastRead: z.object({ at: isoTime, modifiedAt: isoTime }).optional(),
 })
 /** The result of one check in a verification. */
 export type VerificationCheck = z.infer<typeof checkResultSchema>

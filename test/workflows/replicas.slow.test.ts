@@ -103,6 +103,18 @@ describe('replication', () => {
     })
   })
 
+  test('reads back each object of a chain of incremental backups once', async () => {
+    const orders = await open('replicas: [dr]')
+    const first = await orders.take(daysAgo(2), {}, await orders.take(daysAgo(3)))
+    await stage.play(orders.fakes, async () => {
+      await run('replicate')
+      const { id, artifacts } = await orders.take(daysAgo(1), {}, first)
+      expect(await run('replicate')).toMatchObject({ outcome: 'success', replicas: [{ replicated: [id], verified: 1 }] })
+      expect(orders.downloaded).toEqual(artifacts.map(({ key }) => key))
+      expect(await awaitFailureDetails(run('verifyRestore', { depth: 'read', isReadBack: true }))).toMatchObject({ code: 'INPUT_INVALID' })
+    })
+  })
+
   test('replicates holds before it prunes the replica repository', async () => {
     const [old, young] = [daysAgo(9), daysAgo(1)]
     const orders = await open('replicas: [dr]', 'retention: { repositories: { dr: { keepLast: 1 } } }')

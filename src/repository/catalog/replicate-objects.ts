@@ -49,7 +49,13 @@ export async function replicateObjects(
   options: ReplicateObjectsOptions,
 ): Promise<ReplicationTotals> {
   const sent: ReplicationTotals = { objects: 0, bytes: 0 }
-  const totalBytes = artifacts.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
+
+  // A delta can share thousands of large objects with its parents. Their metadata is checked concurrently.
+  const shared = options.isRepair ? [] : artifacts.filter(({ key }) => options.isPublished?.(key))
+  const intact = new Set(await mapConcurrently(shared, async (object) => (await keepIfIntact(to, object, options)) && object.key))
+  const pending = artifacts.filter(({ key }) => !intact.has(key))
+
+  const totalBytes = pending.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
   let done = 0
   const reportProgress = (bytes: number) => options.onProgress?.({ phase: 'replicate', bytes: done + bytes, totalBytes })
   const send = async (artifact: StoredObject) => {
@@ -60,7 +66,7 @@ export async function replicateObjects(
     done += artifact.storedBytes
     reportProgress(0)
   }
-  const { small = [], large = [] } = Object.groupBy(artifacts, ({ storedBytes }) => (storedBytes <= SMALL_OBJECT_BYTES ? 'small' : 'large'))
+  const { small = [], large = [] } = Object.groupBy(pending, ({ storedBytes }) => (storedBytes <= SMALL_OBJECT_BYTES ? 'small' : 'large'))
   await mapConcurrently(small, send)
   for (const artifact of large) await send(artifact)
   return sent

@@ -55,12 +55,13 @@ export async function replicatePoint(
       `Cannot replicate ${id}: its data is in a repository of ${manifest.reference.engine}, which Holdfast does not replicate`,
       { object: id, next: `configure a second repository in ${manifest.reference.engine} itself` },
     )
-  for (const parent of manifest.parents)
-    if (!(await to.head(manifestKey(source, parent))))
-      throw errors.notFound(`Cannot replicate ${id}: it depends on ${parent}, which has no replica in ${to.name}`, {
-        object: parent,
-        next: `holdfast point replicate ${source}`,
-      })
+  const parentManifests = await mapConcurrently(manifest.parents, (parent) => to.head(manifestKey(source, parent)))
+  const missingParent = manifest.parents.find((_, at) => !parentManifests[at])
+  if (missingParent)
+    throw errors.notFound(`Cannot replicate ${id}: it depends on ${missingParent}, which has no replica in ${to.name}`, {
+      object: missingParent,
+      next: `holdfast point replicate ${source}`,
+    })
   const replicateOwnAnnotations = async () => {
     const prefix = pointPrefix(source, id)
     const missing = findMissingAnnotations(await listMetadata(from.store, prefix), await listMetadata(to, prefix))

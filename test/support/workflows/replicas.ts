@@ -7,6 +7,7 @@ import { parseConfig } from '../../../src/config/load.ts'
 import type { SetRecord } from '../../../src/core/sets.ts'
 import type { Manifest } from '../../../src/core/records.ts'
 import { createFolderStore } from '../../../src/repository/stores/folder.ts'
+import type { Store } from '../../../src/repository/stores/store.ts'
 import { catalogOn, manifestOf, putArtifact } from '../catalog.ts'
 import { pointsSource } from './points.ts'
 import type { Fakes } from './stage.ts'
@@ -15,10 +16,12 @@ export type Repository = 'hot' | 'dr' | 'offsite'
 
 export interface CopiedSource {
   fakes: Fakes
-  /** Publishes a recovery point in the source's own repository. */
-  take(id: string, more?: Partial<Manifest>): Promise<Manifest>
+  /** Publishes a recovery point in the source's own repository. It lists the artifacts of `base` before its own. */
+  take(id: string, more?: Partial<Manifest>, base?: Manifest): Promise<Manifest>
   /** The contents of the artifacts that restores have read. */
   readonly restored: string[]
+  /** The keys of the data objects that activities have downloaded from `dr`. */
+  readonly downloaded: string[]
   /** Controls whether the WAL for point-in-time recovery exists. */
   readonly log: { there: boolean }
   idsIn(repository: Repository): Promise<string[]>
@@ -51,25 +54,36 @@ sets: { all: { sources: [orders] } }
     'holdfast.yaml',
   )
   const catalog = async (repository: Repository) => catalogOn(await createFolderStore(pathOf(repository)))
+  const downloaded: string[] = []
+  const openStore = async (repository: string): Promise<Store> => {
+    const store = await createFolderStore(pathOf(repository as Repository))
+    const get: Store['get'] = (key, options) => {
+      if (repository === 'dr' && key.includes('/data/')) downloaded.push(key)
+      return store.get(key, options)
+    }
+    return { ...store, get }
+  }
   const { fakes, services, restored, log } = pointsSource({
     config,
-    store: (repository) => createFolderStore(pathOf(repository as Repository)),
+    store: openStore,
     catalog: (repository) => catalog(repository as Repository),
     scratchRoot: () => join(dir, 'scratch'),
   })
   return {
     fakes,
     restored,
+    downloaded,
     log,
     pathOf,
     findSet: () => createSetActivities(services).findSet({ set: 'all' }),
     catalog,
-    async take(id, more = {}) {
+    async take(id, more = {}, base = undefined) {
       const store = await createFolderStore(pathOf('hot'))
       const body = Buffer.from(`files of ${id}`)
       const stored = await putArtifact(store, 'orders', id, 'files', body)
       const artifact = { ...stored, plainBytes: body.length, compression: 'none', encryption: 'none' } as const
-      const manifest = manifestOf('orders', id, [artifact], { driver: 'files', ...more })
+      const parents = base ? [...base.parents, base.id] : []
+      const manifest = manifestOf('orders', id, [...(base?.artifacts ?? []), artifact], { driver: 'files', parents, ...more })
       await (await catalog('hot')).publishManifest(manifest)
       return manifest
     },
