@@ -80,7 +80,7 @@ sets: { all: { sources: [orders] } }
     async take(id, more = {}, base = undefined) {
       const store = await createFolderStore(pathOf('hot'))
       const body = Buffer.from(`files of ${id}`)
-      const stored = await putArtifact(store, 'orders', id, 'files', body)
+      const stored = await putArtifact(store, 'orders', id, base ? `incremental-${base.artifacts.length}` : 'files', body)
       const artifact = { ...stored, plainBytes: body.length, compression: 'none', encryption: 'none' } as const
       const parents = base ? [...base.parents, base.id] : []
       const manifest = manifestOf('orders', id, [...(base?.artifacts ?? []), artifact], { driver: 'files', parents, ...more })
