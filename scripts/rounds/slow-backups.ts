@@ -17,7 +17,7 @@ const BALLAST = Array.from(
 
 /** Adds four `pg_dump` sources to the configuration, and a repository that throttles their uploads to 1 MB/s. */
 export function addSlowSources({ repositories, sources }: AdjustableConfig): void {
-  repositories[REPOSITORY] = { ...repositories['hot'], prefix: 'slow', uploadConcurrency: 1, bandwidth: { limit: '1MB' } }
+  repositories[REPOSITORY] = { ...repositories['hot'], prefix: 'slow', bandwidth: { limit: '1MB' } }
   const { group: _, schedules: __, ...source } = sources['shop-logical'] as Record<string, unknown>
   for (const name of NAMES) sources[name] = { ...source, host: 'east', repository: REPOSITORY }
 }

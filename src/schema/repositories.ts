@@ -76,7 +76,6 @@ const s3Repository = z.strictObject({
     .describe(
       'how overwriting is prevented: native sends If-None-Match, emulated checks before and after each write, auto tests the store',
     ),
-  uploadConcurrency: z.number().int().min(1).max(16).default(4).describe('number of parts to upload concurrently'),
   ...commonFields,
 })
 const folderRepository = z.strictObject({

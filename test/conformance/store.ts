@@ -1,6 +1,8 @@
 /** Conformance suite for the contract in src/repository/stores/store.ts. Every store must pass it. */
 import { randomBytes } from 'node:crypto'
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import type { Readable } from 'node:stream'
+import { buffer } from 'node:stream/consumers'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import {
   computeCrc32,
   measureStream,
@@ -70,6 +72,19 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         const found = (await store.head(key)) as ObjectInfo
         expect(found).toMatchObject({ key, size: body.length })
         expect(found.modified.getTime()).toBeGreaterThan(before)
+      })
+
+      it('answers while the downloads of two chains are open and not read', async () => {
+        const key = fresh()
+        const body = randomBytes(16_000_000)
+        await store.put(key, body, { ifAbsent: true })
+        const downloads: Readable[] = []
+        onTestFinished(() => {
+          for (const download of downloads) download.destroy()
+        })
+        while (downloads.length < 22) downloads.push(await store.get(key))
+        expect(await store.head(key)).toMatchObject({ size: body.length })
+        expect((await buffer(downloads.at(-1) as Readable)).equals(body)).toBe(true)
       })
 
       it('returns exists for a second conditional put and keeps the first object', async () => {

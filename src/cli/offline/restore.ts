@@ -149,7 +149,7 @@ export function parseRepository(url: string): RepositoryConfig {
   const region = env['AWS_REGION'] || env['AWS_DEFAULT_REGION'] || undefined
   const caFile = env['AWS_CA_BUNDLE'] && resolve(env['AWS_CA_BUNDLE'])
   const location = { bucket: found[1], prefix: found[2] ?? '', region: region ?? 'us-east-1', endpoint: endpoint || undefined }
-  return { type: 's3', ...location, caFile: caFile || undefined, uploadConcurrency: 4, checksums: true, conditionalWrites: 'auto' }
+  return { type: 's3', ...location, caFile: caFile || undefined, checksums: true, conditionalWrites: 'auto' }
 }
 
 /** Returns the settings for `azure://account/container/prefix`, from the environment variables of the Azure CLI. */

@@ -64,12 +64,12 @@ export interface BucketClient extends Required<BucketLocation>, DriverContext {
 
 /** Runs `work` with a client for the bucket, and always closes the client afterwards. */
 export async function withBucket<T>(job: BucketJob, location: BucketLocation, work: (bucket: BucketClient) => Promise<T>): Promise<T> {
-  const { bucket, endpoint, region, caFile, accessKeyId, secretAccessKey, concurrency } = location.config
+  const { bucket, endpoint, region, caFile, accessKeyId, secretAccessKey } = location.config
   const credentials =
     accessKeyId && secretAccessKey
       ? { accessKeyId: await job.secret(accessKeyId), secretAccessKey: await job.secret(secretAccessKey) }
       : undefined
-  const client = createS3Client({ bucket, region, endpoint, caFile, credentials, prefix: '', uploadConcurrency: concurrency })
+  const client = createS3Client({ bucket, region, endpoint, caFile, credentials, prefix: '' })
   sendHeadersVerbatim(client)
   try {
     return await work(createBucketClient(job, location, client))

@@ -40,8 +40,6 @@ export interface S3Options {
    * the write, and `auto` (the default) does both until a test shows that the server enforces the header.
    */
   conditionalWrites?: 'auto' | 'native' | 'emulated'
-  /** Number of concurrent part uploads; 4 by default. The pool has 12 more sockets for small requests. */
-  uploadConcurrency?: number
   /** Socket idle timeout; 60 s by default. */
   idleMs?: number
   /** Part size for the server-side copy that changes the storage class of a large object; 512 MiB by default. */
@@ -62,7 +60,8 @@ const IDLE_MS = 60_000
  * @throws CONFIG_INVALID if `caFile` cannot be read.
  */
 export function createS3Client(options: S3Options, connectMs = CONNECT_MS): S3Client {
-  const agent = { keepAlive: true, maxSockets: (options.uploadConcurrency ?? 4) + 12 }
+  // A restore keeps one download open for each backup of a chain. With a limit on sockets, two restores could wait for each other for ever.
+  const agent = { keepAlive: true, maxSockets: Number.POSITIVE_INFINITY, maxFreeSockets: 16 }
   const client = new S3Client({
     region: options.region,
     ...(options.endpoint ? { endpoint: options.endpoint, forcePathStyle: true } : {}),

@@ -29,7 +29,6 @@ beforeAll(async () => {
     endpoint: server.endpoint,
     prefix: 'team/',
     caFile: server.caFile,
-    uploadConcurrency: 4,
     accessKeyId: server.accessKeyId,
     secretAccessKey: `\${file:${secretFile}}`,
   })

@@ -28,7 +28,6 @@ beforeAll(async () => {
       endpoint,
       caFile,
       prefix: 'team',
-      uploadConcurrency: 4,
       credentials: { accessKeyId, secretAccessKey },
     }),
   )
