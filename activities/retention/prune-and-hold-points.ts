@@ -1,11 +1,11 @@
 /** Activities that plan retention, delete recovery points and host snapshots, and manage holds. */
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { hasManualHold } from '../../src/repository/catalog/annotations.ts'
-import { listArchiveRetention, listEngineRepositories, listManifestRepositories, listReplicatedArchives } from '../../src/config/lookup.ts'
-import { findBackupInterval, resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
+import { hasOriginalBackups, listArchiveRetention, listManifestRepositories, listReplicatedArchives } from '../../src/config/lookup.ts'
+import { resolvePruningRules } from '../../src/config/merge-retention-settings.ts'
 import { type Config, usesPgbackrest } from '../../src/config/schema.ts'
 import type { RetentionReport, SnapshotExpiry } from '../../src/contract/results.ts'
-import { describeGap, findOpenGap, listDatedBackups } from '../../src/core/backup-gap.ts'
+import { describeGap, listDatedBackups } from '../../src/core/backup-gap.ts'
 import { errors, ignoreErrorCodes } from '../../src/core/errors.ts'
 import { findNewestPoint, isFutureDated } from '../../src/core/select-point.ts'
 import { findUnclearedFailures } from '../../src/core/verification-failures.ts'
@@ -255,18 +255,12 @@ function toRetentionReport(
 ): RetentionReport {
   const configured = getSourceConfig(config, source)
   const isReplica = repository !== configured.repository
-  const hasOriginals = [configured, ...listEngineRepositories(configured)].some((holder) => holder.repository === repository)
+  const hasOriginals = hasOriginalBackups(configured, repository)
   const failed = findUnclearedFailures(points).map(({ id }) => id)
   const healthy = failed.length === 0
   const now = new Date()
-  const keepDeclineReference = hasOriginals && parseShrinkThreshold(configured.shrinkThreshold) !== undefined
-  const gap = findOpenGap(points, now.getTime(), findBackupInterval(configured, repository))
-  const rules = {
-    ...resolveRetentionRules(configured, repository),
-    keepDeclineReference,
-    awaitingReturn,
-    isAgeSuspended: gap !== undefined,
-  }
+  const { gap, rules: pruningRules } = resolvePruningRules(configured, repository, points, now)
+  const rules = { ...pruningRules, awaitingReturn }
   const plan = planRetention(points, rules, now, { healthy })
   const isSuspended = gap && planRetention(points, { ...rules, isAgeSuspended: false }, now, { healthy }).keep.length < plan.keep.length
   const keptPoints = points.filter((point) => plan.keep.some(({ id }) => id === point.id))

@@ -9,6 +9,7 @@ import type { AuditKey } from '../../src/repository/catalog/audit-log.ts'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { sendHtml } from '../../src/server/pages/layout.ts'
 import { buildSourceFacts, type Observations } from '../../src/status/overview.ts'
+import { addProjections } from '../../src/status/storage-costs.ts'
 import type { RunListing } from '../../src/temporal/runs/describe.ts'
 import { openSamplePage, type SamplePage } from '../sample-page.ts'
 import { SAMPLE_FAILOVER_RECORD } from './audit-records.ts'
@@ -54,9 +55,9 @@ function observe(installation: SampleInstallation, config: Config): Partial<Obse
       .map((repository) => ({ repository, points: points.length, newest: newest?.id, ageHours: facts.ageHours }))
     return { ...facts, repositories, replicas }
   })
-  const repositories = Object.entries(config.repositories).map(([name, { limit = {} }]) =>
-    computeRepositoryUsage(name, limit, listPointsIn(installation, config, name)),
-  )
+  const byRepository = new Map(Object.keys(config.repositories).map((name) => [name, listPointsIn(installation, config, name)]))
+  const usage = [...byRepository].map(([name, points]) => computeRepositoryUsage(name, config.repositories[name]?.limit ?? {}, points))
+  const repositories = addProjections(config, { byRepository, repositories: usage })
   const failures = runs.filter(({ outcome, startedAt }) => ['failed', 'degraded'].includes(outcome) && startedAt > ago(7 * 24 * 60))
   return { at: ago(0), sources, repositories, groups, runs, failures }
 }

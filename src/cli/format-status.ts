@@ -1,5 +1,5 @@
 /** Formats the state of sources, replicas and repositories for the terminal. */
-import { formatBytes, formatConfigSize, formatDuration, formatTimeSpan } from '../core/format.ts'
+import { formatBytes, formatConfigSize, formatDuration, formatShortList, formatTimeSpan } from '../core/format.ts'
 import type { RepositoryUsage } from '../core/quota.ts'
 import type { CatalogListing } from '../repository/catalog/list.ts'
 import {
@@ -64,6 +64,17 @@ export function formatRepositoryUsage({ repository, usedBytes, warnBytes, maxByt
     maxBytes !== undefined && `backups stop at ${formatConfigSize(maxBytes)}`,
   ]
   return `${prefix}repository ${repository}: ${[`${formatConfigSize(usedBytes)} of recovery points`, ...limits.filter((text) => text !== false)].join(', ')}`
+}
+
+/** Formats the projected size of a repository, for the line below its usage. Returns undefined without a projection. */
+export function formatProjection({ repository, projection }: RepositoryUsage): string | undefined {
+  if (!projection) return undefined
+  const { bytes, exceedsMax, unprojectedSources } = projection
+  return [
+    `  projected: about ${formatConfigSize(bytes)} with the present schedules and retention`,
+    unprojectedSources.length > 0 ? `, not counting future backups of ${formatShortList(unprojectedSources)}` : '',
+    exceedsMax ? `\n  WARNING that exceeds the limit. Keep fewer recovery points, or raise repositories.${repository}.limit.max` : '',
+  ].join('')
 }
 
 /** Formats the point-in-time recovery windows of a source and the gaps in its WAL. */

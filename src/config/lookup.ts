@@ -65,6 +65,10 @@ export function listSourceRepositories(source: Pick<SourceConfig, 'repository' |
 /** Returns the repositories in which the source's engine keeps its backups, the source's own first. Empty if Holdfast stores them. */
 export const listEngineRepositories = (source: SourceConfig): EngineRepository[] => getTraits(source).engineRepositories ?? []
 
+/** Returns true if the source's backups are taken into this repository, and false if it receives copies. */
+export const hasOriginalBackups = (source: SourceConfig, repository: string): boolean =>
+  [source, ...listEngineRepositories(source)].some((holder) => holder.repository === repository)
+
 /** Returns the names of the repositories of {@link listEngineRepositories}. They store only the manifests of the source's backups. */
 export const listManifestRepositories = (source: SourceConfig): string[] =>
   listEngineRepositories(source).map(({ repository }) => repository)

@@ -1,8 +1,12 @@
 /** Combines the retention settings of a source and of its schedules into the effective rules. */
 import { isDeepStrictEqual } from 'node:util'
+import { findOpenGap } from '../core/backup-gap.ts'
 import { kindOfSchedule } from '../core/ids.ts'
+import type { PointSummary } from '../core/records.ts'
 import type { RetentionRules } from '../core/retention-policy.ts'
 import { longestInterval, parseCalendar } from '../core/schedule-calendar.ts'
+import { parseShrinkThreshold } from '../core/shrink.ts'
+import { hasOriginalBackups } from './lookup.ts'
 import type { Config, SourceConfig } from './schema.ts'
 import { DEFAULT_KEEP_LAST } from '../schema/retention.ts'
 import { DRIVERS } from '../drivers/registry.ts'
@@ -21,6 +25,13 @@ export function resolveRetentionRules(source: RetentionSettings & { pitrWindow?:
     kinds: { ...markDriverDefaults(kinds, source), ...collectScheduleRules(schedules) },
   }
   return { ...rules, ...(rules.keepLast === undefined && { keepLast: DEFAULT_KEEP_LAST, byDefault: true }), pitrWindow }
+}
+
+/** Returns the rules that a prune applies to a source's recovery points in one repository, and the gap that suspends deletion by age. */
+export function resolvePruningRules(source: SourceConfig, repository: string, points: readonly PointSummary[], now: Date) {
+  const keepDeclineReference = hasOriginalBackups(source, repository) && parseShrinkThreshold(source.shrinkThreshold) !== undefined
+  const gap = findOpenGap(points, now.getTime(), findBackupInterval(source, repository))
+  return { gap, rules: { ...resolveRetentionRules(source, repository), keepDeclineReference, isAgeSuspended: gap !== undefined } }
 }
 
 /**

@@ -45,7 +45,7 @@ export interface BasePlan {
 }
 
 /** A backup that is due at the end of the interval may start slightly earlier than its base did. 0.1% of 7 days is 10 minutes. */
-const INTERVAL_TOLERANCE = 0.999
+export const INTERVAL_TOLERANCE = 0.999
 
 /** A full backup renews an outdated page index after this many deltas in a row, which would otherwise read all data until `fullEvery`. */
 const OUTDATED_DELTAS = 4

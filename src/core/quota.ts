@@ -22,6 +22,15 @@ export interface RepositoryUsage {
   maxBytes?: number
   /** The usage compared with the limits. `full` means that `limit.max` is reached and backups are refused. */
   state: 'ok' | 'warn' | 'full'
+  /** The size that the repository will reach. Set only in the status, and only if at least one source can be projected. */
+  projection?: {
+    /** The stored bytes once retention keeps all the backups that its rules ask for, at the present size of the sources. */
+    bytes: number
+    /** True if backups will be refused before then, because of `limit.max`. */
+    exceedsMax: boolean
+    /** The sources that count with their present size, because they have no backup schedule or too few backups. */
+    unprojectedSources: string[]
+  }
 }
 
 /** Sums the stored bytes of the recovery points in a repository, and compares the total with its limits. */

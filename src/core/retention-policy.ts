@@ -118,7 +118,12 @@ export function planRetention(
   return plan
 }
 
-function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Date): KeepReasons {
+/** Returns the recovery points of one healthy source that {@link planRetention} keeps for a reason other than a dependency. */
+export const selectKeptByRules = (points: readonly PointSummary[], rules: RetentionRules, now: Date): PointSummary[] => [
+  ...collectKeepReasons(points.toSorted(newestFirst), rules, now, { withDependencies: false }).keys(),
+]
+
+function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Date, { withDependencies = true } = {}): KeepReasons {
   const kept: KeepReasons = new Map()
   const keep = (point: PointSummary | undefined, reason: string) => {
     if (point && !kept.get(point)?.includes(reason)) kept.set(point, [...(kept.get(point) ?? []), reason])
@@ -143,7 +148,7 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
       keep(point, `safety backup of the last ${SAFETY_BACKUP_DAYS} days`)
   if (rules.isAgeSuspended)
     for (const point of points) if (!kept.has(point) && hasAgeRule(point, rules)) keep(point, 'deletion by age waits')
-  keepDependencies(all, kept, keep)
+  if (withDependencies) keepDependencies(all, kept, keep)
   return kept
 }
 
@@ -292,9 +297,12 @@ function reasonToDelete(point: PointSummary): string {
 
 const ageSeconds = (time: string, now: Date): number => (now.getTime() - Date.parse(time)) / 1000
 
-const utcHour = (time: string): string => new Date(time).toISOString().slice(0, 13)
+/** Most times are in UTC already, and their conversion would be the largest cost of a plan. */
+const toUtc = (time: string): string => (time.endsWith('Z') ? time : new Date(time).toISOString())
 
-const utcDay = (time: string): string => new Date(time).toISOString().slice(0, 10)
+const utcHour = (time: string): string => toUtc(time).slice(0, 13)
+
+const utcDay = (time: string): string => toUtc(time).slice(0, 10)
 
 function utcWeekStart(createdAt: string): string {
   const at = new Date(createdAt)

@@ -102,6 +102,18 @@ export function listRunDays(calendar: Calendar): number[] {
   return Array.from({ length: 2 * 365 }, (_, index) => first + index).filter((day) => matchesDay(calendar, new Date(day * DAY_MS)))
 }
 
+/** Returns the times at which a calendar is due on a day, without regard to time zones. `day` is midnight UTC. All are epoch milliseconds. */
+export function listRunTimes(calendar: Calendar, day: number): number[] {
+  if (!matchesDay(calendar, new Date(day))) return []
+  const minutes = expandField(calendar.minute)
+  return expandField(calendar.hour).flatMap((hour) => minutes.map((minute) => day + (hour * 60 + minute) * MINUTE_MS))
+}
+
+function expandField(steps: number | StepRange): number[] {
+  if (typeof steps === 'number') return [steps]
+  return Array.from({ length: Math.floor((steps.end - steps.start) / steps.step) + 1 }, (_, index) => steps.start + index * steps.step)
+}
+
 /** Parses a list of months such as `jan,jul`. Returns undefined if the list does not begin with a month. */
 function parseMonths(words: string, text: string): Month[] | undefined {
   const names = words.split(',')

@@ -66,6 +66,10 @@ const readiness = z.object({
 })
 const recordProblems = z.array(z.object({ key: text, code: text.optional(), message: text })).describe('unreadable or untrusted records')
 
+const projection = z
+  .object({ bytes: z.number(), exceedsMax: z.boolean(), unprojectedSources: names.describe('they count with their present size') })
+  .describe('the size that the repository reaches with the present schedules, retention and sizes of the sources')
+
 export const statusResponse = z
   .object({
     at: isoTime,
@@ -75,7 +79,9 @@ export const statusResponse = z
     groups: z.array(
       z.object({ group: text, checked: readiness.optional(), observed: observation.optional(), lastSwitch: runListing.optional() }),
     ),
-    repositories: z.array(z.object({ repository: text, usedBytes: z.number(), maxBytes: z.number().optional() })),
+    repositories: z.array(
+      z.object({ repository: text, usedBytes: z.number(), maxBytes: z.number().optional(), projection: projection.optional() }),
+    ),
     unreachable: z.record(text, text).describe('the error of each unreachable repository'),
     waiting: z.array(z.object({ run: runListing, text: names, commands: names })).describe('the runs that wait for a person'),
     runs: z.array(runListing),
@@ -100,6 +106,7 @@ const pointSummary = z.object({
   tags: names,
   sizeBytes: z.number(),
   storedBytes: z.number().describe('the bytes that it added to the repository, without the data of its parents'),
+  freedBytes: z.record(text, z.number()).describe('by repository, what its deletion and the next prune free; 0 if it cannot be deleted'),
   fileCount: z.number(),
   parents: names.describe('the IDs of the recovery points that a restore also reads; for a delta, its full backup'),
   indexKeyId: text.optional().describe('the key that signed it, if it has a chunk index for deltas'),

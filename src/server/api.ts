@@ -20,6 +20,7 @@ import { listInstances } from '../temporal/list-instances.ts'
 import { describeRun, describeRunNow, type RunListing } from '../temporal/runs/describe.ts'
 import { cancelRun, confirmRun } from '../temporal/runs/control.ts'
 import { openPoint, listRecoveryPoints } from '../status/list-points.ts'
+import { addFreedBytes } from '../status/storage-costs.ts'
 import { listRuns, VISIBLE_RUNS_QUERY } from '../status/read-temporal.ts'
 import { runApiPath, toKebabCase } from '../contract/urls.ts'
 import { toHttpProblem } from './errors.ts'
@@ -114,7 +115,7 @@ function addBackupRoutes(server: FastifyInstance, { state, services, config }: O
   api.get('/api/v1/admin/backups', { schema: list }, async ({ query }) => {
     const { source, kind, tag, verified, after, limit } = query
     if (source !== undefined) getSourceConfig(await includeIfRetired(services, config, source), source)
-    const { points, problems } = await listRecoveryPoints(services, config, source)
+    const { points, byRepository, problems } = await listRecoveryPoints(services, config, source)
     const matching = points
       .filter((point) => kind === undefined || point.kind === kind)
       .filter((point) => tag === undefined || point.tags.includes(tag))
@@ -123,7 +124,7 @@ function addBackupRoutes(server: FastifyInstance, { state, services, config }: O
     const begin = after === undefined ? 0 : matching.findIndex((point) => toCursor(point) === after) + 1
     if (after !== undefined && begin === 0)
       throw errors.notFound(`The list no longer has the recovery point ${after}`, { object: after, next: 'start again without "after"' })
-    const backups = matching.slice(begin, begin + limit)
+    const backups = addFreedBytes(config, byRepository, matching.slice(begin, begin + limit))
     const last = backups.at(-1)
     return { backups, total: matching.length, problems, after: last && begin + limit < matching.length ? toCursor(last) : undefined }
   })

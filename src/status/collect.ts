@@ -18,6 +18,7 @@ import { buildSourceFacts, type SourceFacts } from './overview.ts'
 import { type CatalogProvider, listRecoveryPoints, omitSecondBackups, readRestoreSeconds } from './list-points.ts'
 import { combineInspections, createWalInspector, probeSourceHosts, type CollectorOptions } from './recovery-windows.ts'
 import { addSiteLoss, assessSiteLoss } from './site-loss.ts'
+import { addProjections } from './storage-costs.ts'
 import { createTemporalInspector, emptyTemporalState } from './read-temporal.ts'
 import { createMissingRecordFinder } from './missing-records.ts'
 import { createUnlistedDatabaseFinder } from './unlisted-databases.ts'
@@ -114,7 +115,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       unlistedDatabases: await unlistedDatabases,
       ...inspectServerSources(config),
       retiredSources: retired.length > 0 ? retired : undefined,
-      repositories: listing.repositories.filter(({ repository }) => !unreachable.has(repository)),
+      repositories: addProjections(config, listing).filter(({ repository }) => !unreachable.has(repository)),
       unreachable: Object.fromEntries(unreachable),
       mismatched,
       missingRecords: missingRecords || undefined,

@@ -1,5 +1,6 @@
 /** Implements `point`, which inspects and manages recovery points. */
 import type { OptionValues } from 'commander'
+import type { Config } from '../../config/schema.ts'
 import type { ImportResult, ReplicationReport } from '../../contract/results.ts'
 import { describePages } from '../../core/page-report.ts'
 import { describeParents } from '../../core/delta-policy.ts'
@@ -20,8 +21,9 @@ import { describeTableShrinks, findShrinkHold, findUnacceptedShrink, listOtherTa
 import { listOwnerIds } from '../../repository/catalog/layout.ts'
 import { listRetiredSources } from '../../storage/retired-sources.ts'
 import { suggestUndelete } from '../../storage/undelete.ts'
-import { listRecoveryPoints, type LocatedPoint, openPoint, type PointListing } from '../../status/list-points.ts'
+import { listRecoveryPoints, openPoint, type PointListing } from '../../status/list-points.ts'
 import { computeSourceStats } from '../../status/growth-stats.ts'
+import { addFreedBytes, formatFreedBytes, type PointWithCost } from '../../status/storage-costs.ts'
 import { formatPruned, formatWarnings, type Lines } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import {
@@ -112,12 +114,13 @@ export function addPointCommands(program: CliCommand): void {
 
 async function listPoints(context: CommandContext, { source, kind, verified, tag, signedBy }: OptionValues): Promise<number> {
   if (signedBy !== undefined) await requireSigningKey(context, signedBy)
-  const { points, problems, replicas, retired } = await loadPointListing(context, source)
-  const shown = points
+  const { points, byRepository, problems, replicas, retired, config } = await loadPointListing(context, source)
+  const matching = points
     .filter((point) => !signedBy || point.signers?.includes(signedBy))
     .filter((point) => (!kind || point.kind === kind) && (!verified || point.verified) && (!tag || point.tags.includes(tag)))
+  const shown = addFreedBytes(config, byRepository, matching)
   const isSuspect = points.length === 0 || problems.length > 0
-  const next = isSuspect ? await suggestUndelete((await loadCommandConfig(context)).repositories) : undefined
+  const next = isSuspect ? await suggestUndelete(config.repositories) : undefined
   context.output.result({ points: shown, total: shown.length, problems, replicas, next }, [
     ...(shown.length === 0 ? ['no recovery points'] : formatPointTable(shown)),
     ...Object.entries(replicas).flatMap(([source, replicas]) => formatReplicas({ source, replicas })),
@@ -168,9 +171,8 @@ function showPoint(context: CommandContext, { source, recoveryPoint, repository:
 }
 
 async function showStats(context: CommandContext, { source }: OptionValues): Promise<number> {
-  const { points, problems } = await loadPointListing(context, source)
-  const { sources } = await loadCommandConfig(context)
-  const stats = computeSourceStats(points, sources[source])
+  const { points, problems, config } = await loadPointListing(context, source)
+  const stats = computeSourceStats(points, config.sources[source])
   context.output.result({ ...stats, problems }, [...formatSourceStats(source, stats), ...formatUntrustedRecords(problems)])
   return stats.alerts.length + problems.length > 0 ? EXIT.degraded : EXIT.ok
 }
@@ -180,7 +182,7 @@ async function showStats(context: CommandContext, { source }: OptionValues): Pro
  *
  * @throws NOT_FOUND if the source is neither configured nor present in a repository.
  */
-async function loadPointListing(context: CommandContext, source?: string): Promise<PointListing & { retired: string[] }> {
+async function loadPointListing(context: CommandContext, source?: string): Promise<PointListing & { retired: string[]; config: Config }> {
   return withServices(context, async (services, config) => {
     const found = await listRecoveryPoints(services, config, source)
     if (source !== undefined && !config.sources[source] && found.points.length === 0) {
@@ -191,7 +193,7 @@ async function loadPointListing(context: CommandContext, source?: string): Promi
         details: { isUnknownName: true },
       })
     }
-    return { ...found, retired: listRetiredSources(config, found.points) }
+    return { ...found, config, retired: listRetiredSources(config, found.points) }
   })
 }
 
@@ -205,7 +207,7 @@ async function requireSigningKey(context: CommandContext, id: string): Promise<v
   })
 }
 
-function formatPointTable(points: LocatedPoint[]): string[] {
+function formatPointTable(points: PointWithCost[]): string[] {
   const verification = ({ verification: last }: PointSummary) => (last ? `${last.depth} ${last.ok ? 'passed' : 'FAILED'}` : 'unverified')
   const rows = points.map((point) => [
     point.source,
@@ -217,17 +219,18 @@ function formatPointTable(points: LocatedPoint[]): string[] {
         ? `${point.kind}, ${FORK_LABELS[point.fork.state]}`
         : point.kind,
     formatBytes(point.storedBytes),
+    formatFreedBytes(point),
     verification(point),
     point.held ? 'held' : '',
     point.tags.join(','),
     point.repositories?.join(',') ?? '',
     point.storageClasses?.join(',') ?? '',
-    point.parents[0] ?? '',
+    point.parents.at(-1) ?? '',
   ])
   const repositoryHeading = points.some(({ repositories }) => repositories) ? 'in' : ''
   const classHeading = points.some(({ storageClasses }) => storageClasses) ? 'class' : ''
   const baseHeading = points.some(({ parents }) => parents.length > 0) ? 'delta of' : ''
-  const headings = ['source', 'id', `taken (${getLocalTimeZone()})`, 'kind', 'stored', 'verification', 'hold', 'tags']
+  const headings = ['source', 'id', `taken (${getLocalTimeZone()})`, 'kind', 'stored', 'deletion frees', 'verification', 'hold', 'tags']
   return formatColumns([[...headings, repositoryHeading, classHeading, baseHeading], ...rows])
 }
 

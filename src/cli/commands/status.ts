@@ -17,6 +17,7 @@ import type { CliCommand } from '../global-options-and-errors.ts'
 import {
   formatGroupAlarms,
   formatReplicas,
+  formatProjection,
   formatRepositoryUsage,
   formatObjectives,
   formatRetiredSources,
@@ -81,7 +82,9 @@ async function findSlotWaits({ workflow }: Client, runs: readonly RunListing[]):
 export function showStatus({ output }: Pick<CommandContext, 'output'>, overview: Status, { window }: { window: boolean }): number {
   const { runs, failures: _, slotWaits, ...shown } = overview
   const sources = overview.sources.map(({ days: _, ...source }) => source)
-  const repositories = overview.repositories.filter(({ warnBytes, maxBytes }) => (warnBytes ?? maxBytes) !== undefined)
+  const repositories = overview.repositories.filter(
+    ({ warnBytes, maxBytes, projection }) => (warnBytes ?? maxBytes ?? projection) !== undefined,
+  )
   const running = runs.flatMap((run) => {
     const { workflowId, type, startedAt, endedAt } = run
     const waiting = isAwaitingConfirmation(run)
@@ -99,7 +102,7 @@ export function showStatus({ output }: Pick<CommandContext, 'output'>, overview:
     ...sources.flatMap(formatReplicas),
     ...formatSiteLosses(overview.sources),
     ...sources.flatMap(({ source, tableShrinks = [] }) => describeTableShrinks(source, tableShrinks).map((line) => `${source}: ${line}`)),
-    ...repositories.map(formatRepositoryUsage),
+    ...repositories.flatMap((usage) => [formatRepositoryUsage(usage), formatProjection(usage)]),
     ...overview.drills.map((status) => `drill ${status.drill}: ${describeDrillState(status, Date.parse(overview.at))}`),
     ...(window && windows.length === 0 ? ['no recoverable window: no source archives its WAL'] : windows),
     ...running.map(

@@ -1,12 +1,14 @@
 /** Renders the recovery points of a source as a paged table with actions, and as plots. */
 import { html } from 'ghtml'
 import { z } from 'zod'
+import type { Config } from '../../config/schema.ts'
 import { describeParents } from '../../core/delta-policy.ts'
 import { formatBytes, getLocalTimeZone, plural } from '../../core/format.ts'
 import type { PointKind } from '../../core/ids.ts'
 import type { SourceOverview } from '../../status/health.ts'
-import type { LocatedPoint } from '../../status/list-points.ts'
+import type { LocatedPoint, PointListing } from '../../status/list-points.ts'
 import { getBackupSeconds } from '../../status/overview.ts'
+import { addFreedBytes, formatFreedBytes, type PointWithCost } from '../../status/storage-costs.ts'
 import { canDownload } from '../download.ts'
 import { hasRole, roleToStart } from '../roles.ts'
 import { sourcePagePath } from '../../contract/urls.ts'
@@ -40,12 +42,21 @@ export type PointQuery = z.infer<typeof pointQuerySchema>
 /** Returns the URL of the table with this selection. */
 export const pointsUrl = (source: string, query: Partial<PointQuery>): string => `${withQuery(sourcePagePath(source), query)}#points`
 
-/** Renders one page of the recovery points, which must be sorted newest first. */
-export function pointsPanel(source: SourceOverview, all: readonly LocatedPoint[], { page, day }: PointQuery, context: FormContext): string {
+interface PointsPanelData extends Pick<PointListing, 'byRepository'> {
+  source: SourceOverview
+  config: Config
+  query: PointQuery
+  /** Newest first. */
+  points: readonly LocatedPoint[]
+}
+
+/** Renders one page of the recovery points. */
+export function pointsPanel({ source, config, query, points: all, byRepository }: PointsPanelData, context: FormContext): string {
+  const { page, day } = query
   const points = day === undefined ? all : all.filter(({ createdAt }) => toLocalDay(createdAt) === day)
   const { items, pager } = paginate(points, page, PAGE_SIZE, (page) => pointsUrl(source.source, { day, page }))
-  const rows = items.map((point) => renderRow(point, source, context))
-  const headings = ['Recovery point', 'Kind', 'Size', 'Verification', 'Left out', 'Stored in', 'Actions']
+  const rows = addFreedBytes(config, byRepository, items).map((point) => renderRow(point, source, context))
+  const headings = ['Recovery point', 'Kind', 'Size', 'Deletion frees', 'Verification', 'Left out', 'Stored in', 'Actions']
   const body =
     rows.length === 0
       ? emptyState('No recovery points', day === undefined ? 'Each backup adds a recovery point here.' : 'Retention may have pruned them.')
@@ -55,13 +66,14 @@ export function pointsPanel(source: SourceOverview, all: readonly LocatedPoint[]
   return html`<div id="points">!${panel(date ? `Recovery points of ${date}` : 'Recovery points', body, showAll)}</div>`
 }
 
-function renderRow(point: LocatedPoint, source: SourceOverview, context: FormContext): string[] {
+function renderRow(point: PointWithCost, source: SourceOverview, context: FormContext): string[] {
   const { id, createdAt, held, sizeBytes, storedBytes, storageClasses = [] } = point
   const repositories = point.repositories ?? source.repositories?.slice(0, 1) ?? []
   return [
     html`<b>!${renderTime(createdAt)}</b> !${held ? badge('info', 'On hold') : ''}<small class="quiet">${id}</small>`,
     renderKind(point),
     html`${formatBytes(sizeBytes)} <small class="quiet">${formatBytes(storedBytes)} stored</small>`,
+    formatFreedBytes(point),
     verificationBadge(point),
     renderOmissions(point),
     html`${repositories.join(', ')} !${storageClasses.length > 0 ? html`<small class="quiet">${storageClasses.join(', ')}</small>` : ''}`,

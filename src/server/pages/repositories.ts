@@ -3,7 +3,7 @@ import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { listReplicaTargets } from '../../config/lookup.ts'
 import type { Config, RepositoryConfig } from '../../config/schema.ts'
-import { formatBytes, formatDuration, formatTimeSpan, plural } from '../../core/format.ts'
+import { formatBytes, formatShortList, formatDuration, formatTimeSpan, plural } from '../../core/format.ts'
 import type { RepositoryUsage } from '../../core/quota.ts'
 import type { Overview } from '../../status/health.ts'
 import type { ReplicaStatus } from '../../status/replica-health.ts'
@@ -71,6 +71,7 @@ function repositoryCard(name: string, settings: RepositoryConfig, overview: Over
     count === 0 ? 'none' : html`<a href="${withQuery('/', { q: name })}">${plural(count, 'source')}</a>`
   const figures = figureList([
     ['Stored', usage ? formatBytes(usage.usedBytes) : 'unknown'],
+    ['Projected', usage?.projection ? renderProjection(usage.projection) : 'unknown'],
     ['Recovery points', usage?.points.toLocaleString('en') ?? 'unknown'],
     ['Backups of', countLink(sources.filter(({ repository }) => repository === name).length)],
     ['Replicas of', countLink(sources.filter((source) => listReplicaTargets(source).some(({ to }) => to === name)).length)],
@@ -79,6 +80,12 @@ function repositoryCard(name: string, settings: RepositoryConfig, overview: Over
   const body = html`<p><code class="command">${formatRepositoryLocation(settings)}</code></p>
 !${renderReasons(problems, context)}!${figures}!${usage && usageBar(usage)}!${replicaTable(name, overview)}`
   return card(tone, { title: html`${name}`, subtitle: TYPE_LABELS[settings.type], status }, body)
+}
+
+function renderProjection({ bytes, exceedsMax, unprojectedSources }: NonNullable<RepositoryUsage['projection']>): string {
+  const size = `about ${formatBytes(bytes)}`
+  const note = unprojectedSources.length > 0 ? `without future backups of ${formatShortList(unprojectedSources)}` : ''
+  return html`!${exceedsMax ? html`<b class="over">${size}, above the limit</b>` : size} <small class="quiet">${note}</small>`
 }
 
 function usageBar({ usedBytes, warnBytes, maxBytes }: RepositoryUsage): string {

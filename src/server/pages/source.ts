@@ -11,7 +11,7 @@ import { newestFirst } from '../../core/select-point.ts'
 import { usesPgbackrest } from '../../drivers/postgres-physical/config.ts'
 import { createCauseLookup } from '../../status/failure-causes.ts'
 import type { Overview, SourceOverview } from '../../status/health.ts'
-import { listRecoveryPoints, type LocatedPoint, readOmissions } from '../../status/list-points.ts'
+import { listRecoveryPoints, type LocatedPoint, type PointListing, readOmissions } from '../../status/list-points.ts'
 import { findSourcesWithoutRemoteCopy, formatRepositoryLocation } from '../../status/storage-locations.ts'
 import { addRetiredSource, findRetiredSource } from '../../storage/retired-sources.ts'
 import type { WebContext } from '../api.ts'
@@ -39,6 +39,7 @@ interface SourcePageData {
   query: PointQuery
   /** The recovery points, newest first. */
   points: readonly LocatedPoint[]
+  byRepository: PointListing['byRepository']
   /** The data that the newest backup left out. */
   omissions: readonly Omission[]
   /** The error message if the recovery points could not be read. */
@@ -48,19 +49,26 @@ interface SourcePageData {
   schedules: string
 }
 
+const NO_POINTS = { points: [], byRepository: new Map(), omissions: [] }
+
 /** Registers the route of a source's page. */
 export function addSourcePage(server: FastifyInstance, context: WebContext): void {
   const { state, config, services, client } = context
   const addCauses = createCauseLookup(context)
 
   /** The page must also open if the repository is unreachable, so this function returns the error. */
-  async function readPoints({ source, isUnknown }: SourceOverview): Promise<Pick<SourcePageData, 'points' | 'omissions' | 'problem'>> {
-    if (isUnknown) return { points: [], omissions: [], problem: 'The repository does not answer.' }
+  async function readPoints({ source, isUnknown }: SourceOverview): Promise<Pick<SourcePageData, keyof typeof NO_POINTS | 'problem'>> {
+    if (isUnknown) return { ...NO_POINTS, problem: 'The repository does not answer.' }
     try {
-      const points = (await listRecoveryPoints(services, config, source)).points.toSorted(newestFirst)
-      return { points, omissions: points[0]?.omitted ? await readOmissions(services, config, points[0]) : [] }
+      const listing = await listRecoveryPoints(services, config, source)
+      const points = listing.points.toSorted(newestFirst)
+      return {
+        points,
+        byRepository: listing.byRepository,
+        omissions: points[0]?.omitted ? await readOmissions(services, config, points[0]) : [],
+      }
     } catch (error) {
-      return { points: [], omissions: [], problem: messageOf(error) }
+      return { ...NO_POINTS, problem: messageOf(error) }
     }
   }
 
@@ -105,7 +113,7 @@ function sourcePage(data: SourcePageData, context: FormContext): string {
   const main = html`!${heading}!${reasons.length === 0 ? '' : notice(tone, undefined, renderReasons(reasons, context))}
 !${renderTableShrinks(name, source.tableShrinks)}!${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
 !${panel(undefined, [figureList(listSourceFigures(source, now)), renderLocations(source, config), hasTables ? tables : '', getFormat(source) === 'dump' ? keptDatabases : ''])}
-!${unreadable ?? pointsPanel(source, points, data.query, context)}!${omissionsPanel(data.omissions)}
+!${unreadable ?? pointsPanel(data, context)}!${omissionsPanel(data.omissions)}
 !${pointPlots(points)}!${points.length === 0 ? '' : calendarPanel(source, points, now)}
 <div class="columns">!${data.schedules}!${settings && retentionPanel(settings)}</div>
 !${latestRunsPanel(overview, name)}`
