@@ -74,17 +74,18 @@ export function predictBackups(points: readonly PointSummary[], jobs: ScheduledJ
     }
     if (!previous && fullKinds.length > 0 && !fullKinds.includes(job)) continue
 
-    const isFullDue = hasChains && previous && (at - (backups[fullIndex]?.at ?? at) >= fullEveryMs || previous.chainBytes > maxChainBytes)
-    if (!previous || isFullDue || fullKinds.includes(job)) {
+    const number = backups.length - fullIndex
+    const parent = fullIndex + (job === 'differential' ? 0 : hasChains ? number & (number - 1) : number - 1)
+    const base = backups[parent]
+    const isExpired = at - (backups[fullIndex]?.at ?? at) >= fullEveryMs
+    const isLarge = number > 1 && Math.max(previous?.storedBytes ?? 0, base?.chainBytes ?? 0) > maxChainBytes
+    if (!base || fullKinds.includes(job) || (hasChains && (isExpired || isLarge))) {
       const lengthMs = at - (backups[0]?.at ?? at)
       if (lengthMs >= minLengthMs) return { backups, lengthMs }
       fullIndex = backups.push({ at, kind: job, storedBytes: full.storedBytes, chainBytes: 0 }) - 1
       continue
     }
 
-    const number = backups.length - fullIndex
-    const parent = fullIndex + (hasChains ? number & (number - 1) : job === 'differential' ? 0 : number - 1)
-    const base = backups[parent] as PredictedBackup
     const estimate = estimateDelta(at - base.at)
     if (estimate === undefined || backups.length >= MAX_PERIOD_BACKUPS) return undefined
     const storedBytes = Math.min(estimate, full.storedBytes)
