@@ -79,7 +79,7 @@ export function projectRetainedBytes(period: BackupPeriod, rules: RetentionRules
       for (const series of [group.series, group.verified])
         for (const until of [now.at, startOfDay(now.at) - 1])
           for (const [rule, startOf] of COUNT_RULES)
-            for (const { position } of timeline.walk(series, until, startOf).take(group.rules[rule] ?? 0)) keep(position)
+            for (const { position } of timeline.walk(series, until, startOf, group.rules[rule] ?? 0)) keep(position)
     }
 
     let bytes = timeline.sumUpTo(now.position) - timeline.sumUpTo(edge.position)
@@ -114,9 +114,14 @@ function createTimeline({ backups, lengthMs }: BackupPeriod) {
   return {
     findLatest,
 
-    /** Yields the newest backup of each bucket, going back from a time without an end. By default, each backup is a bucket. */
-    *walk(series: Series, time: number, startOf = (at: number) => at) {
-      for (let found = findLatest(series, time); found; found = findLatest(series, startOf(found.at) - 1)) yield found
+    /** Yields the newest backup of each bucket, going back from a time. By default, each backup is a bucket, and there is no end. */
+    *walk(series: Series, time: number, startOf = (at: number) => at, buckets = Number.POSITIVE_INFINITY) {
+      for (let count = 0, until = time; count < buckets; count++) {
+        const found = findLatest(series, until)
+        if (!found) return
+        yield found
+        until = startOf(found.at) - 1
+      }
     },
 
     getParent(position: number): number | undefined {

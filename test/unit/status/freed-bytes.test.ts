@@ -24,7 +24,7 @@ beforeAll(async () => {
 afterAll(() => rm(dir, { recursive: true, force: true }))
 afterEach(() => vi.useRealTimers())
 
-const PGBACKREST = { driver: 'postgres-physical', stanza: 'orders', pgbackrestConfig: '/etc/pgbackrest.conf' }
+const PGBACKREST = { driver: 'postgres-physical', host: 'db', stanza: 'orders', pgbackrestConfig: '/etc/pgbackrest.conf' }
 
 it.each([
   ['daily deltas', { schedules: { logical: { calendar: 'daily 03:30' } }, retention: { keepLast: 2, weekly: 4, monthly: 3 } }, 'deltas'],

@@ -12,7 +12,7 @@ const FREQUENT = {
   schedules: { ...every('every 15m'), verify: { calendar: 'daily 03:30' } },
   retention: { keepWithin: '6h', hourly: 24, daily: 7, weekly: 4, monthly: 2 },
 }
-const PHYSICAL = { driver: 'postgres-physical', stanza: 'orders', pgbackrestConfig: '/etc/pgbackrest.conf', pitrWindow: '7d' }
+const PHYSICAL = { driver: 'postgres-physical', host: 'db', stanza: 'orders', pgbackrestConfig: '/etc/pgbackrest.conf', pitrWindow: '7d' }
 
 const scattered = (perDay: number): Workload => ({ changed: (days) => 1 - Math.exp(-perDay * days) })
 const APPENDS: Workload = { changed: (days) => 0.01 * days }
@@ -77,7 +77,7 @@ const CASES: Record<string, Case> = {
   },
   'a driver that stores deltas only on request': {
     source: {
-      ...{ driver: 'rocksdb', connection: undefined, path: '/srv/orders' },
+      ...{ driver: 'rocksdb', host: 'db', connection: undefined, path: '/srv/orders' },
       schedules: { scheduled: { calendar: 'Sun 02:00' }, incremental: { calendar: 'Mon-Sat 02:00' } },
     },
     workload: { ...scattered(0.05), increments: 'requested-deltas' },
