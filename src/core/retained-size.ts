@@ -22,8 +22,10 @@ const COUNT_RULES = [
   ['yearly', (at: number) => new Date(startOfDay(at)).setUTCMonth(0, 1)],
 ] as const
 
-/** The backups that a replica repository receives. See the setting `replicas`. */
-interface ReplicaFilter {
+interface RetainedSizeOptions {
+  /** True if verifications read the backups. Otherwise retention keeps a recovery point of the previous chain. */
+  isRead: boolean
+  /** With `newest`, the backups that a replica repository receives. See the setting `replicas`. */
   kinds?: readonly PointKind[]
   newest?: number
 }
@@ -38,13 +40,13 @@ type Series = Occurrence[]
  * Returns the most bytes that a repository holds after pruning, once every rule has all the backups that it asks for. It follows the rules of
  * `planRetention`, but visits only the backups that are kept, so years of frequent backups cost no more time than weeks.
  */
-export function projectRetainedBytes(period: BackupPeriod, rules: RetentionRules, replica: ReplicaFilter = {}): number {
+export function projectRetainedBytes(period: BackupPeriod, rules: RetentionRules, options: RetainedSizeOptions): number {
   const { backups, lengthMs } = period
   const all = backups.map(({ at }, position) => ({ at, position }))
   const getBackup = ({ position }: Occurrence) => backups[position] as PredictedBackup
 
   // A replication on a schedule may take only the newest backups.
-  const { kinds, newest = all.length } = replica
+  const { kinds, newest = all.length } = options
   const eligible = all.filter((backup) => kinds?.includes(getBackup(backup).kind) ?? true)
   const runs = newest < eligible.length ? all.filter((backup) => getBackup(backup).replicate) : []
   const taken = new Set(runs.flatMap(({ at }) => eligible.filter((backup) => backup.at <= at).slice(-newest)))
@@ -57,6 +59,7 @@ export function projectRetainedBytes(period: BackupPeriod, rules: RetentionRules
     verified: series.filter((backup) => getBackup(backup).verify),
   }))
   const keepAllMs = received.length < all.length ? 0 : Math.min(...groups.map(({ withinMs }) => withinMs))
+  const needsSecondChain = !options.isRead && backups.some(({ parent }) => parent !== undefined)
   const timeline = createTimeline(period)
 
   const measure = (now: Occurrence) => {
@@ -68,6 +71,9 @@ export function projectRetainedBytes(period: BackupPeriod, rules: RetentionRules
     }
     if (edge.position < now.position) keep(edge.position + 1)
     if (rules.pitrWindow) keep(timeline.findLatest(received, now.at - parseDurationMs(rules.pitrWindow))?.position)
+
+    if (needsSecondChain)
+      for (const until of [now.at, startOfDay(now.at) - 1]) keep(timeline.findFull(timeline.findLatest(all, until)?.position ?? 0) - 1)
 
     for (const group of groups) {
       for (const { at, position } of timeline.walk(group.series, edge.at)) {
@@ -87,6 +93,9 @@ export function projectRetainedBytes(period: BackupPeriod, rules: RetentionRules
     return bytes
   }
   const times = Array.from({ length: SAMPLES }, (_, index) => (all[0]?.at ?? 0) + (index * lengthMs) / SAMPLES)
+
+  // On the first day of a month or year, those rules keep one more backup.
+  times.push(Date.UTC(new Date(times[0] ?? 0).getUTCFullYear() + 1, 0, 2) - 1)
   return Math.round(Math.max(...times.map((time) => measure(timeline.findLatest(all, time) as Occurrence))))
 }
 
@@ -123,6 +132,9 @@ function createTimeline({ backups, lengthMs }: BackupPeriod) {
         until = startOf(found.at) - 1
       }
     },
+
+    findFull: (position: number): number =>
+      getRound(position) * backups.length + backups.findLastIndex(({ parent }, index) => parent === undefined && index <= getIndex(position)),
 
     getParent(position: number): number | undefined {
       const parent = backups[getIndex(position)]?.parent

@@ -116,7 +116,9 @@ export function addProjections(config: Config, listing: Pick<PointListing, 'byRe
         new Map(points.map((point) => [point.id, point])),
       )
       const replica = listReplicaTargets(settings).find(({ to }) => to === repository)
-      bytes += projectRetainedBytes(period, resolveRetentionRules(settings, repository), replica)
+      const { autoVerify, schedules, verify } = settings
+      const isRead = autoVerify || replica?.verify === 'read' || (schedules.verify ?? verify.restore ?? verify.read) !== undefined
+      bytes += projectRetainedBytes(period, resolveRetentionRules(settings, repository), { ...replica, isRead })
       bytes += sumStoredBytes(onHold) - sumStoredBytes(points)
     }
     if (unprojectedSources.length === sources.length) return usage

@@ -103,7 +103,6 @@ it('point list shows what the real deletion and prune free in each repository, a
   await orders.prune()
   const [listed] = JSON.parse(await print('--json', 'point', 'list', '--kind', 'manual')).points as [PointWithCost]
   const text = await print('point', 'list')
-  console.log(text, await print('status', '--repo-only'))
   expect(await print('status', '--repo-only')).toMatch(/^repository dr: .*\n {2}projected: about /m)
 
   const freed: Record<string, number> = {}

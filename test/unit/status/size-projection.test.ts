@@ -97,20 +97,12 @@ const CASES: Record<string, Case> = {
   },
 }
 
-it.each(Object.entries(CASES))('projects the size within 15 percent for %s', (name, { source, workload, days, repository = 'hot' }) => {
+it.each(Object.entries(CASES))('projects the size within 15 percent for %s', (_, { source, workload, days, repository = 'hot' }) => {
   const simulation = simulateSchedule(source, workload)
   simulation.run(days[0])
   const projected = simulation.project()[repository]?.projection?.bytes ?? 0
   simulation.run(days[1])
   const reached = simulation.run(35)[repository]
-  console.log(
-    'ERR',
-    name,
-    (projected / 1e9).toFixed(2),
-    (reached / 1e9).toFixed(2),
-    (projected / reached - 1).toFixed(3),
-    ((simulation.project()[repository]?.projection?.bytes ?? 0) / reached - 1).toFixed(3),
-  )
   expect(Math.abs(projected / reached - 1)).toBeLessThan(0.15)
 })
 
