@@ -134,7 +134,8 @@ function createTimeline({ backups, lengthMs }: BackupPeriod) {
     },
 
     findFull: (position: number): number =>
-      getRound(position) * backups.length + backups.findLastIndex(({ parent }, index) => parent === undefined && index <= getIndex(position)),
+      getRound(position) * backups.length +
+      backups.findLastIndex(({ parent }, index) => parent === undefined && index <= getIndex(position)),
 
     getParent(position: number): number | undefined {
       const parent = backups[getIndex(position)]?.parent

@@ -45,9 +45,11 @@ export function addFreedBytes(config: Config, byRepository: PointListing['byRepo
   return result
 }
 
-/** Formats `freedBytes` like `1.2 MB`, or with replicas like `1.2 MB, -` in the order of `repositories`. A dash means nothing. */
-export const formatFreedBytes = ({ freedBytes, repositories = Object.keys(freedBytes) }: PointWithCost): string =>
-  repositories.map((name) => (freedBytes[name] ? formatBytes(freedBytes[name]) : '-')).join(', ')
+/** Formats `freedBytes` like `1.2 MB`, or like `1.2 MB, -` if the `repositories` differ, in their order. A dash means nothing. */
+export function formatFreedBytes({ freedBytes, repositories = Object.keys(freedBytes) }: PointWithCost): string {
+  const sizes = repositories.map((name) => (freedBytes[name] ? formatBytes(freedBytes[name]) : '-'))
+  return (new Set(sizes).size > 1 ? sizes : sizes.slice(0, 1)).join(', ')
+}
 
 /** Returns a function that calculates the freed bytes for a recovery point of one source in one repository. */
 function createDeletionMeter(settings: SourceConfig | undefined, repository: string, byId: ReadonlyMap<string, PointSummary>) {
