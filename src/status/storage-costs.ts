@@ -80,8 +80,11 @@ function createDeletionMeter(settings: SourceConfig | undefined, repository: str
     if (!point.parents.some(isOnlyKeptForOne)) return point.storedBytes
 
     // The rules are applied again, because a parent often takes the place of the deleted recovery point, such as the last one of a month.
-    const keptAfter = withAncestors(selectKept(points.filter((other) => other !== point)), byId)
+    // Only the backups of the same full backup compete with the parents for that place, so the other dependencies are left out.
     const ancestors = [...withAncestors([point], byId)].slice(1)
+    const isCandidate = (other: PointSummary) =>
+      keptByRules.has(other) || other.parents[0] === point.parents[0] || ancestors.includes(other)
+    const keptAfter = withAncestors(selectKept(points.filter((other) => other !== point && isCandidate(other))), byId)
     return point.storedBytes + sumStoredBytes(ancestors.filter((ancestor) => kept.has(ancestor) && !keptAfter.has(ancestor)))
   }
 }
