@@ -108,7 +108,7 @@ const pointSummary = z.object({
   storedBytes: z.number().describe('the bytes that it added to the repository, without the data of its parents'),
   freedBytes: z.record(text, z.number()).describe('by repository, what its deletion and the next prune free; 0 if it cannot be deleted'),
   fileCount: z.number(),
-  parents: names.describe('the IDs of the recovery points that a restore also reads; for a delta, its full backup'),
+  parents: names.describe('the IDs of the recovery points that it builds on, oldest first'),
   indexKeyId: text.optional().describe('the key that signed it, if it has a chunk index for deltas'),
   omitted: z.number().optional().describe('the number of items that the backup left out'),
   held: z.boolean(),
