@@ -272,7 +272,9 @@ function describeObject({ key, part }: StoredObject, id: string): string {
 function checkArtifacts(job: VerificationJob): Promise<VerificationCheck[]> {
   const { store, manifest, readOptions } = job
   const check = (artifact: Artifact) => checkRead(job, artifact.part, artifact, readAndDiscardArtifact(store, artifact, readOptions))
-  return mapConcurrently(manifest.artifacts, check, DOWNLOAD_CONCURRENCY)
+  // Rebuilding a delta keeps one download open for each backup of its chain.
+  const depth = manifest.artifacts.some(({ bases }) => bases) ? manifest.parents.length : 1
+  return mapConcurrently(manifest.artifacts, check, Math.ceil(DOWNLOAD_CONCURRENCY / Math.max(1, depth)))
 }
 
 /** Downloads, decrypts and decompresses each stored object that is not in `skipped`. Deltas are not rebuilt, because that reads their bases. */
