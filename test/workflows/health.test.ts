@@ -44,7 +44,7 @@ afterAll(async () => {
 })
 
 const createdAt = new Date().toISOString()
-const point = { source: 'orders', id: POINT, createdAt, completedAt: createdAt, verified: true, sizeBytes: 1, storedBytes: 1 }
+const point = { source: 'orders', id: POINT, createdAt, completedAt: createdAt, verified: true, sizeBytes: 1, storedBytes: 1, parents: [] }
 const services = {
   catalog: async () => ({
     poll: async () => ({ points: [point], problems: [] }),
