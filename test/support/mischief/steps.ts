@@ -213,7 +213,7 @@ const writeAndBackUp: Action = (...args) => write(...args).then(() => backUp(...
 
 /** Takes many deltas without a check in between, so that other steps meet long chains. Then verifies the last one. */
 const growChain: Action = async (oracle, source, choice) => {
-  for (let count = pick([3, 6, 7, 15], choice, 70); count > 0; count--) {
+  for (let count = pick(source === 'site' ? [3, 7, 15, 31] : [3, 6, 7, 15], choice, 70); count > 0; count--) {
     await write(oracle, source, choice + count)
     await oracle.installation.command('backup', source)
   }
