@@ -67,7 +67,7 @@ it('the list of runs filters by outcome, type and source, and the audit log show
   // The API refuses an unknown recovery point before a run, but a run that is started in Temporal fails.
   const unknown = { source: 'shop', recoveryPoint: '20200101_000000_manual' }
   expect(await api('/api/v1/admin/verify-restore', { body: unknown })).toMatchObject({ status: 404 })
-  await startRun(stack.client, 'verifyRestore', unknown, { startedBy: 'op' })
+  await startRun(stack.client, 'verifyRestore', unknown, { startedBy: 'op', authentication: 'token' })
   await expect.poll(() => listRuns('outcome=failed'), { timeout: 60_000 }).toEqual(['Verification of shop'])
   expect(await listRuns('outcome=problem&source=shop')).toEqual(['Verification of shop'])
   expect(await listRuns('outcome=success&type=backup')).toEqual(['Backup of shop'])

@@ -121,12 +121,14 @@ test('the count does not depend on earlier recovery points, other sources or aud
   expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([18, 28])
 })
 
-test('a delta names its base, and its number of requests does not grow with the number of deltas', async () => {
+test('a delta names its chain, and its number of requests depends on the length of that chain and not on the number of deltas', async () => {
   const full = await backUp('documents')
-  const counts = [await countBackup('documents', 0)]
+  const first = await countBackup('documents', 0)
   expect(await backUp('documents')).toMatchObject({ parents: [full.id] })
-  counts.push(await countBackup('documents', 0))
-  expect(counts[1]).toBe(counts[0])
+  const third = await countBackup('documents', 0)
+  expect(await backUp('documents')).toMatchObject({ parents: [full.id] })
+  // The third and the fifth delta both build on one other delta.
+  expect([third, await countBackup('documents', 0)]).toEqual([first + 4, first + 4])
 })
 
 test('the status makes 18 requests in ten minutes, shows a backup of another worker at once, and notices other changes', async () => {
