@@ -5,8 +5,7 @@ import type { Config } from '../src/config/schema.ts'
 import { CONTROL_QUEUE, LIVENESS_PROBE } from '../src/contract/queues-and-roles.ts'
 import { messageOf } from '../src/core/errors.ts'
 import { logger } from '../src/observability/logger.ts'
-import { until } from '../src/concurrency/wait.ts'
-import { connectClient } from '../src/network/temporal-connection.ts'
+import { withShortConnection } from '../src/network/temporal-connection.ts'
 
 const log = logger('worker')
 const RETRY_MS = 5_000
@@ -28,14 +27,8 @@ export async function repeat(name: string, everyMs: number, signal: AbortSignal,
 }
 
 /** Calls Temporal on a new connection. Throws PROCESS_TIMEOUT after five seconds. */
-export async function withNewClient<T>({ temporal }: Config, call: (client: Client) => Promise<T>): Promise<T> {
-  const connectAndCall = async () => {
-    const client = await connectClient(temporal)
-    const calling = client.withDeadline(Date.now() + CALL_TIMEOUT_MS, () => call(client))
-    return { result: await calling.finally(() => client.connection.close()) }
-  }
-  return (await until(connectAndCall, { timeoutMs: CALL_TIMEOUT_MS, label: `Temporal at ${temporal.address}` })).result
-}
+export const withNewClient = <T>({ temporal }: Config, call: (client: Client) => Promise<T>): Promise<T> =>
+  withShortConnection(temporal, CALL_TIMEOUT_MS, call)
 
 /** Keeps the workflow `livenessProbe` running until `signal` aborts. The first start replaces an old run, which is overdue after a stop. */
 export function keepLivenessProbe(config: Config, signal: AbortSignal): Promise<void> {

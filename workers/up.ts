@@ -23,6 +23,7 @@ import { openFirstBackupQueue, runDiscovery } from './database-watch.ts'
 import { listLocalRoles } from './local-roles.ts'
 import { createSelfCheck, SELF_CHECK_INTERVAL_MS } from './self-check.ts'
 import { openServices } from './services.ts'
+import { watchTakeovers } from './takeover-watch.ts'
 import { installRuntime, type RunningWorker, startWorker } from './worker.ts'
 
 /** The running parts, and the configuration that they currently use. */
@@ -64,6 +65,7 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
   // Watch before loading, so that a change during start-up is not missed.
   const changes = await watchConfigFile(configFile, signal)
   const { config: written, text, rejection } = await loadConfigOrLastValid(configFile, stateDir)
+  refuseStandby(written)
   const config = await loadInventories(written)
   const lock = await lockStateDir(stateDir)
   cleanups.push(lock.release)
@@ -95,6 +97,8 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
 
   const checking = Promise.all([keepLivenessProbe(config, signal), repeat('check itself', SELF_CHECK_INTERVAL_MS, signal, check)])
   cleanups.push(async () => void (await checking))
+  // Not awaited, because a silent repository must not delay the shutdown.
+  void watchTakeovers({ getConfig, stateDir, isControl: true, signal, report })
   const queueFirstBackups = openFirstBackupQueue({ client, getConfig, report, signal })
   const backUpNewSources = () => options.hasSchedules && queueFirstBackups()
   // Not awaited, because an unreachable repository must not delay a reload.
@@ -156,6 +160,7 @@ async function reload(installation: Installation, options: UpOptions): Promise<b
   try {
     const { config, text } = await loadConfigVersion(configFile)
     requireSameServer(installation.config, config)
+    refuseStandby(config)
     await applyConfig(installation, await loadInventories(config, { known: installation.config }), report)
     await recordAppliedConfig(installation, options, text)
   } catch (error) {
@@ -195,6 +200,14 @@ function requireSameServer({ temporal: before }: Config, { temporal: after }: Co
   throw errors.configInvalid('temporal.address and temporal.namespace cannot change while holdfast up runs', {
     object: 'temporal',
     next: 'undo that change, or restart holdfast up',
+  })
+}
+
+function refuseStandby({ temporal }: Config): void {
+  if (!temporal.standby) return
+  throw errors.configInvalid('holdfast up cannot use temporal.standby, because other machines cannot reach its Temporal', {
+    object: 'temporal.standby',
+    next: 'run holdfast worker with two Temporal servers of your own (docs/two-regions.md). If the first one is lost: holdfast take-over',
   })
 }
 

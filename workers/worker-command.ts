@@ -1,20 +1,51 @@
 /** Implements `holdfast worker`. */
 import type { WorkerCommandOptions } from '../src/cli/context.ts'
 import { loadConfig } from '../src/config/load.ts'
+import type { Config } from '../src/config/schema.ts'
 import { hasErrorCode } from '../src/core/errors.ts'
 import { logger } from '../src/observability/logger.ts'
+import { resolveStateDir } from '../src/process/state-lock.ts'
+import { selectTemporal } from '../src/temporal/control-plane.ts'
 import { DISCOVERY_INTERVAL_MS, loadInventories } from '../src/storage/load-inventories.ts'
 import { syncDatabaseSchedules } from '../src/temporal/database-schedules.ts'
 import { requireOwnNamespace } from '../src/temporal/schedules.ts'
 import { ignoreOutputErrors, keepLivenessProbe, repeat, withNewClient } from './background-tasks.ts'
 import { openFirstBackupQueue, runDiscovery } from './database-watch.ts'
+import { watchTakeovers } from './takeover-watch.ts'
 import { installRuntime, parseRoles, type RunningWorker, startWorker } from './worker.ts'
 
 const log = logger('worker')
 
-/** Runs a worker until SIGINT or SIGTERM, then shuts it down gracefully. */
-export async function serve({ configFile, roles, onReady }: WorkerCommandOptions): Promise<void> {
-  const written = await loadConfig(configFile)
+/** Runs a worker until SIGINT or SIGTERM, then shuts it down gracefully. After a takeover, it serves the new control plane instead. */
+export async function serve(options: WorkerCommandOptions): Promise<void> {
+  const written = await loadConfig(options.configFile)
+  const isControl = parseRoles(options.roles).control
+  const stateDir = resolveStateDir(options.configFile)
+  let temporal = await selectTemporal(written.temporal, stateDir)
+  let moved = Promise.withResolvers<Config['temporal']>()
+  const onSelect = (selected: Config['temporal']) => selected.address !== temporal.address && moved.resolve(selected)
+  const watching = new AbortController()
+  // Not awaited, because a silent server must not delay the shutdown.
+  void watchTakeovers({ getConfig: () => written, stateDir, isControl, signal: watching.signal, onSelect })
+  ignoreOutputErrors()
+  installRuntime()
+
+  try {
+    for (;;) {
+      // The next worker does not wait for this one, whose start or shutdown may hang on a silent server.
+      const next = await Promise.race([moved.promise, serveTemporal({ ...written, temporal }, options, moved.promise)])
+      if (!next) return
+      log.warn({ from: temporal.address, to: next.address }, 'another control plane has taken over')
+      temporal = next
+      moved = Promise.withResolvers()
+    }
+  } finally {
+    watching.abort()
+  }
+}
+
+/** Serves one Temporal server until a signal arrives or `moved` resolves. */
+async function serveTemporal(written: Config, { roles, onReady }: WorkerCommandOptions, moved: Promise<unknown>): Promise<void> {
   const { control, data } = parseRoles(roles)
   const config = control || data ? await loadInventories(written) : written
   // A host's worker does not wait for this, because it may have to fence its server. A Temporal that does not answer is reported below.
@@ -22,9 +53,7 @@ export async function serve({ configFile, roles, onReady }: WorkerCommandOptions
     await withNewClient(config, (client) => requireOwnNamespace(client, config)).catch((error: unknown) => {
       if (hasErrorCode(error, 'CONFIG_INVALID')) throw error
     })
-  ignoreOutputErrors()
-  installRuntime()
-  const worker = await startWorker(config, parseRoles(roles))
+  const worker = await startWorker(config, parseRoles(roles), moved)
   const signalled = new Promise<string>((resolve) => {
     for (const signal of ['SIGINT', 'SIGTERM'] as const) process.on(signal, resolve)
   })
@@ -35,7 +64,7 @@ export async function serve({ configFile, roles, onReady }: WorkerCommandOptions
   try {
     log.info({ roles, address: config.temporal.address }, 'serving')
     await onReady({ address: config.temporal.address, roles })
-    log.info({ signal: await Promise.race([signalled, worker.ended]) }, 'stopping')
+    log.info({ signal: await Promise.race([signalled, worker.ended, moved.then(() => 'takeover')]) }, 'stopping')
   } finally {
     stopping.abort()
     await Promise.all([worker.stop(), probing])

@@ -4,7 +4,15 @@ import { hostname } from 'node:os'
 import { isDeepStrictEqual } from 'node:util'
 import { Context } from '@temporalio/activity'
 import { Client } from '@temporalio/client'
-import { type ActivityInterceptorsFactory, DefaultLogger, NativeConnection, Runtime, Worker, type WorkerOptions } from '@temporalio/worker'
+import {
+  type ActivityInterceptorsFactory,
+  DefaultLogger,
+  NativeConnection,
+  type NativeConnectionOptions,
+  Runtime,
+  Worker,
+  type WorkerOptions,
+} from '@temporalio/worker'
 import { createImportActivities } from '../activities/backup/import.ts'
 import { createApplicationActivities } from '../activities/restore/applications.ts'
 import { createBackupActivities } from '../activities/backup/backup.ts'
@@ -120,17 +128,18 @@ export function parseRoles(text: string): WorkerRoles {
 /**
  * Connects to Temporal and starts polling the task queues of the given roles.
  *
+ * @param abandoned - Fails the start if it resolves before the connection is open, so that the worker never polls a replaced server.
  * @throws INPUT_INVALID if no role is given.
  */
-export async function startWorker(config: Config, roles: WorkerRoles): Promise<RunningWorker> {
-  const settings = connectionSettings(config.temporal.address)
+export async function startWorker(config: Config, roles: WorkerRoles, abandoned?: Promise<unknown>): Promise<RunningWorker> {
+  const settings = connectionSettings(config.temporal.address, config.temporal.standby)
   // A worker must start even if the probe fails. Each later use of the sandbox then repeats the probe, and reports its error.
   const sandboxProblem = await findSandboxProblem().catch(() => undefined)
   if (sandboxProblem) logger('worker').warn(sandboxProblem, `This worker has no sandbox. ${NO_SANDBOX_RISK}`)
   const identity = `${PROCESS_IDENTITY}${sandboxProblem ? NO_SANDBOX_SUFFIX : ''}`
   // Starts first, because an old primary must be fenced even if Temporal is unreachable.
   let stopGroupWatch = startGroupWatch(config, roles)
-  const connection = await NativeConnection.connect(settings).catch(async (error: unknown) => {
+  const connection = await connectUnlessAbandoned(settings, abandoned).catch(async (error: unknown) => {
     await stopGroupWatch()
     throw temporalUnreachableError(config.temporal.address, error)
   })
@@ -221,6 +230,16 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
       await ended
     },
   }
+}
+
+function connectUnlessAbandoned(settings: NativeConnectionOptions | undefined, abandoned?: Promise<unknown>): Promise<NativeConnection> {
+  const connecting = NativeConnection.connect(settings)
+  if (!abandoned) return connecting
+  const { promise, resolve, reject } = Promise.withResolvers<NativeConnection>()
+  void abandoned.then(() => reject(new Error('another control plane has taken over')))
+  connecting.then(resolve, reject)
+  promise.catch(() => connecting.then((connection) => connection.close())).catch(() => {})
+  return promise
 }
 
 /** Returns the two functions that replace the configuration of a worker. They call `apply` one at a time. */

@@ -11,6 +11,7 @@ import { listStoredObjects, type Manifest, type PointSummary, type Shrink } from
 import { listRepairsToCarry } from '../../src/core/repairs.ts'
 import { describeTableShrinks, findUnacceptedShrink, listOtherTableShrinks, parseShrinkThreshold } from '../../src/core/shrink.ts'
 import { checkSize } from './check-size.ts'
+import { readTakeoverNumber } from '../../src/temporal/notices.ts'
 import { VERSION } from '../../src/core/version.ts'
 import { isRetentionDue } from '../retention/prune-and-hold-points.ts'
 import { openSourceRepository, type RecoveryPointRef, type Services, getSourceConfig } from '../runtime/services.ts'
@@ -125,6 +126,7 @@ export function createPublishActivities(services: Services) {
         encryption: { recipients: listRecipients(config.encryption) },
         parents,
         deltaNumber: staged.delta?.deltaNumber,
+        takeover: await readTakeoverNumber(services.client),
         warnings: [...(input.preflightWarnings ?? []), ...staged.warnings, ...toWarnings('object-lock', lockWarning)],
         omissions: staged.imported ? undefined : (staged.omissions ?? []),
         imported: staged.imported,

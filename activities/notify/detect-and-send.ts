@@ -13,8 +13,12 @@ import type { RunListing } from '../../src/temporal/runs/describe.ts'
 import type { Overview } from '../../src/status/health.ts'
 import { failedRuns } from '../../src/status/failed-runs.ts'
 import { SWITCH_WORKFLOWS } from '../../src/status/failover-groups.ts'
+import { findReplacement } from '../../src/storage/takeovers.ts'
 import type { Services } from '../runtime/services.ts'
 import { WAL_CACHE_MS } from '../../src/status/recovery-windows.ts'
+
+/** How long a message waits for a repository that might record a takeover. */
+const TAKEOVER_CHECK_MS = 2_000
 
 /** The activities of the notification workflow. */
 export interface NotifyActivities {
@@ -40,7 +44,12 @@ export function createNotifyActivities(services: Services): NotifyActivities {
       const overview = await collect()
       if (overview.temporal !== undefined) throw errors.temporalUnreachable(overview.temporal)
       const reasons = await describeFinishedRuns(overview, services.client, descriptionCache)
-      return planNotifications({ overview, reasons }, config, before ?? (await readLastNotifyState(services.client)))
+      const due = planNotifications({ overview, reasons }, config, before ?? (await readLastNotifyState(services.client)))
+
+      // The repositories are read only if there is something to send, so that quiet minutes cost no requests.
+      const isQuiet = due.messages.length + due.pings.length === 0
+      const isReplaced = overview.notices?.replacedBy ?? (!isQuiet && (await findReplacement(services, TAKEOVER_CHECK_MS)))
+      return isReplaced ? { state: due.state, messages: [], pings: [], heartbeat: false } : due
     },
     async sendMessage(message) {
       return { problem: await send(config, message, Context.current().cancellationSignal) }

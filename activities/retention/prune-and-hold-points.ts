@@ -12,6 +12,7 @@ import { findUnclearedFailures } from '../../src/core/verification-failures.ts'
 import type { Hold, PointSummary } from '../../src/core/records.ts'
 import { isFallbackPoint } from '../../src/core/replication-policy.ts'
 import { tryRepositories } from '../../src/repository/try-repositories.ts'
+import { requireOwnership, requireOwnPoints } from '../../src/storage/takeovers.ts'
 import { listPointsToReturn } from '../replicas/replicate.ts'
 import { planRetention } from '../../src/core/retention-policy.ts'
 import {
@@ -38,8 +39,23 @@ type DeletionRequest = { source: string; id: string; repository?: string }
 type OwnRepository = Pick<RetentionReport, 'ownRepository'>
 type HoldRequest = Pick<Hold, 'source' | 'id' | 'held' | 'actor' | 'reason' | 'at'> & { repository?: string; acceptShrink?: boolean }
 
-/** Creates the activities for retention, deletion and holds, including WAL pruning and storage class moves. */
+/** The activities that only the owner of the repositories may run. */
+const OWNER_ACTIVITIES = ['deletePoints', 'removeLeftovers', 'expireSnapshots', 'movePoints', 'expireArchive', 'deleteWal'] as const
+
+/**
+ * Creates the activities for retention, deletion and holds, including WAL pruning and storage class moves. Those that delete or move data
+ * throw TAKEN_OVER if another control plane has taken over.
+ */
 export function createRetentionActivities(services: Services) {
+  const activities = createUncheckedActivities(services)
+  const checked = OWNER_ACTIVITIES.map((name) => [
+    name,
+    (input: never) => requireOwnership(services).then((): unknown => activities[name](input)),
+  ])
+  return { ...activities, ...Object.fromEntries(checked) } as typeof activities
+}
+
+function createUncheckedActivities(services: Services) {
   const { config } = services
   const openCatalog = (source: string, replica?: string) => services.catalog(resolveRepositoryName(config, source, replica))
   return {
@@ -66,7 +82,7 @@ export function createRetentionActivities(services: Services) {
       const repository = await locatePoint(services, request)
       const catalog = await openCatalog(source, repository)
       const points = await catalog.listPoints(source)
-      await catalog.requireComplete(source)
+      await Promise.all([catalog.requireComplete(source), requireOwnPoints(services, points)])
       const { label } = requireDeletable(source, id, points)
       return { label, repository, ownRepository: resolveRepositoryName(config, source), pruneHost: getPruneHost(config, source) }
     },
@@ -232,6 +248,7 @@ async function buildRetentionPlan(services: Services, source: string, replica: s
   await catalog.checkRepositoryId()
   const points = await catalog.listPoints(source)
   await catalog.requireComplete(source)
+  await requireOwnPoints(services, points)
   const isReplica = repository !== resolveRepositoryName(services.config, source)
   const fallbackIds = isReplica ? points.flatMap((point) => (isFallbackPoint(point) && !point.label ? point.id : [])) : []
   // An unreadable own repository may lack every fallback recovery point.

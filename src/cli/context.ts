@@ -118,13 +118,21 @@ export async function withClientOf<T>(endpoint: TemporalEndpoint, use: (client: 
 export async function loadCommandConfig({ options }: Pick<CommandContext, 'options'>): Promise<Config> {
   const { loadConfigOrLastValid } = await import('../config/last-valid.ts')
   const { resolveStateDir } = await import('../process/state-lock.ts')
-  const { config, rejection } = await loadConfigOrLastValid(options.config, resolveStateDir(options.config))
+  const { config: written, rejection } = await loadConfigOrLastValid(options.config, resolveStateDir(options.config))
   if (rejection && !options.onInvalidConfig) throw rejection
   if (rejection) options.onInvalidConfig?.(rejection)
 
   const { asOf } = options
+  const config = { ...written, temporal: await selectCommandTemporal(options.config, written.temporal) }
   if (!config.serverSources) return viewConfigAsOf(config, asOf)
   return viewConfigAsOf(await (await import('../storage/load-inventories.ts')).loadInventories(config, { asOf }), asOf)
+}
+
+/** Returns the settings of the Temporal server in use, which is the standby after a takeover. */
+export async function selectCommandTemporal<T extends TemporalEndpoint>(configFile: string, written: T): Promise<T> {
+  if (!written.standby) return written
+  const { resolveStateDir } = await import('../process/state-lock.ts')
+  return (await import('../temporal/control-plane.ts')).selectTemporal(written, resolveStateDir(configFile))
 }
 
 /** Opens the repositories and drivers, runs the callback `use`, and closes them afterwards. Does not need Temporal. */

@@ -17,7 +17,7 @@ import { formatProgress, readActivityProgress } from '../temporal/runs/describe.
 import { formatDecision } from '../temporal/runs/format-decision.ts'
 import { formatWorkflowResult, type Lines } from '../temporal/runs/format.ts'
 import { askForConfirmation } from './confirm.ts'
-import { type CommandContext, Detached, getCurrentUser, loadCommandConfig, withClientOf } from './context.ts'
+import { type CommandContext, Detached, getCurrentUser, loadCommandConfig, selectCommandTemporal, withClientOf } from './context.ts'
 import type { CommandOutput } from './output.ts'
 
 const POLL_INTERVAL_MS = 500
@@ -68,7 +68,9 @@ async function withStartedRun<R>(
   // Validate before connecting, so that invalid input is reported even if Temporal is down.
   validateWorkflowInput(type, input)
   const summary = await readConfigSummary(context.options.config).catch(() => undefined)
-  const endpoint = summary?.endpoint ?? (await loadCommandConfig(context)).temporal
+  const endpoint = summary
+    ? await selectCommandTemporal(context.options.config, summary.endpoint)
+    : (await loadCommandConfig(context)).temporal
 
   // Scripts wait for a plain backup, whose only name is checked without loading the configuration and the repository code.
   const isChecked = type === 'backup' && input['repository'] === undefined && summary?.sources.includes(String(input['source']))

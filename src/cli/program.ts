@@ -22,6 +22,7 @@ import { addServiceCommands } from './commands/service.ts'
 import { addSetCommands } from './commands/sets.ts'
 import { addSetupCommands } from './commands/doctor-and-apply.ts'
 import { addStatusCommand } from './commands/status.ts'
+import { addTakeOverCommand } from './commands/take-over.ts'
 import { addWalCommands } from './commands/wal.ts'
 import type { CliWiring } from './context.ts'
 import type { Streams } from './output.ts'
@@ -39,7 +40,7 @@ const COMMAND_GROUPS: CommandGroups = {
     addPgbackrestCommands,
   ],
   'Restore:': [addRestoreCommands, addRecoverCommand, addKeptDatabaseCommands],
-  'Failover:': [addFailoverCommands, addDrillCommands],
+  'Failover:': [addFailoverCommands, addTakeOverCommand, addDrillCommands],
   'Monitoring:': [addStatusCommand, addRunCommands, addReportCommand, addAuditCommands, addNotifyCommand],
 }
 

@@ -34,6 +34,17 @@ export const configSchema = z.strictObject({
         .describe('host:port of the Temporal server. Set TLS and API keys with the TEMPORAL_* environment variables'),
       namespace: z.string().default('default'),
       ui: plainUrl.optional().describe('URL of the Temporal UI, for links in the web UI'),
+      standby: z
+        .strictObject({
+          address: z.string().describe('host:port. The server needs the same namespace, TLS and authentication'),
+          ui: plainUrl.optional().describe('URL of its Temporal UI'),
+        })
+        .optional()
+        .describe('an idle Temporal server in another region, to which holdfast take-over moves the control plane'),
+    })
+    .refine(({ address, standby }) => address !== standby?.address, {
+      path: ['standby', 'address'],
+      error: 'the standby must be another server than temporal.address',
     })
     .default({ address: '127.0.0.1:7233', namespace: 'default' }),
   repositories: z.record(name, repositorySchema),

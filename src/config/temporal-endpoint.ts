@@ -29,7 +29,7 @@ export async function readConfigSummary(
       .catch(() => undefined))
   if (cached?.digest === digest && cached.sources) return { endpoint: cached.endpoint, sources: cached.sources }
   const { temporal, sources } = await (await import('./load.ts')).loadConfigText(text, path)
-  const summary = { endpoint: { address: temporal.address, namespace: temporal.namespace }, sources: Object.keys(sources) }
+  const summary = { endpoint: temporal, sources: Object.keys(sources) }
   if (cacheFile) await writeFile(cacheFile, JSON.stringify({ digest, ...summary }), { mode: 0o600 }).catch(() => {})
   return summary
 }

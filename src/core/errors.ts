@@ -127,6 +127,7 @@ export const ERRORS = {
     'stop the old primary manually and confirm that with two people (holdfast run attest-fenced), or make its host reachable again',
   ),
   EPOCH_STALE: entry(false, EXIT.refused, 'let the newer run finish; it has taken over this failover group'),
+  TAKEN_OVER: entry(false, EXIT.refused, 'use the other control plane. If it is gone, take over here: holdfast apply --take-over'),
   STANDBY_UNHEALTHY: entry(false, EXIT.failed, 'repair the standby, or rebuild it: holdfast standby rebuild <group>'),
   TRAFFIC_UNCONFIRMED: entry(true, EXIT.failed, 'check the DNS record on the authoritative name servers'),
   TRAFFIC_CONFLICT: entry(

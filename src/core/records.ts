@@ -304,6 +304,8 @@ export const manifestSchema = defineRecord('manifest', {
   parents: z.array(z.string()),
   /** Counts the deltas of one full backup, from 1. It determines on which of them the next delta builds; see `planDelta`. */
   deltaNumber: z.number().int().positive().optional(),
+  /** The number of the takeover of the control plane that took the backup. Absent before the first takeover. */
+  takeover: z.number().int().positive().optional(),
   // Any ID is accepted, because a later version may add IDs.
   warnings: z.array(z.object({ id: z.string() as z.ZodType<WarningId>, message: z.string(), object: z.string().optional() })),
   /** The data of the source that the backup left out. Absent for an imported backup, whose omissions are unknown. */
@@ -418,7 +420,7 @@ export type AuditRecord = z.infer<typeof auditRecordSchema>
 /** The summary of a recovery point in listings. The repository's index caches the summary, which can always be rebuilt from the records. */
 export interface PointSummary
   extends Pick<Manifest, 'source' | 'id' | 'kind' | 'driver' | 'createdAt' | 'completedAt' | 'description' | 'schemaVersion' | 'tags'>,
-    Pick<Manifest, 'sizeBytes' | 'storedBytes' | 'fileCount' | 'counts' | 'parents' | 'deltaNumber' | 'gap'> {
+    Pick<Manifest, 'sizeBytes' | 'storedBytes' | 'fileCount' | 'counts' | 'parents' | 'deltaNumber' | 'takeover' | 'gap'> {
   /** The repairs that the records of this recovery point name. */
   repairs?: Repair[]
   /** The shrunken tables that held a backup when this one was published. Use `listTableShrinks`. */

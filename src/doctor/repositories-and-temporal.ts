@@ -11,6 +11,7 @@ import type { Client } from '@temporalio/client'
 import { inspectDisk, inspectDisks } from '../status/disks.ts'
 import { describeMissingSandboxes, inspectQueues } from '../temporal/task-queues.ts'
 import { connectClient, connectionSettings } from '../network/temporal-connection.ts'
+import { askOwnership, swapServers } from '../temporal/control-plane.ts'
 import { findStall } from '../temporal/liveness.ts'
 import { reconcileSchedules } from '../temporal/schedules.ts'
 import { listMissingSearchAttributes } from '../temporal/runs/control.ts'
@@ -66,10 +67,17 @@ async function checkStore(name: string, store: Store, recorder: DoctorRecorder):
   })
 }
 
+const STANDBY_TIMEOUT_MS = 15_000
+
 /** Checks that Temporal is reachable and has the search attributes, the schedules, and a worker on every task queue. */
 export async function checkTemporal(config: Config, recorder: DoctorRecorder): Promise<void> {
-  const { address, namespace } = config.temporal
-  recorder.record(address, 'TLS', checkTemporalTls(address, Boolean(connectionSettings(address)?.tls)))
+  const { address, namespace, standby } = config.temporal
+  recorder.record(address, 'TLS', checkTemporalTls(address, Boolean(connectionSettings(address, standby)?.tls)))
+  if (standby)
+    await recorder.guard(standby.address, 'standby', async () => {
+      await askOwnership(swapServers(config.temporal), STANDBY_TIMEOUT_MS)
+      recorder.pass(standby.address, 'standby', `the idle Temporal has the namespace ${namespace}`)
+    })
   await recorder.guard(address, 'reachable', async () => {
     const client = await connectClient(config.temporal)
     try {

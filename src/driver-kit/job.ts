@@ -27,7 +27,7 @@ export interface SourceContext<C> {
    */
   archive?(name: string, options?: { includeReplicas?: boolean; isPresent?: boolean }): Promise<FetchableWalArchive>
   /** The Temporal server and namespace that Holdfast runs on, which a restore must never overwrite. Absent without Temporal. */
-  orchestrator?: { address: string; namespace: string }
+  orchestrator?: { address: string; namespace: string; standby?: { address: string } }
   /** The configured repositories and scratch directories, which a backup must leave out and a restore must not change. */
   ownStorage?: OwnStorage
 }

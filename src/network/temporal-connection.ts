@@ -10,6 +10,7 @@ import {
 } from '@temporalio/client'
 import { NamespaceNotFoundError } from '@temporalio/common'
 import { type ClientConnectConfig, loadClientConnectConfig } from '@temporalio/envconfig'
+import { until } from '../concurrency/wait.ts'
 import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
 import { callPeer, probePort } from './circuit-breaker.ts'
 import { findListenerUid } from '../process/socket-owner.mjs'
@@ -29,31 +30,49 @@ const CONNECT_TIMEOUT_MS = 10_000
 export interface TemporalEndpoint {
   address: string
   namespace: string
+  ui?: string
+  /** The idle second server, which has the same namespace, TLS and authentication. */
+  standby?: { address: string; ui?: string }
 }
 
 /**
- * Connects a client. The caller must close `client.connection`.
+ * Connects a client. The caller must close `client.connection`. `signal` closes it too, even while it is being opened.
  *
  * @throws TEMPORAL_UNREACHABLE if the connection fails.
  * @throws CONFIG_INVALID if the environment profile cannot be read.
  */
-export async function connectClient({ address, namespace }: TemporalEndpoint): Promise<Client> {
-  const settings = connectionSettings(address)
+export async function connectClient({ address, namespace, standby }: TemporalEndpoint, signal?: AbortSignal): Promise<Client> {
+  const settings = connectionSettings(address, standby)
   try {
-    return new Client({ connection: await openConnection(settings), namespace })
+    return new Client({ connection: await openConnection(settings, signal), namespace })
   } catch (cause) {
     throw temporalUnreachableError(address, cause)
   }
 }
 
+/** Calls Temporal on a new connection, and closes it. Throws TEMPORAL_UNREACHABLE, or PROCESS_TIMEOUT after `timeoutMs`. */
+export async function withShortConnection<T>(
+  endpoint: TemporalEndpoint,
+  timeoutMs: number,
+  call: (client: Client) => Promise<T>,
+): Promise<T> {
+  const ended = new AbortController()
+  const connectAndCall = async () => {
+    const client = await connectClient(endpoint, ended.signal)
+    return { result: await client.withDeadline(Date.now() + timeoutMs, () => call(client)) }
+  }
+  return (await until(connectAndCall, { timeoutMs, label: `Temporal at ${endpoint.address}` }).finally(() => ended.abort())).result
+}
+
 /** Opens a connection that is safe to close at any time. A call that waits for a retry then fails with the gRPC status CANCELLED. */
-export async function openConnection(options: ConnectionOptions): Promise<Connection> {
+export async function openConnection(options: ConnectionOptions, signal?: AbortSignal): Promise<Connection> {
   const connection = Connection.lazy({
     ...options,
     connectTimeout: CONNECT_TIMEOUT_MS,
     channelArgs: CHANNEL_OPTIONS,
     interceptors: [retryUntilClosed],
   })
+  signal?.addEventListener('abort', () => void connection.close().catch(() => {}), { once: true })
   // After a failure, `Connection.connect` would leave a channel that reconnects forever.
   await connection.ensureConnected().catch(async (error: unknown) => {
     await connection.close()
@@ -164,7 +183,7 @@ export function temporalUnreachableError(address: string, cause: unknown): Holdf
     object: address,
     next: port
       ? `start it: holdfast up; with a Temporal server of your own, check temporal.address in holdfast.yaml and that ${address} can be reached`
-      : `check temporal.address in holdfast.yaml, and that ${address} runs and can be reached. If it is lost, fail over with the printed runbook, or restore with --offline (docs/total-loss.md)`,
+      : `check temporal.address in holdfast.yaml, and that ${address} runs and can be reached. If it is lost, run holdfast take-over (docs/two-regions.md), fail over with the printed runbook, or restore with --offline (docs/total-loss.md)`,
     cause,
   })
 }
@@ -189,13 +208,13 @@ function parseMissingNamespace(error: unknown): string | undefined {
 /**
  * Returns the options for `Connection.connect` and `NativeConnection.connect`. TLS, the API key and metadata come from the environment
  * profile (TEMPORAL_* variables, TEMPORAL_CONFIG_FILE). A profile for a different address is ignored, so that its credentials are not sent
- * to the wrong server.
+ * to the wrong server. A profile for the `standby` of the server applies to both.
  *
  * @throws CONFIG_INVALID if the profile cannot be read.
  */
-export function connectionSettings(address: string): ClientConnectConfig['connectionOptions'] {
+export function connectionSettings(address: string, standby?: TemporalEndpoint['standby']): ClientConnectConfig['connectionOptions'] {
   const { connectionOptions } = loadProfile()
-  const isOtherServer = connectionOptions.address !== undefined && connectionOptions.address !== address
+  const isOtherServer = connectionOptions.address !== undefined && ![address, standby?.address].includes(connectionOptions.address)
   return isOtherServer ? { address } : { ...connectionOptions, address }
 }
 

@@ -11,6 +11,7 @@ import { formatDuration, formatTimeSpan, parseDurationSeconds, plural } from '..
 import { describeViolation } from '../core/page-report.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { acceptShrinkCommand, describeShrink, formatUndoCommand } from '../core/shrink.ts'
+import { describeTakeover } from '../core/takeovers.ts'
 import { describeSites } from '../failover/watch/observe.ts'
 import { runName } from '../temporal/runs/format.ts'
 import { SCHEDULE_PREFIX } from '../temporal/schedules.ts'
@@ -84,6 +85,8 @@ export const REASONS = {
   schedulePaused: { health: 'degraded', kind: 'schedule', topic: 'schedule' },
   scheduleBlocked: { health: 'degraded', kind: 'schedule', topic: 'schedule' },
   scheduleMissed: { health: 'degraded', kind: 'schedule', topic: 'schedule' },
+  takenOver: { health: 'degraded', kind: 'schedule', topic: 'takeover' },
+  standbyUnreachable: { health: 'degraded', kind: 'schedule', topic: 'standby-temporal' },
   stateLost: { health: 'degraded', kind: 'schedule', topic: 'state' },
   configRejected: { health: 'degraded', kind: 'schedule', topic: 'reload' },
   runFailed: { health: 'degraded', kind: 'run', topic: 'run' },
@@ -427,7 +430,13 @@ function* noticeReasons({ notices: { stateLost, configRejected, stateDiskLow } =
   }
 }
 
-function* scheduleReasons({ schedules }: Observations): Generator<ScopedReason> {
+function* scheduleReasons({ schedules, notices: { replacedBy, standbyUnreachable: detail } = {} }: Observations): Generator<ScopedReason> {
+  const doctor = { command: 'holdfast doctor --only temporal', affects: [] }
+  if (replacedBy) {
+    const text = 'Another control plane has taken over, so this one runs no schedules, deletes nothing and sends no messages'
+    return yield { ...doctor, code: 'takenOver', text, detail: describeTakeover(replacedBy) }
+  }
+  if (detail) yield { ...doctor, code: 'standbyUnreachable', text: 'The idle Temporal does not answer, so it could not take over', detail }
   const missing = schedules.filter(({ isMissing }) => isMissing)
   if (missing.length > 0) {
     const text = `${plural(missing.length, 'schedule')} of the configuration ${missing.length === 1 ? 'is' : 'are'} missing from Temporal`

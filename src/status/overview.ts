@@ -16,7 +16,7 @@ import type { ReplicaStatus } from './replica-health.ts'
 import type { QueueStatus } from '../temporal/task-queues.ts'
 import type { ScheduleStatus } from './schedule-health.ts'
 import { computeObjectiveStatus, computeSourceStatus, countWalGaps, type ObjectiveInput, type SourceStatus } from './recovery-objectives.ts'
-import type { Notices } from '../temporal/notices.ts'
+import type { Notices, Ownership } from '../temporal/notices.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 import { findUnresolvedBackupFailure } from './failed-runs.ts'
 import type { SiteLoss } from './site-loss.ts'
@@ -103,7 +103,7 @@ export interface Observations {
   /** The result of the last check that the keys can decrypt the backups of all sources. Absent if Temporal retains no such run. */
   keys?: KeyCheckStatus
   /** The problems that `holdfast up` has recorded. Absent if Temporal was not read. */
-  notices?: Notices
+  notices?: Notices & Ownership
   /** The ISO time since which Temporal has run nothing, although it answers. */
   stalledSince?: string
   /** The local folders whose disks are nearly full or unusable. */

@@ -12,6 +12,8 @@ import { errors } from '../core/errors.ts'
 import { parseDurationSeconds } from '../core/format.ts'
 import { kindOfSchedule } from '../core/ids.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
+import { takenOverError } from '../core/takeovers.ts'
+import { readOwnership } from './notices.ts'
 import { clockChangeSpec, describeMovedRun } from './daylight-saving.ts'
 import { getTraits } from '../drivers/registry.ts'
 
@@ -41,6 +43,8 @@ export interface DesiredSchedule {
 
 /** The prefix of all Holdfast schedule IDs. `holdfast apply` deletes schedules with this prefix if they are no longer configured. */
 export const SCHEDULE_PREFIX = 'holdfast/'
+/** The ID of the schedule that sends the notifications. */
+export const NOTIFY_SCHEDULE_ID = `${SCHEDULE_PREFIX}incidents`
 
 /**
  * The Temporal catch-up window (how late a missed run may still start) and jitter of each scheduled workflow type. A late backup or
@@ -197,12 +201,16 @@ const getOwner = ({ action }: ScheduleDescription): string[] => (action.memo?.[O
  * A paused schedule stays paused. An obsolete schedule is deleted only if it has the Holdfast prefix and uses the control task queue.
  *
  * @throws CONFIG_INVALID, before any change, if another installation has schedules in the namespace and `takeOver` is false.
+ * @throws TAKEN_OVER if another control plane has replaced this one and `takeOver` is false.
  */
 export async function reconcileSchedules(
   client: Client,
   config: Config,
   { dryRun, takeOver = false }: { dryRun: boolean; takeOver?: boolean },
 ): Promise<ScheduleChanges> {
+  const { replacedBy } = await readOwnership(client)
+  if (replacedBy && !takeOver) throw takenOverError('apply the schedules', replacedBy)
+
   const desired = new Map(planSchedules(config).map((schedule) => [schedule.id, schedule]))
   const owner = identifyInstallation(config)
   const listed = new Map((await Array.fromAsync(client.schedule.list())).map((summary) => [summary.scheduleId, summary]))
@@ -232,6 +240,26 @@ export async function reconcileSchedules(
   }
   if (!dryRun) for (const id of changes.delete) await remove(id)
   return changes
+}
+
+/**
+ * Deletes Holdfast's schedules, apart from the paused ones, whose pause must outlast a takeover. Returns the number of deleted schedules.
+ *
+ * @param onDeleted - Receives the ID of each schedule that this call has deleted, and no concurrent one.
+ */
+export async function deleteActiveSchedules({ schedule }: Client, onDeleted: (id: string) => void): Promise<number> {
+  let count = 0
+  for (const { scheduleId, state } of await Array.fromAsync(schedule.list())) {
+    if (!scheduleId.startsWith(SCHEDULE_PREFIX) || state.paused) continue
+    const isDeleted = await schedule
+      .getHandle(scheduleId)
+      .delete()
+      .then(() => true, ignoreMissingSchedule)
+    if (!isDeleted) continue
+    onDeleted(scheduleId)
+    count += 1
+  }
+  return count
 }
 
 /** Creates a schedule. Returns false if it is the schedule of a discovered database, and another process has just created it. */

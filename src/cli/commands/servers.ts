@@ -3,6 +3,7 @@ import { resolve } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { OptionValues } from 'commander'
 import type { Config } from '../../config/schema.ts'
+import { readConfigSummary } from '../../config/temporal-endpoint.ts'
 import type { RunningWebServer } from '../../server/listen.ts'
 import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
@@ -15,7 +16,15 @@ import { DEFAULT_WEB_PORT, temporalUiUrl } from '../../contract/urls.ts'
 import { NO_SANDBOX_RISK } from '../../temporal/task-queues.ts'
 import { planSchedules } from '../../temporal/schedules.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { byOption, type CommandContext, getCurrentUser, type ListenOptions, parsePort, withServices } from '../context.ts'
+import {
+  byOption,
+  type CommandContext,
+  getCurrentUser,
+  type ListenOptions,
+  parsePort,
+  selectCommandTemporal,
+  withServices,
+} from '../context.ts'
 
 const READ_ONLY_NOTICE = 'Read only. To start backups and restores there: holdfast sign-in'
 
@@ -125,17 +134,19 @@ async function runServer(context: CommandContext, values: OptionValues): Promise
       const { url, canAct } = page
       context.output.result({ url, canAct }, [`${url}   Ctrl-C stops it`, canAct ? undefined : READ_ONLY_NOTICE])
       await notifyReady?.()
-      if (config.serverSources) void followInventories(context, page, config)
+      if (config.serverSources || config.temporal.standby) void followConfig(context, page, config)
     }),
   )
 }
 
-/** Shows the databases that the workers discover, for as long as the process runs. A failed reload is repeated in the next round. */
-async function followInventories({ wiring }: CommandContext, page: RunningWebServer, initial: Config): Promise<never> {
+/** Follows the discovered databases and the takeovers, for as long as the process runs. A failed reload is repeated in the next round. */
+async function followConfig({ wiring, options }: CommandContext, page: RunningWebServer, initial: Config): Promise<never> {
   const { DISCOVERY_INTERVAL_MS, loadInventories } = await import('../../storage/load-inventories.ts')
+  const { endpoint: written } = await readConfigSummary(options.config).catch(() => ({ endpoint: initial.temporal }))
   let shown = initial
   const refresh = async () => {
-    const config = await loadInventories(shown)
+    const temporal = await selectCommandTemporal(options.config, written)
+    const config = await loadInventories(temporal.address === shown.temporal.address ? shown : { ...shown, temporal })
     if (config === shown) return
     const services = await wiring.openServices(config)
     await page.reload({ services, config, onClose: () => services.close() })

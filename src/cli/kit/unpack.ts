@@ -26,16 +26,16 @@ export interface RecoveredConfig {
 export const isInFolder = (folder: string, path: string): boolean => `${path}/`.startsWith(join(folder, '/'))
 
 /**
- * Writes the keys and the configuration into `folder`, with mode 0600. Every source gets `awaitingRecovery`. If an earlier recovery from
+ * Writes the keys and the configuration into `folder`, with mode 0600. By default, every source gets `awaitingRecovery`. If an earlier recovery from
  * this kit wrote the configuration, the files are used with all changes since.
  *
  * @throws INPUT_INVALID, before anything is written, if a file exists with other contents or its path contains a link.
  */
-export async function unpackKit(kit: RecoveryKit, folder: string): Promise<RecoveredConfig> {
+export async function unpackKit(kit: RecoveryKit, folder: string, { awaitsRecovery = true } = {}): Promise<RecoveredConfig> {
   const file = join(folder, basename(kit.configFile))
   const heading = `# Recovered from the kit of ${kit.createdAt}\n`
   const next = 'recover into a new folder with --into'
-  const files = [...kit.files, { name: basename(file), content: heading + formatYaml(relocateConfig(kit, folder)) }]
+  const files = [...kit.files, { name: basename(file), content: heading + formatYaml(relocateConfig(kit, folder, awaitsRecovery)) }]
   const isResumed = (await readFile(file, 'utf8').catch(() => '')).startsWith(heading)
   const missing: { path: string; content: string }[] = []
   for (const { name, content } of files) {
@@ -75,7 +75,7 @@ export async function unpackKit(kit: RecoveryKit, folder: string): Promise<Recov
 const formatYaml = (document: Document): string => document.toString({ lineWidth: 0 })
 
 /** Returns the kit's configuration with the paths of the new folder. Comments are kept, unless the file uses aliases. */
-function relocateConfig(kit: RecoveryKit, folder: string): Document {
+function relocateConfig(kit: RecoveryKit, folder: string, awaitsRecovery: boolean): Document {
   const { sources } = parseConfig(kit.config, kit.configFile)
   let document: Document = parseDocument(kit.config)
   const settings: unknown = document.toJS()
@@ -112,7 +112,7 @@ function relocateConfig(kit: RecoveryKit, folder: string): Document {
       const at = ['sources', name, 'connection']
       document.setIn(at, String(document.getIn(at)).replace(CONNECTION_FILE, relocate))
     }
-    document.setIn(['sources', name, 'awaitingRecovery'], true)
+    if (awaitsRecovery) document.setIn(['sources', name, 'awaitingRecovery'], true)
   }
   return document
 }

@@ -94,7 +94,7 @@ async function commit(job: CommitJob, session: NamespaceSession): Promise<InPlac
  */
 async function rejectOwnNamespace({ orchestrator, signal }: TemporalJob, session: NamespaceSession): Promise<void> {
   if (!orchestrator) return
-  const endpoint = { ...orchestrator, options: async () => connectionSettings(orchestrator.address) }
+  const endpoint = { ...orchestrator, options: async () => connectionSettings(orchestrator.address, orchestrator.standby) }
   const own = await withNamespaceSession(endpoint, signal, findNamespace)
   const live = await findNamespace(session)
   if (!live || own?.namespaceInfo.id !== live.namespaceInfo.id) return

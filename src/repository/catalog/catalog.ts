@@ -35,6 +35,7 @@ import type { CachingContext } from './memory-cache.ts'
 import { pollCatalog } from './poll.ts'
 import { publishBackup } from './publish-backup.ts'
 import { requireSigner } from './signed-records.ts'
+import { findTakeover, recordTakeover } from './takeover-records.ts'
 
 /** Operations on the recovery points, recovery sets and audit log of one repository. */
 export type Catalog = ReturnType<typeof createCatalog>
@@ -126,6 +127,9 @@ export function createCatalog(context: CachingContext) {
 
     recordKit: bindAdding(recordKit),
     findNewestKit: bind(findNewestKit),
+
+    recordTakeover: bindAdding(recordTakeover),
+    findTakeover: bind(findTakeover),
 
     appendAuditRecord: bind(appendAuditRecord),
     listAuditKeys: bind(listAuditKeys),

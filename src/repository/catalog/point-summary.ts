@@ -30,6 +30,7 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     tags: manifest.tags,
     parents: manifest.parents,
     deltaNumber: manifest.deltaNumber,
+    takeover: manifest.takeover,
     isScheduled: SCHEDULED_RUN_ID.test(manifest.workflowId) || undefined,
     indexKeyId: manifest.chunkIndex && manifest.signature?.keyId,
     pages: pages && { skippedPages: pages.skippedPages, isOutdated: pages.isOutdated, violation: pages.violation },

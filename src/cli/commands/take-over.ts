@@ -1,0 +1,180 @@
+/** Implements `take-over`, which moves the control plane to the standby Temporal and back. */
+import { resolve } from 'node:path'
+import { setTimeout as delay } from 'node:timers/promises'
+import type { Client } from '@temporalio/client'
+import { loadConfig } from '../../config/load.ts'
+import { DEFAULT_CONFIG_FILE } from '../../config/read-file.ts'
+import type { Config } from '../../config/schema.ts'
+import { WATCH_GROUPS } from '../../contract/group-watch.ts'
+import { CONTROL_QUEUE } from '../../contract/queues-and-roles.ts'
+import { errors, EXIT } from '../../core/errors.ts'
+import { plural } from '../../core/format.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import { selectNewestTakeover, type Takeover } from '../../core/takeovers.ts'
+import { resolveStateDir } from '../../process/state-lock.ts'
+import { listRuns, typesQuery, VISIBLE_TYPES } from '../../status/read-temporal.ts'
+import { loadInventories } from '../../storage/load-inventories.ts'
+import { claimRepositories, type RecordedTakeover } from '../../storage/takeovers.ts'
+import { ignoreMissingWorkflow, readGroupObservations } from '../../temporal/group-watch.ts'
+import { readOwnership } from '../../temporal/notices.ts'
+import { reconcileSchedules, requireOwnNamespace } from '../../temporal/schedules.ts'
+import { registerSearchAttributes } from '../../temporal/search-attributes.ts'
+import { countWorkers } from '../../temporal/task-queues.ts'
+import { byOption, type CommandContext, withClientOf } from '../context.ts'
+import type { CliCommand } from '../global-options-and-errors.ts'
+import { openKit, PASSPHRASE_OPTION, readPassphrase } from '../kit/kit-file.ts'
+import { unpackKit } from '../kit/unpack.ts'
+
+interface TakeOverOptions {
+  kit?: string
+  into?: string
+  passphraseFile?: string
+  back: boolean
+  worker: boolean
+  requestedBy: string
+}
+
+/** The runs that change a live system, and must not be abandoned halfway while their control plane still works. */
+const LIVE_TYPES = ['failover', 'failback', 'rebuildStandby', 'restore', 'pointInTimeRecovery', 'recoverSite', 'copyBack', 'migrate']
+const FORMER_TIMEOUT_MS = 3_000
+const ALARM_INTERVAL_MS = 2_000
+const ROLES = 'control,data'
+
+/** Registers `take-over`. */
+export function addTakeOverCommand(program: CliCommand): void {
+  program
+    .command('take-over [kit]')
+    .description('move the control plane to the standby Temporal, and run a worker until stopped')
+    .option('--back', 'move it back to temporal.address, whose own workers then serve it', false)
+    .option('--no-worker', 'exit after the takeover, because a control worker runs already')
+    .option('--into <folder>', "folder for the kit's configuration and keys (default: the current one)")
+    .option(...PASSPHRASE_OPTION)
+    .addOption(byOption())
+    .handle(takeOver)
+}
+
+/** Formats which repositories have the record of a takeover. */
+export const formatClaim = (takeover: Takeover, repositories: readonly RecordedTakeover[]): string[] => [
+  `The Temporal at ${takeover.address} now owns the repositories (takeover ${takeover.number}).`,
+  ...repositories.map(({ repository, problem }) =>
+    problem === undefined ? `  ${repository}: recorded` : `  ${repository}: NOT recorded; a control worker keeps trying. ${problem}`,
+  ),
+]
+
+async function takeOver(context: CommandContext, options: TakeOverOptions): Promise<number> {
+  const { output, wiring } = context
+  // Imported here, because other commands start faster without Temporal's client.
+  const { readSeenTakeover, saveSeenTakeover, swapServers } = await import('../../temporal/control-plane.ts')
+  const configFile = await findConfigFile(context, options)
+  const stateDir = resolveStateDir(configFile)
+  const written = await loadConfig(configFile)
+  if (!written.temporal.standby)
+    throw errors.configInvalid(`Cannot take over: ${configFile} names no standby Temporal`, {
+      object: 'temporal.standby',
+      next: 'set temporal.standby.address on all hosts, and restart their workers (docs/two-regions.md). With holdfast up: holdfast apply --take-over',
+    })
+  const temporal = options.back ? written.temporal : swapServers(written.temporal)
+
+  return withClientOf(temporal, async (client) => {
+    // Everything that can refuse the takeover comes before the claim, which stops the other control plane.
+    const [config, former, seen] = await Promise.all([
+      loadInventories({ ...written, temporal }),
+      inspectFormerServer(swapServers(temporal)),
+      readSeenTakeover(stateDir),
+    ])
+    await requireOwnNamespace(client, config)
+    await registerSearchAttributes(client)
+
+    // The runs of an earlier period of service would otherwise continue, perhaps days after their last step.
+    const known = [...former, seen]
+    const { own, replacedBy } = await readOwnership(client)
+    const newest = selectNewestTakeover([own, replacedBy, ...known])
+    const isInUse = newest ? newest === own : options.back
+    const terminated = isInUse ? [] : await terminateRuns(client)
+
+    const services = await wiring.openServices(config)
+    const claim = { person: options.requestedBy, known, keepsOwn: true }
+    const { takeover, repositories } = await claimRepositories({ ...services, config, client }, claim).finally(() => services.close())
+    // The workers of this machine also learn of the takeover from Temporal.
+    await saveSeenTakeover(stateDir, takeover).catch(() => {})
+    const { create, update, unchanged } = await reconcileSchedules(client, config, { dryRun: false })
+
+    const schedules = create.length + update.length + unchanged.length
+    output.result({ takeover, repositories, schedules, terminated, config: configFile }, [
+      ...formatClaim(takeover, repositories),
+      `Applied ${plural(schedules, 'schedule')}. Runs in progress and pauses of schedules stay with the former Temporal.`,
+      terminated.length > 0 ? `Terminated the runs that were open when this Temporal was last in use: ${terminated.join(', ')}` : undefined,
+      'The workers follow within seconds. No database was changed or fenced.',
+    ])
+    if (options.worker && !options.back) await runWorker(context, client, config, configFile)
+    return repositories.every(({ problem }) => problem === undefined) ? EXIT.ok : EXIT.degraded
+  })
+}
+
+async function findConfigFile({ options }: CommandContext, { kit, into, passphraseFile }: TakeOverOptions): Promise<string> {
+  if (kit === undefined) return options.config
+  const opened = await openKit(kit, await readPassphrase(passphraseFile))
+  return (await unpackKit(opened, resolve(into ?? '.'), { awaitsRecovery: false })).file
+}
+
+/**
+ * Returns the takeovers that the server to be replaced knows, or none if it does not answer.
+ *
+ * @throws BUSY if it still works on a run that changes a live system.
+ */
+async function inspectFormerServer(server: Config['temporal']): Promise<(Takeover | undefined)[]> {
+  const { withShortConnection } = await import('../../network/temporal-connection.ts')
+  const inspect = async (client: Client) => ({
+    ...(await readOwnership(client)),
+    runs: await listRuns(client, `${typesQuery(LIVE_TYPES)} AND ExecutionStatus = 'Running'`, 10),
+    workers: await countWorkers(client, server.namespace, CONTROL_QUEUE),
+  })
+  const {
+    own,
+    replacedBy,
+    runs = [],
+    workers = 0,
+  } = (await withShortConnection(server, FORMER_TIMEOUT_MS, inspect).catch(() => undefined)) ?? {}
+  const [run] = runs
+  if (!run || workers === 0 || replacedBy) return [own, replacedBy]
+  throw errors.busy(`Cannot take over: the Temporal at ${server.address} still works on ${run.workflowId}`, {
+    object: run.workflowId,
+    next: `let it finish, or end it: holdfast run show ${quoteShellArg(run.workflowId)}. A stopped control worker counts for two more minutes`,
+  })
+}
+
+/** Terminates the open runs, their locks, and the probes, whose last observations are outdated. Returns the IDs of the runs. */
+async function terminateRuns({ workflow }: Client): Promise<string[]> {
+  const query = `${typesQuery([...VISIBLE_TYPES, 'resourceLock', WATCH_GROUPS])} AND ExecutionStatus = 'Running'`
+  const open = await Array.fromAsync(workflow.list({ query }))
+  for (const { workflowId, runId } of open)
+    await workflow.getHandle(workflowId, runId).terminate('another control plane was in use meanwhile').catch(ignoreMissingWorkflow)
+  return open.flatMap(({ type, workflowId }) => (VISIBLE_TYPES.includes(type) ? workflowId : []))
+}
+
+/** Runs a control and data worker until the process is stopped, and prints the alarms of the failover groups. */
+async function runWorker({ wiring, output }: CommandContext, client: Client, config: Config, configFile: string): Promise<void> {
+  const stopped = new AbortController()
+  const holdfast =
+    resolve(configFile) === resolve(DEFAULT_CONFIG_FILE) ? 'holdfast' : `holdfast --config ${quoteShellArg(resolve(configFile))}`
+  // The log would bury the messages for the user.
+  process.env['HOLDFAST_LOG_LEVEL'] ||= 'error'
+  let shown: string[] = []
+  const showAlarms = async () => {
+    const alarms = Object.values(await readGroupObservations(client)).flatMap((group) => group.alarms)
+    for (const { text, detail, command } of alarms.filter(({ text }) => !shown.includes(text)))
+      output.note(`P1: ${text}: ${detail}\n  next, in another terminal: ${command.replace(/^holdfast/, holdfast)}`)
+    shown = alarms.map(({ text }) => text)
+  }
+  const followAlarms = async () => {
+    while (await delay(ALARM_INTERVAL_MS, true, { signal: stopped.signal }).catch(() => false)) await showAlarms().catch(() => {})
+  }
+  const hasGroups = Object.keys(config.failoverGroups).length > 0
+  const onReady = async ({ address }: { address: string }) => {
+    output.note(`Worker ${ROLES} is connected to ${address}. Ctrl-C stops it, and with it the backups and alarms.`)
+    output.note(`To keep it running: ${holdfast} service install worker. For the page: ${holdfast} service install serve`)
+    if (hasGroups) output.note('If a failover group has no primary, its P1 message and the failover command follow within a minute.')
+  }
+  if (hasGroups) void followAlarms()
+  await wiring.serve({ configFile, roles: ROLES, onReady }).finally(() => stopped.abort())
+}
