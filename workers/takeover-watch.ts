@@ -1,4 +1,5 @@
 /** Lets a worker learn of takeovers. A control worker also stops the control plane that a takeover has replaced. */
+import { hostname } from 'node:os'
 import type { Client } from '@temporalio/client'
 import { createSemaphore } from '../src/concurrency/semaphore.ts'
 import { until } from '../src/concurrency/wait.ts'
@@ -21,7 +22,7 @@ import {
 } from '../src/temporal/control-plane.ts'
 import { readNotices, writeNotice, writeOwnership } from '../src/temporal/notices.ts'
 import { deleteActiveSchedules, NOTIFY_SCHEDULE_ID } from '../src/temporal/schedules.ts'
-import { repeat } from './background-tasks.ts'
+import { repeat, withNewClient } from './background-tasks.ts'
 import { openServices } from './services.ts'
 
 const log = logger('takeover')
@@ -41,6 +42,8 @@ interface WatchOptions {
   stateDir: string
   isControl: boolean
   signal: AbortSignal
+  /** The ISO time at which `holdfast up` started its Temporal, if that had no state. */
+  emptySince?: string
   /** Receives the settings of the server to use, after each check that knows of a takeover. */
   onSelect?(temporal: Config['temporal']): void
   /** Receives the message that a control plane was stopped. */
@@ -77,6 +80,7 @@ export async function watchTakeovers(options: WatchOptions): Promise<void> {
     const recorded = await readTakeovers(services)
     // A known takeover keeps the address under which this machine reaches its server.
     learn([newest, ...recorded.map(({ takeover }) => takeover)])
+    if (newest && wasMadeByLostState(newest, options)) await withNewClient(getConfig(), (client) => writeOwnership(client, { own: newest }))
     if (!temporal.standby) await checkServer(temporal)
     if (!isControl || !newest || signal.aborted) return
 
@@ -98,6 +102,10 @@ export async function watchTakeovers(options: WatchOptions): Promise<void> {
     ),
   ])
 }
+
+/** Returns true if this `holdfast up` made the takeover before it lost its state. That loss must not stop the backups. */
+const wasMadeByLostState = ({ createdAt, address, actor }: Takeover, { emptySince = '', getConfig }: WatchOptions): boolean =>
+  createdAt < emptySince && address === getConfig().temporal.address && actor.endsWith(`@${hostname()}`)
 
 /** Marks a namespace as replaced, and deletes its schedules. Idempotent. */
 async function stopControlPlane(server: Config['temporal'], takeover: Takeover, { getConfig, report }: WatchOptions): Promise<void> {

@@ -62,6 +62,7 @@ export async function up(options: UpOptions): Promise<void> {
 async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups: (() => Promise<void>)[]): Promise<void> {
   const { configFile, stateDir, uiPort, report } = options
   const stopped = once(signal, 'abort')
+  const startedAt = new Date().toISOString()
   // Watch before loading, so that a change during start-up is not missed.
   const changes = await watchConfigFile(configFile, signal)
   const { config: written, text, rejection } = await loadConfigOrLastValid(configFile, stateDir)
@@ -97,8 +98,12 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
 
   const checking = Promise.all([keepLivenessProbe(config, signal), repeat('check itself', SELF_CHECK_INTERVAL_MS, signal, check)])
   cleanups.push(async () => void (await checking))
+  const isEmpty = await readNotices(client).then(
+    ({ stateLost }) => stateLost === undefined,
+    () => false,
+  )
   // Not awaited, because a silent repository must not delay the shutdown.
-  void watchTakeovers({ getConfig, stateDir, isControl: true, signal, report })
+  void watchTakeovers({ getConfig, stateDir, isControl: true, signal, report, emptySince: isEmpty ? startedAt : undefined })
   const queueFirstBackups = openFirstBackupQueue({ client, getConfig, report, signal })
   const backUpNewSources = () => options.hasSchedules && queueFirstBackups()
   // Not awaited, because an unreachable repository must not delay a reload.

@@ -14,7 +14,7 @@ import { SWITCH_WORKFLOWS } from '../../src/status/failover-groups.ts'
 import { listRuns, typesQuery } from '../../src/status/read-temporal.ts'
 import { type GroupObservations, ignoreMissingWorkflow, readGroupObservations } from '../../src/temporal/group-watch.ts'
 import type { RunListing } from '../../src/temporal/runs/describe.ts'
-import { ignoreMissingSchedule, SCHEDULE_PREFIX } from '../../src/temporal/schedules.ts'
+import { ignoreMissingSchedule, NOTIFY_SCHEDULE_ID } from '../../src/temporal/schedules.ts'
 import { findGroupOfSource } from '../../src/config/sites.ts'
 import { reportProgress } from '../runtime/heartbeat-context.ts'
 import { resolveSite } from './resolve-site.ts'
@@ -91,7 +91,7 @@ function summarize(groups: GroupObservations, runs: readonly RunListing[]): stri
 
 /** Makes the `notify` workflow check for incidents now, instead of within a minute. */
 async function requestCheck(client: Client, groups: GroupObservations, signal: AbortSignal): Promise<void> {
-  const schedule = client.schedule.getHandle(`${SCHEDULE_PREFIX}incidents`)
+  const schedule = client.schedule.getHandle(NOTIFY_SCHEDULE_ID)
   const description = await schedule.describe().catch(ignoreMissingSchedule)
   if (!description || description.state.paused) return
   // Heartbeats are throttled, and the check must see these observations.

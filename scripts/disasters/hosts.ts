@@ -18,7 +18,8 @@ export const ADDRESSES = {
   'east-s3': '10.0.1.20',
   west: '10.0.2.10',
   'west-s3': '10.0.2.20',
-  control: '10.0.3.10',
+  spare: '10.0.2.30',
+  control: '10.0.1.30',
   client: '10.0.4.10',
 } as const
 export type HostName = keyof typeof ADDRESSES

@@ -38,7 +38,7 @@ const RUN_TIMEOUT_MS = 600_000
 const WAYS_FORWARD = ['approve', 'attest-fenced', 'continue-unplanned', 'retry-step', 'skip-step']
 
 /** Runs a command, and records it with its output in `operator.log`. Does not throw if the command fails. */
-export async function runCommand({ hosts, dir }: TestBed, command: string, host: HostName = 'control') {
+export async function runCommand({ hosts, dir, operatorHost }: TestBed, command: string, host: HostName = operatorHost) {
   const result = await hosts[host].shell(command, { accept: ALL_EXIT_CODES })
   const { exitCode, durationMs, stdout, stderr } = result
   const heading = `${new Date().toISOString()} ${host}$ ${command}  # exit code ${exitCode} after ${durationMs} ms`
@@ -77,9 +77,9 @@ export async function awaitFailoverPage(bed: TestBed, since: number): Promise<Pa
   return until(find, { timeoutMs: 240_000, everyMs: 250, label: 'a P1 message with a failover command' })
 }
 
-/** Requests a path from the web server on the control host. */
-export const requestPage = ({ hosts }: TestBed, path: string) =>
-  hosts.control.shell(`curl -fsS http://127.0.0.1:${DEFAULT_WEB_PORT}${path}`)
+/** Requests a path from the web server on the operators' host. */
+export const requestPage = ({ hosts, operatorHost }: TestBed, path: string) =>
+  hosts[operatorHost].shell(`curl -fsS http://127.0.0.1:${DEFAULT_WEB_PORT}${path}`)
 
 const fillPlaceholders = (command: string) => command.replaceAll('<text>', 'disaster').replaceAll('<name>', 'cy')
 

@@ -1,10 +1,21 @@
 /** The disaster scenarios. Each starts with east as the primary of a ready group, and may leave the network cut. */
 import type { Overview } from '../../src/status/health.ts'
 import type { PointListing } from '../../src/status/list-points.ts'
-import { checkGuarantees, readCommits } from './guarantees.ts'
+import { checkGuarantees } from './guarantees.ts'
 import { listOpenAlarms, readJson, readPages, requestPage, runCommand, startRun } from './operator.ts'
 import { awaitCommand, nodeScript, queryHost, SITES } from './setup.ts'
-import { answerPage, awaitArchiving, awaitCommits, type Disaster, failOver, recoverOffline, region, returnToNormal } from './steps.ts'
+import {
+  answerPage,
+  awaitArchiving,
+  awaitCommits,
+  awaitFenceAfterReturn,
+  type Disaster,
+  failOver,
+  recoverOffline,
+  region,
+  returnToNormal,
+} from './steps.ts'
+import { loseRegionWithTemporal, rejectFailoverAfterTakeover } from './takeover.ts'
 
 /** The activities of a planned switch, in order. */
 const SWITCH_STEPS = [
@@ -27,6 +38,8 @@ const COMMITS_PER_MINUTE = 600
 export const SCENARIOS: Record<string, (disaster: Disaster) => Promise<void>> = {
   'killed-primary': killPrimary,
   'silent-region': silenceRegion,
+  'region-with-temporal': loseRegionWithTemporal,
+  'rejected-after-takeover': rejectFailoverAfterTakeover,
   'control-cut': cutControl,
   'sites-cut': cutSites,
   'silent-repository': silenceRepository,
@@ -55,7 +68,7 @@ async function killPrimary(disaster: Disaster): Promise<void> {
 
 /** East keeps serving its own writer, while the operators believe that it is down and attest its fence. */
 async function silenceRegion(disaster: Disaster): Promise<void> {
-  const { bed, measure } = disaster
+  const { bed } = disaster
   await measureStatus(disaster, 'usual')
   const failedAt = Date.now()
   await bed.cut(region('east'))
@@ -70,12 +83,7 @@ async function silenceRegion(disaster: Disaster): Promise<void> {
   if ((await readJson<Overview>(bed, 'holdfast status')).health === 'recoverable') throw new Error('The status is green without east')
   await recoverOffline(disaster, 'west')
   await readJson(bed, 'holdfast report failover/shop')
-
-  const returnedAt = Date.now()
-  await bed.heal()
-  await awaitCommand(bed.hosts.east, '! pgrep -x postgres')
-  const lastWrite = (await readCommits(bed, returnedAt)).findLast(({ writer }) => writer === 'east')
-  measure('fence', (lastWrite?.at ?? returnedAt) - returnedAt)
+  await awaitFenceAfterReturn(disaster)
 }
 
 async function measureStatus({ bed, measure }: Disaster, when: 'usual' | 'first' | 'later'): Promise<void> {

@@ -22,6 +22,8 @@ export const WRITERS = ['client', ...SITES] as const
 export interface TestBed extends Network {
   /** The folder with the logs of all hosts. */
   dir: string
+  /** The host on which the operators work. */
+  operatorHost: 'control' | 'spare'
   say(line: string): void
 }
 
@@ -37,7 +39,8 @@ const ROOT = join(import.meta.dirname, '..', '..')
 const NAMES = {
   's3.east.example.com': ADDRESSES['east-s3'],
   's3.west.example.com': ADDRESSES['west-s3'],
-  'temporal.example.com': ADDRESSES.control,
+  'temporal.east.example.com': ADDRESSES.control,
+  'temporal.west.example.com': ADDRESSES.spare,
   'alerts.example.com': ADDRESSES.client,
 }
 
@@ -62,7 +65,7 @@ export async function startTestBed({ dir, prefix, say }: TestBedOptions, cleanup
   const programs = await Promise.all(['weed', 'temporal', 'age', 'age-keygen', 'zstd'].map(mountProgram))
   const standIns = ['systemctl', 'sudo'].map((name) => `${join(import.meta.dirname, name)}.sh:/usr/local/bin/${name}`)
   const mounts = [`${ROOT}:${ROOT}`, `${prefix}:/opt/holdfast`, `${process.execPath}:/opt/node`, ...standIns, ...programs]
-  const bed = { ...(await startNetwork(dir, mounts, cleanup)), dir, say }
+  const bed: TestBed = { ...(await startNetwork(dir, mounts, cleanup)), dir, operatorHost: 'control', say }
   // Runs before the hosts end.
   cleanup.add(async () => {
     for (const site of SITES) await bed.hosts[site].shell(`cat /var/log/postgresql/*.log >${quoteShellArg(dir)}/${site}-postgres.log`)
@@ -82,22 +85,24 @@ async function startSurroundings(bed: TestBed): Promise<void> {
   const names = [...Object.entries(NAMES), ...Object.entries(ADDRESSES), ['localhost', '127.0.0.1']]
   const prepare = `rm -f /etc/hosts /etc/resolv.conf /var/log/postgresql/*
     echo '${names.map(([name, address]) => `${address} ${name}`).join('\n')}' >/etc/hosts
-    echo nameserver ${ADDRESSES.control} >/etc/resolv.conf
+    echo nameserver ${ADDRESSES.client} >/etc/resolv.conf
     cat ${certificate.caFile} >/etc/ssl/certs/ca-certificates.crt`
   await Promise.all(HOST_NAMES.map((name) => hosts[name].shell(prepare)))
 
   const records = [{ name: 'db', type: 'A', ttl: 30, value: ADDRESSES.east }]
   const key = { name: 'holdfast', algorithm: 'hmac-sha256', secret: /(\S+) >dns-key/.exec(readBlock('>dns-key'))?.[1] ?? '' }
   const named = findProgram('named')
-  const namedArgs = await writeNamedConfig(named, { dir, zone: 'example.com', records, address: ADDRESSES.control, port: 53, key })
-  await hosts.control.startService('named', [named, ...namedArgs].join(' '))
+  const namedArgs = await writeNamedConfig(named, { dir, zone: 'example.com', records, address: ADDRESSES.client, port: 53, key })
+  await hosts.client.startService('named', [named, ...namedArgs].join(' '))
   const database = '--db-filename /root/temporal.db --sqlite-pragma journal_mode=WAL'
-  await hosts.control.startService('temporal', `temporal server start-dev --headless --ip 0.0.0.0 --log-level error ${database}`)
+  const temporalHosts = [hosts.control, hosts.spare]
+  for (const host of temporalHosts)
+    await host.startService('temporal', `temporal server start-dev --headless --ip 0.0.0.0 --log-level error ${database}`)
   await hosts.client.startService('pager', nodeScript('disasters/pager.ts', '9000', join(dir, 'pages.jsonl')))
   await Promise.all([
     ...SITES.map((site) => startBucket(bed, site, certificate)),
     ...SITES.map((site) => createCluster(hosts[site], certificate)),
-    awaitCommand(hosts.control, 'temporal operator namespace describe --namespace default'),
+    ...temporalHosts.map((host) => awaitCommand(host, 'temporal operator namespace describe --namespace default')),
   ])
 }
 
@@ -126,8 +131,8 @@ export async function awaitCommand(host: Host, command: string, timeoutMs = 180_
 
 async function followGuide(bed: TestBed): Promise<void> {
   const { dir, hosts, say } = bed
-  const { east, west, control } = hosts
-  const machines = { db1: east, db2: west, control }
+  const { east, west, control, spare } = hosts
+  const machines = { db1: east, db2: west, control, spare }
   for (const host of Object.values(machines)) await host.shell(readBlock('cat >/usr/local/bin/holdfast', 'sh', 'failover.md'))
   await east.shell('sudo -u postgres createdb shop')
   await queryHost(east, `create table writes (id bigint primary key, note text);\n${readBlock('create role repl', 'sql', 'failover.md')}`)
@@ -145,7 +150,7 @@ async function followGuide(bed: TestBed): Promise<void> {
   await copyFile(join(dir, 'ca.pem'), control.path('/etc/holdfast/ca.pem'))
   await writeFile(control.path('/etc/holdfast/environment'), 'NODE_EXTRA_CA_CERTS=/etc/holdfast/ca.pem\n', { mode: 0o600 })
   await control.shell(readBlock('repository init'))
-  for (const host of [east, west]) await cp(control.path('/etc/holdfast'), host.path('/etc/holdfast'), { recursive: true })
+  for (const host of [east, west, spare]) await cp(control.path('/etc/holdfast'), host.path('/etc/holdfast'), { recursive: true })
 
   const services = readBlock('service install').matchAll(/^holdfast service install ((\w+).*?) +# on (\w+)$/gm)
   for (const [, command, name = '', machine] of services)
@@ -159,7 +164,7 @@ async function followGuide(bed: TestBed): Promise<void> {
 
 function startWriter({ dir, hosts }: TestBed, name: (typeof WRITERS)[number], index: number): Promise<void> {
   const server =
-    name === 'client' ? { dns: `${ADDRESSES.control}:53`, name: 'db.example.com' } : { pooler: { host: '127.0.0.1', port: 5432 } }
+    name === 'client' ? { dns: `${ADDRESSES.client}:53`, name: 'db.example.com' } : { pooler: { host: '127.0.0.1', port: 5432 } }
   const pace = { clients: 1, pauseMs: 100, retryMs: 500, first: (index + 1) * 1e9 }
   const options = { ...server, ...pace, port: 5432, dbname: 'shop', log: join(dir, `${name}.writes`) }
   return hosts[name].startService('writer', nodeScript('quickstart/writer.ts', JSON.stringify(options)))

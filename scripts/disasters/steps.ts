@@ -15,7 +15,7 @@ export interface Disaster {
   measure(name: MeasurementName, milliseconds: number): void
 }
 
-/** Returns the hosts of a region. */
+/** Returns the database host and the bucket of a region. A cut of only these leaves control as if it were in a third place. */
 export const region = (site: SiteName) => [site, `${site}-s3`] as const
 
 /** Waits until a writer has `count` acknowledged commits since the time `since`, and returns the first. A writer commits ten rows a second. */
@@ -45,6 +45,15 @@ export async function answerPage(disaster: Disaster, failedAt: number, kind: 'cr
   disaster.measure(`${kind}Recovery`, at - failedAt)
   disaster.measure(`${kind}Failover`, at - requestedAt)
   await awaitCommits(disaster, 'client', at)
+}
+
+/** Heals the network, waits until the server of east has stopped, and measures how long it still accepted writes. */
+export async function awaitFenceAfterReturn({ bed, measure }: Disaster): Promise<void> {
+  const returnedAt = Date.now()
+  await bed.heal()
+  await awaitCommand(bed.hosts.east, '! pgrep -x postgres')
+  const lastWrite = (await readCommits(bed, returnedAt)).findLast(({ writer }) => writer === 'east')
+  measure('fence', (lastWrite?.at ?? returnedAt) - returnedAt)
 }
 
 /** Completes the current WAL segment of a primary, and waits until PostgreSQL counts it as archived. */
@@ -102,7 +111,7 @@ export async function returnToNormal(disaster: Disaster): Promise<void> {
   await awaitCommits(disaster, 'east', Date.now())
   await awaitCommits(disaster, 'client', Date.now())
   await awaitAlarms(disaster, 'all P1 incidents to be resolved', (titles) => titles.length === 0)
-  await awaitCommand(bed.hosts.control, 'holdfast audit verify || { sleep 4; false; }')
+  await awaitCommand(bed.hosts[bed.operatorHost], 'holdfast audit verify || { sleep 4; false; }')
 }
 
 /** Waits until `isExpected` accepts the titles of the open P1 incidents. */

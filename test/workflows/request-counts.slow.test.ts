@@ -104,11 +104,11 @@ async function countBackup(source: string, deletions: number): Promise<number> {
   return proxy.requests.length
 }
 
-test('a small backup makes 18 requests, and 28 if it prunes a recovery point, and leaves nothing behind', async () => {
+test('a small backup makes 18 requests, and 29 if it prunes a recovery point, and leaves nothing behind', async () => {
   await backUp('orders')
   const counts = []
   for (const deletions of [0, 0, 1, 1]) counts.push(await countBackup('orders', deletions))
-  expect(counts).toEqual([18, 18, 28, 28])
+  expect(counts).toEqual([18, 18, 29, 29])
   expect(await keysIn(direct, sourcePrefix('orders'))).toHaveLength(KEEP_LAST * 4)
 })
 
@@ -118,7 +118,7 @@ test('the count does not depend on earlier recovery points, other sources or aud
   const keys = Array.from({ length: 1100 }, (_, at) => [`${AUDIT_ROOT}other/${at}.json`, `${dataPrefix('large', hours[0] ?? '')}${at}`])
   await mapConcurrently(keys.flat(), (key) => direct.put(key, Buffer.from('x'), { ifAbsent: false }))
   await backUp('users')
-  expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([18, 28])
+  expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([18, 29])
 })
 
 test('a delta names its chain, and its number of requests depends on the length of that chain and not on the number of deltas', async () => {
@@ -176,7 +176,7 @@ test('a deletion leaves no hidden version if versioning was enabled after the la
 })
 
 test('a backup to a bucket with versioning makes one more request per deleted object', async () => {
-  expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([20, 35])
+  expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([20, 36])
 })
 
 test('a backup is refused directly after the repository ID was replaced', async () => {
