@@ -11,7 +11,7 @@ import { listDueMessages, updateThreads } from '../src/notify/due-messages.ts'
 import type { Incident } from '../src/notify/incidents.ts'
 import { send } from '../src/notify/send.ts'
 import { logger } from '../src/observability/logger.ts'
-import { type Repositories, readTakeovers, spreadTakeover } from '../src/storage/takeovers.ts'
+import { type Repositories, readTakeovers, spreadTakeover } from '../src/temporal/repository-ownership.ts'
 import {
   askOwnership,
   followTakeover,

@@ -13,7 +13,7 @@ import type { RunListing } from '../../src/temporal/runs/describe.ts'
 import type { Overview } from '../../src/status/health.ts'
 import { failedRuns } from '../../src/status/failed-runs.ts'
 import { SWITCH_WORKFLOWS } from '../../src/status/failover-groups.ts'
-import { findReplacement } from '../../src/storage/takeovers.ts'
+import { findReplacement } from '../../src/temporal/repository-ownership.ts'
 import type { Services } from '../runtime/services.ts'
 import { WAL_CACHE_MS } from '../../src/status/recovery-windows.ts'
 

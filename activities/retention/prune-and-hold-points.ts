@@ -12,7 +12,7 @@ import { findUnclearedFailures } from '../../src/core/verification-failures.ts'
 import type { Hold, PointSummary } from '../../src/core/records.ts'
 import { isFallbackPoint } from '../../src/core/replication-policy.ts'
 import { tryRepositories } from '../../src/repository/try-repositories.ts'
-import { requireOwnership, requireOwnPoints } from '../../src/storage/takeovers.ts'
+import { requireOwnership, requireOwnPoints } from '../../src/temporal/repository-ownership.ts'
 import { listPointsToReturn } from '../replicas/replicate.ts'
 import { planRetention } from '../../src/core/retention-policy.ts'
 import {

@@ -5,7 +5,7 @@ import { listDefaultRetentionRules } from '../../config/merge-retention-settings
 import type { Config } from '../../config/schema.ts'
 import { listWrittenSources } from '../../config/server-sources.ts'
 import { discoverDatabases } from '../../storage/discover-databases.ts'
-import { claimRepositories } from '../../storage/takeovers.ts'
+import { claimRepositories } from '../../temporal/repository-ownership.ts'
 import { formatClaim } from './take-over.ts'
 import { EXIT, errors } from '../../core/errors.ts'
 import { readNotices, writeNotice } from '../../temporal/notices.ts'

@@ -7,7 +7,7 @@ import { errors, messageOf } from '../core/errors.ts'
 import type { PointSummary } from '../core/records.ts'
 import { isNewerTakeover, selectNewestTakeover, type Takeover, takenOverError } from '../core/takeovers.ts'
 import type { Catalog } from '../repository/catalog/catalog.ts'
-import { readOwnership, writeOwnership } from '../temporal/notices.ts'
+import { readOwnership, writeOwnership } from './notices.ts'
 
 /** The repositories of an installation. */
 export interface Repositories {
