@@ -20,7 +20,7 @@ export async function loseRegionWithTemporal(disaster: Disaster): Promise<void> 
   // The two commands so far must have led to a backup.
   const listPoints = async () => (await readJson<PointListing>(bed, 'holdfast point list shop')).points
   const before = await listPoints()
-  const first = before.findLast(({ createdAt, repositories }) => Date.parse(createdAt) >= failedAt && repositories?.includes('dr'))
+  const first = before.find(({ createdAt, repositories }) => Date.parse(createdAt) >= failedAt && repositories?.includes('dr'))
   if (!first) throw new Error('West has no backup after the takeover and the failover')
   measure('takeoverBackup', Date.parse(first.completedAt) - failedAt)
 

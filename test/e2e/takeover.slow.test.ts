@@ -107,7 +107,7 @@ describe('apply --take-over', { timeout: 300_000 }, () => {
       await writeFile(file, '{}')
     }
     keep(await startServer(old('worker')))
-    expect(await refusal(old('prune', 'uploads'))).toMatchObject({ code: 'TAKEN_OVER', message: expect.stringContaining(ids[0] ?? '') })
+    expect(await refusal(old('prune', 'uploads'))).toMatchObject({ code: 'TAKEN_OVER', message: expect.stringContaining(ids.at(-1) ?? '') })
     await holdfast(old('backup', 'uploads'))
     const after = await listIds(next)
     expect(after).toEqual(expect.arrayContaining(ids))
@@ -153,7 +153,7 @@ describe('apply --take-over', { timeout: 300_000 }, () => {
     const ids = await listIds(next)
     const file = next().at(-1) ?? ''
     await writeFile(file, (await readFile(file, 'utf8')).replace('keepLast: 50', 'keepLast: 1'))
-    const deletion = await refusal(next('point', 'delete', 'uploads', ids.at(-1) ?? '', '--confirm', ids.at(-1) ?? ''))
+    const deletion = await refusal(next('point', 'delete', 'uploads', ids[0] ?? '', '--confirm', ids[0] ?? ''))
     expect(deletion).toMatchObject({ code: 'TAKEN_OVER' })
     expect(await listIds(next)).toEqual(ids)
 
