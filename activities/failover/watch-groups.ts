@@ -3,12 +3,13 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { Context } from '@temporalio/activity'
 import { type Client, ScheduleOverlapPolicy } from '@temporalio/client'
 import { ApplicationFailure } from '@temporalio/common'
-import type { Config } from '../../src/config/schema.ts'
+import type { Config, FailoverGroupConfig } from '../../src/config/schema.ts'
 import type { SiteProbe } from '../../src/contract/group-watch.ts'
 import { CHECK_NOW_SIGNAL } from '../../src/contract/notify.ts'
 import type { RunPhase } from '../../src/contract/search-attributes.ts'
 import { messageOf } from '../../src/core/errors.ts'
-import { observeGroup } from '../../src/failover/watch/observe.ts'
+import { findDnsSite } from '../../src/failover/dns/provider.ts'
+import { listSitesInState, observeGroup } from '../../src/failover/watch/observe.ts'
 import { PROBE_INTERVAL_MS, probeSite } from '../../src/failover/watch/probe.ts'
 import { SWITCH_WORKFLOWS } from '../../src/status/failover-groups.ts'
 import { listRuns, typesQuery } from '../../src/status/read-temporal.ts'
@@ -22,6 +23,8 @@ import { resolveSite } from './resolve-site.ts'
 const OPEN_RUNS_QUERY = `${typesQuery([...SWITCH_WORKFLOWS, 'restore', 'rebuildStandby'])} AND ExecutionStatus = 'Running'`
 /** The phases in which a switch or a restore in place stops the primary. */
 const OUTAGE_PHASES: readonly (RunPhase | undefined)[] = ['fence', 'drain', 'promote', 'commit']
+/** A name server may be in a lost site, and must not delay the alarm. */
+const DNS_TIMEOUT_MS = 3_000
 
 /**
  * Creates the activity, which returns when no group is configured any more.
@@ -70,10 +73,19 @@ async function observeGroups(config: Config, runs: readonly RunListing[], previo
     const switches = runs.filter(({ type, subject }) => SWITCH_WORKFLOWS.includes(type) && subject === group)
     const restores = runs.filter(({ isInPlace, subject = '' }) => isInPlace && findGroupOfSource(config, subject)?.[0] === group)
     const isOutageExpected = [...switches, ...restores].some(({ outcome, phase }) => outcome === 'running' && OUTAGE_PHASES.includes(phase))
-    const round = { group, config: settings, observedAt, probes, isOutageExpected, openSwitch: switches[0]?.workflowId }
+    const hasTwoPrimaries = previous[group]?.twoPrimariesSince || listSitesInState(probes, 'primary').length > 1
+    const dnsTargets = hasTwoPrimaries ? await readDnsTargets(settings) : undefined
+    const round = { group, config: settings, observedAt, probes, dnsTargets, isOutageExpected, openSwitch: switches[0]?.workflowId }
     return [group, observeGroup(round, previous[group])]
   })
   return Object.fromEntries(await Promise.all(observations))
+}
+
+function readDnsTargets({ traffic, sites }: FailoverGroupConfig) {
+  const signal = AbortSignal.timeout(DNS_TIMEOUT_MS)
+  return Promise.all(
+    traffic.map(async (config) => ({ record: config.record, site: await findDnsSite(config, sites, signal).catch(() => undefined) })),
+  )
 }
 
 /**

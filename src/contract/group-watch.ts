@@ -1,4 +1,5 @@
-/** The observations of the `watchGroups` workflow, and the record of a fence that a host completed after a failover. */
+/** The observations of the `watchGroups` workflow, and the record of a fence that a host completed after a promotion. */
+import type { TimelineFork } from '../core/wal-lsns.ts'
 
 /** The workflow type and ID of the one workflow that probes all failover groups. */
 export const WATCH_GROUPS = 'watchGroups'
@@ -18,8 +19,16 @@ export interface PromotionRecords {
   pendingFence?: PendingFence
 }
 
+/** The cluster and the timeline of a site that is not a standby. */
+export interface SiteHistory {
+  systemId?: string
+  timeline?: number
+  /** The ancestors of the timeline, oldest first. Absent if the history file cannot be read. */
+  forks?: TimelineFork[]
+}
+
 /** The result of one probe of a site's server. */
-export interface SiteProbe extends PromotionRecords {
+export interface SiteProbe extends PromotionRecords, SiteHistory {
   /**
    * `stopped`: the port refuses connections. `hung`: it accepts them and never answers. `rejecting`: the login or the query failed.
    * `unreachable`: no reply at all.
@@ -27,9 +36,8 @@ export interface SiteProbe extends PromotionRecords {
   state: 'primary' | 'standby' | 'read-only' | 'stopped' | 'hung' | 'rejecting' | 'unreachable'
   /** Why the server rejects the probe, or that a standby does not stream. */
   error?: string
-  systemId?: string
-  /** Absent on a standby. */
-  timeline?: number
+  /** On a standby, the replay position. */
+  lsn?: string
   /** On a streaming standby, the age of the last message from its primary. */
   silentMs?: number
   /** True if the latest probe timed out, and the other fields are from the probe before it. */
@@ -58,10 +66,13 @@ export interface GroupObservation {
 }
 
 /** The input of `recordFence`, and the report in its audit record. */
-export interface CompletedFence extends PendingFence {
+export interface CompletedFence {
   group: string
   site: string
-  /** The site that the failover promoted, and its host. */
+  epoch: number
+  /** The evidence: a failover's pending fence, the other server's `timeline`, or a signed `record` of its promotion. */
+  method: PendingFence['method'] | 'timeline' | 'record'
+  /** The site that was promoted, and its host. */
   primary: string
   primaryHost: string
   /** True if the server accepted writes until this fence stopped it. Absent if it ran, but did not answer. */

@@ -4,10 +4,11 @@
  */
 import { readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
+import { isDeepStrictEqual } from 'node:util'
 import type { FailoverGroupConfig } from '../config/schema.ts'
-import type { SiteFacts } from '../contract/failover.ts'
-import type { PendingFence, PromotionRecords } from '../contract/group-watch.ts'
+import type { PendingFence, PromotionRecords, SiteHistory } from '../contract/group-watch.ts'
 import { quoteShellArg } from '../core/shell.ts'
+import type { TimelineFork } from '../core/wal-lsns.ts'
 import { ifMissing } from '../filesystem/missing-files.ts'
 import { type EpochSite, epochFolder, writeEpochFolderFile } from './epoch.ts'
 
@@ -43,24 +44,44 @@ export async function removePendingFences(site: EpochSite, before: number): Prom
 }
 
 /**
- * Advises an operator whose two sites both accept writes. Names the primary if Holdfast promoted that site last, and no later promotion or
- * restore has put the other site on a newer timeline.
+ * Returns the position at which the history of `newer` left the timeline of `older`. Returns undefined unless both are the same cluster, and
+ * `newer` descends from that timeline. So it never holds in both directions, and not for two sites that each started a timeline of their own.
+ *
+ * @see https://www.postgresql.org/docs/current/continuous-archiving.html#BACKUP-TIMELINES
+ */
+export function findFork(newer: SiteHistory, older: SiteHistory): TimelineFork | undefined {
+  if (!newer.forks || !older.forks || newer.systemId !== older.systemId) return undefined
+  const fork = newer.forks[older.forks.length]
+  return fork?.timeline === older.timeline && isDeepStrictEqual(newer.forks.slice(0, older.forks.length), older.forks) ? fork : undefined
+}
+
+type PromotedSite = SiteHistory & PromotionRecords
+
+/** Without the histories, a promotion by Holdfast counts, unless a later promotion or restore has put `older` on a newer timeline. */
+function isPromotedAfter(newer: PromotedSite, older: PromotedSite): boolean {
+  if (newer.forks && older.forks) return findFork(newer, older) !== undefined
+  return (newer.promotedEpoch ?? 0) > (older.promotedEpoch ?? 0) && (newer.timeline ?? 0) > (older.timeline ?? 0)
+}
+
+/**
+ * Advises an operator whose two sites both accept writes. Names the site that was promoted last, or says that this is unknown.
  *
  * @returns `command` stops the old primary on its host. It is absent if the primary is unknown.
  */
 export function adviseOnTwoPrimaries(
   group: string,
-  sites: Record<string, Pick<SiteFacts, 'promotedEpoch' | 'timeline'>>,
+  sites: Record<string, PromotedSite>,
   settings?: FailoverGroupConfig['sites'],
 ): { advice: string; command?: string } {
-  const [newer, older] = Object.entries(sites).sort(([, a], [, b]) => (b.promotedEpoch ?? 0) - (a.promotedEpoch ?? 0))
+  const entries = Object.entries(sites)
+  const [primary] = entries.find(([, site]) => entries.some(([, other]) => isPromotedAfter(site, other))) ?? []
+  const [old = ''] = Object.keys(sites).filter((name) => name !== primary)
   const rebuild = `holdfast standby rebuild ${group}`
-  if (!newer?.[1].promotedEpoch || !older || (newer[1].timeline ?? 0) <= (older[1].timeline ?? 0))
-    return { advice: `Holdfast did not make the last promotion. Stop the site that clients should not use, then run: ${rebuild}` }
-  const [[primary], [old]] = [newer, older]
+  if (primary === undefined)
+    return { advice: `It is unknown which site was promoted last. Stop the site that clients should not use, then run: ${rebuild}` }
   const command = settings?.[old]?.supervisor.stop.map(quoteShellArg).join(' ')
   return {
-    advice: `${primary} is the primary, because Holdfast promoted it. Stop ${old} now, on its host: ${command}; then export its writes and make it a standby: ${rebuild}`,
+    advice: `${primary} is the primary, because it was promoted last. Stop ${old} now, on its host: ${command}; then export its writes and make it a standby: ${rebuild}`,
     command: command && `${command}  # on ${old}`,
   }
 }

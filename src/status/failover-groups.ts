@@ -1,10 +1,10 @@
 /** Derives the readiness of failover groups and describes runs that wait for an operator. Performs no I/O. */
 import type { FailoverPlan } from '../contract/failover.ts'
-import type { GroupObservation } from '../contract/group-watch.ts'
+import type { CompletedFence, GroupObservation } from '../contract/group-watch.ts'
 import { listRunCommands } from '../contract/run-commands.ts'
 import type { RunView } from '../contract/updates-and-signals.ts'
 import { quoteShellArg } from '../core/shell.ts'
-import { listSitesInState } from '../failover/watch/observe.ts'
+import { describeSites, listSitesInState } from '../failover/watch/observe.ts'
 import { formatConfirmCommand, summarizeDecision } from '../temporal/runs/format-decision.ts'
 import { isRecentObservation } from '../temporal/group-watch.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
@@ -40,6 +40,8 @@ export interface GroupOverview {
   /** True if `observed` is missing or stale, although Temporal answered. */
   isUnobserved?: true
   lastSwitch?: LastSwitch
+  /** The fence that an old primary's host has made, until a run makes that site the standby. */
+  fence?: CompletedFence
   /** The latest readiness check, set only if its workflow run failed. In that case, `checked` holds an older result. */
   failedCheck?: RunListing
   /** The suggested CLI command: a planned failover if the group is ready, and otherwise a readiness check. */
@@ -48,6 +50,7 @@ export interface GroupOverview {
 
 /** The workflow types that switch the primary site. */
 export const SWITCH_WORKFLOWS: readonly string[] = ['failover', 'failback']
+const REBUILD_WORKFLOWS = ['failback', 'rebuildStandby']
 export const isCompletedReadinessCheck = ({ type, outcome }: RunListing): boolean =>
   type === 'evaluateReadiness' && (outcome === 'success' || outcome === 'degraded')
 
@@ -58,11 +61,12 @@ export const isEndedSwitch = ({ type, endedAt }: RunListing): boolean => SWITCH_
  *
  * @param runs - Workflow runs, newest first.
  * @param results - `plan` is the result of the newest readiness check. `report` is the result of the newest failover or failback.
+ *   `fence` is the newest fence that a host has reported.
  */
 export function buildGroupOverview(
   group: string,
   runs: readonly RunListing[],
-  { plan, report }: { plan?: FailoverPlan & { ready: boolean }; report?: Partial<LastSwitch> } = {},
+  { plan, report, fence }: { plan?: FailoverPlan & { ready: boolean }; report?: Partial<LastSwitch>; fence?: CompletedFence } = {},
 ): GroupOverview {
   const groupRuns = runs.filter(({ subject }) => subject === group)
   const at = groupRuns.find(isCompletedReadinessCheck)?.endedAt
@@ -71,11 +75,13 @@ export function buildGroupOverview(
     (run) => isCompletedReadinessCheck(run) || (run.type === 'evaluateReadiness' && run.outcome === 'failed'),
   )
   const failedCheck = lastCheck?.outcome === 'failed' ? lastCheck : undefined
+  const rebuilt = groupRuns.find(({ type, outcome }) => REBUILD_WORKFLOWS.includes(type) && ['success', 'degraded'].includes(outcome))
   return {
     group,
     checked: plan && at ? { at, ...summarizeCheck(plan) } : undefined,
     lastSwitch: lastSwitch && { ...lastSwitch, ...report },
     failedCheck,
+    fence: (fence?.fencedAt ?? '') > (rebuilt?.endedAt ?? '') ? fence : undefined,
     command: plan?.ready && !failedCheck ? `holdfast failover ${group} --planned --reason <text>` : `holdfast standby check ${group}`,
   }
 }
@@ -92,6 +98,13 @@ export function hasObservedProblem({ observed, isUnobserved }: GroupOverview): b
   if (!observed) return false
   const hasOne = (wanted: string) => Object.values(observed.sites).filter(({ state, error }) => state === wanted && !error).length === 1
   return observed.alarms.length > 0 || (!isUnobserved && !(hasOne('primary') && hasOne('standby')))
+}
+
+/** Describes the probed state of the sites, and the fence of a site that is still stopped. */
+export function describeObservedSites({ observed, fence }: GroupOverview): string {
+  const sites = observed?.sites ?? {}
+  if (!fence || sites[fence.site]?.state !== 'stopped') return describeSites(sites)
+  return `${describeSites(sites)}; the worker of ${fence.site} fenced it at ${fence.fencedAt}, because ${fence.primary} was promoted`
 }
 
 /**

@@ -11,12 +11,11 @@ import { formatDuration, formatTimeSpan, parseDurationSeconds, plural } from '..
 import { describeViolation } from '../core/page-report.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { acceptShrinkCommand, describeShrink, formatUndoCommand } from '../core/shrink.ts'
-import { describeSites } from '../failover/watch/observe.ts'
 import { runName } from '../temporal/runs/format.ts'
 import { SCHEDULE_PREFIX } from '../temporal/schedules.ts'
 import { databaseReasons, dropReasons } from './database-reasons.ts'
 import { formatDiskProblem } from './disks.ts'
-import { hasObservedProblem, isGroupReady } from './failover-groups.ts'
+import { describeObservedSites, hasObservedProblem, isGroupReady } from './failover-groups.ts'
 import type { Observations, Remedy, SourceFacts } from './overview.ts'
 import { failedRuns, getRunSeriesKey, isManualRun, listUnprotectedSources } from './failed-runs.ts'
 import { describeMissedObjective, missesRpo } from './recovery-objectives.ts'
@@ -461,7 +460,7 @@ function* groupReasons({ groups }: Observations): Generator<ScopedReason> {
     // An alarm already says that the group is not ready.
     if (ready !== false || observed?.alarms.length) continue
     const failing = failedCheck ? 'the checks failed' : (checked?.failing ?? []).map((check) => `${check.name}: ${check.detail}`).join('; ')
-    const detail = observed && hasObservedProblem(status) ? describeSites(observed.sites) : failing
+    const detail = hasObservedProblem(status) ? describeObservedSites(status) : failing
     const text = `${group} is not ready for a failover`
     yield { ...scope, code: 'groupNotReady', text, detail, run: failedCheck?.workflowId }
   }

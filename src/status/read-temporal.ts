@@ -17,7 +17,7 @@ import {
 import { findLastKeyCheck } from './key-check.ts'
 import type { Observations } from './overview.ts'
 import { createKeyedCache } from '../concurrency/cache.ts'
-import { readGroupObservations } from '../temporal/group-watch.ts'
+import { findLastFence, readGroupObservations } from '../temporal/group-watch.ts'
 import { findStall } from '../temporal/liveness.ts'
 import { readNotices } from '../temporal/notices.ts'
 import { planSchedules } from '../temporal/schedules.ts'
@@ -82,16 +82,16 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
   const plans = createKeyedCache<Readiness>()
   const reports = createKeyedCache<Partial<LastSwitch>>()
 
-  const inspectGroup = async ({ workflow }: Client, group: string, runs: readonly RunListing[]) => {
+  const inspectGroup = async (client: Client, group: string, runs: readonly RunListing[]) => {
     const groupRuns = runs.filter(({ subject }) => subject === group)
     const check = groupRuns.find(isCompletedReadinessCheck)
     const change = groupRuns.find(isEndedSwitch)
-    const getResult = (id: string) => workflow.getHandle(id).result()
+    const getResult = (id: string) => client.workflow.getHandle(id).result()
     const plan = check && (await plans(group, check.workflowId, () => getResult(check.workflowId) as Promise<Readiness>))
     // Cache by start time, because all failovers of a group share one workflow ID.
     const report =
       change && (await reports(group, change.startedAt, () => getResult(change.workflowId).then(sitesAndApprovals, () => ({}))))
-    return buildGroupOverview(group, runs, { plan, report })
+    return buildGroupOverview(group, runs, { plan, report, fence: await findLastFence(client, group) })
   }
 
   const inspect = async (client: Client, now: number): Promise<TemporalState> => {

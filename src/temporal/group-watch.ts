@@ -1,6 +1,6 @@
 /** Reads the latest observation of each failover group from the heartbeat of the `watchGroups` workflow's activity. */
 import type { Client } from '@temporalio/client'
-import { type GroupObservation, WATCH_GROUPS } from '../contract/group-watch.ts'
+import { type CompletedFence, type GroupObservation, WATCH_GROUPS } from '../contract/group-watch.ts'
 import { readActivityProgress } from './runs/describe.ts'
 
 /** The latest observation of each failover group, by name. */
@@ -14,6 +14,15 @@ export async function readGroupObservations({ workflow }: Client): Promise<Group
   const description = await workflow.getHandle(WATCH_GROUPS).describe().catch(ignoreMissingWorkflow)
   const [progress] = description ? readActivityProgress(description) : []
   return (progress as { groups?: GroupObservations } | undefined)?.groups ?? {}
+}
+
+/** Returns the latest fence that a host of the group has reported, if Temporal still retains its run. */
+export async function findLastFence({ workflow }: Client, group: string): Promise<CompletedFence | undefined> {
+  for await (const { memo } of workflow.list({ query: "WorkflowType = 'recordFence'" })) {
+    const fence = memo?.['fence'] as CompletedFence | undefined
+    if (fence?.group === group) return fence
+  }
+  return undefined
 }
 
 /** Returns true if the observation is recent at `now`, in epoch milliseconds. */

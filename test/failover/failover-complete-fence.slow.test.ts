@@ -10,7 +10,7 @@ import { unfenceSite } from '../../src/failover/promote/abort.ts'
 import { promoteStandby } from '../../src/failover/promote/promote.ts'
 import { writePendingFence } from '../../src/failover/promotion-records.ts'
 import { inspectSite, type Site } from '../../src/failover/site.ts'
-import { completePendingFence, type FenceContext } from '../../src/failover/watch/complete-fence.ts'
+import { type FenceContext, fenceIfReplaced } from '../../src/failover/watch/complete-fence.ts'
 import { probeSite } from '../../src/failover/watch/probe.ts'
 import { until } from '../../src/concurrency/wait.ts'
 import { QUIET, siteOf } from '../support/sites.ts'
@@ -29,9 +29,10 @@ afterAll(async () => pair?.destroy())
 const awaitState = (site: Site, state: SiteProbe['state']) =>
   until(() => probeSite(site).then((probe) => probe.state === state && probe), { timeoutMs: 60_000, label: `${site.name} to be ${state}` })
 
+const NAMES = { group: 'shop', primary: 'west', primaryHost: 'db2', controlPlane: 'temporal:7233' }
 const reports: CompletedFence[] = []
 const guardEast = (other: SiteProbe | undefined, report: FenceContext['report'] = async (fence) => void reports.push(fence)) =>
-  completePendingFence(east, { group: 'shop', primary: 'west', primaryHost: 'db2', probeOtherSite: async () => other, report })
+  fenceIfReplaced(east, { ...NAMES, probeOtherSite: async () => other, listPromotions: async () => [], report })
 
 test('a probe recognizes a standby that streams, a read-only server, a hung server and a failed login', async () => {
   expect(await awaitState(west, 'standby')).toMatchObject({ silentMs: expect.any(Number) })
@@ -47,7 +48,8 @@ test('fences the old primary once, and only while the promotion of the other sit
   await writePendingFence(west, { epoch: 1, method: 'attested' })
   await guardEast(await awaitState(west, 'standby'))
   await promoteStandby(west, { epoch: 2, pendingFence: 'attested', recordNoReturn: async () => {} })
-  const promoted = await awaitState(west, 'primary')
+  // Without the history, the pending fence is the only evidence.
+  const promoted = { ...(await awaitState(west, 'primary')), forks: undefined }
   expect(promoted).toMatchObject({ promotedEpoch: 2, pendingFence: { epoch: 2, method: 'attested' } })
   for (const other of [undefined, { ...promoted, systemId: '1' }, { ...promoted, timeline: 1 }, { ...promoted, pendingFence: undefined }])
     await guardEast(other)

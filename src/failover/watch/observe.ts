@@ -19,6 +19,8 @@ export interface ProbeRound {
   isOutageExpected?: boolean
   /** The workflow ID of an open failover or failback. Another failover would be refused. */
   openSwitch?: string
+  /** The site that each DNS record of the group points to, if that is known. Read only while there are two primaries. */
+  dnsTargets?: { record: string; site?: string }[]
 }
 
 const isTimeout = ({ state }: SiteProbe): boolean => state === 'hung' || state === 'unreachable'
@@ -70,10 +72,10 @@ function* listAlarms(round: ProbeRound, observation: Omit<GroupObservation, 'ala
   const { noPrimarySince = observedAt, twoPrimariesSince = observedAt, unfencedSite } = observation
   // Needs two rounds, because the probes of one round can fall before and after a switch.
   if (twoPrimariesSince < observedAt) {
-    const unknown = { advice: `both accepted writes, and neither was seen to stop: ${describeSites(probes)}`, command: undefined }
+    const unknown = { advice: `Both accepted writes, and neither was seen to stop: ${describeSites(probes)}`, command: undefined }
     const { advice, command = `holdfast standby check ${group}` } =
       listSitesInState(probes, 'primary').length > 1 ? adviseOnTwoPrimaries(group, probes, config.sites) : unknown
-    yield { code: 'twoPrimaries', text: `${group} has two primaries`, detail: advice, command }
+    yield { code: 'twoPrimaries', text: `${group} has two primaries`, detail: `${describeDns(round)}. ${advice}`, command }
   }
   const outageMs = Date.parse(observedAt) - Date.parse(noPrimarySince)
   if (outageMs >= NO_PRIMARY_MS) yield describeOutage(round, noPrimarySince, outageMs)
@@ -84,6 +86,11 @@ function* listAlarms(round: ProbeRound, observation: Omit<GroupObservation, 'ala
       detail: `operators attested it, so ${unfencedSite} may still accept writes. The worker on its host completes the fence as soon as it reaches the other site or Temporal. If that host is lost, rebuild the standby on a new host`,
       command: `holdfast worker --roles host:${config.sites[unfencedSite]?.host}`,
     }
+}
+
+function describeDns({ dnsTargets = [] }: ProbeRound): string {
+  const targets = dnsTargets.map(({ record, site }) => (site ? `${record} points to ${site}` : `it is unknown where ${record} points`))
+  return `DNS: ${targets.join(', ') || 'unknown, because the group has no record under traffic'}`
 }
 
 function describeOutage({ group, probes, openSwitch }: ProbeRound, since: string, outageMs: number): GroupAlarm {

@@ -2,7 +2,9 @@
 import type { SiteProbe } from '../../contract/group-watch.ts'
 import { messageOf } from '../../core/errors.ts'
 import type { HealthCheckResult } from '../../core/driver-results.ts'
-import { type Client, queryColumn, queryRow, withClient } from '../../postgres/client.ts'
+import { parseHistory, type TimelineFork } from '../../core/wal-lsns.ts'
+import { type Client, queryColumn, queryRow, queryValue, withClient } from '../../postgres/client.ts'
+import { historyFileName } from '../../postgres/wal-files.ts'
 import { epochFolder } from '../epoch.ts'
 import { probePort } from '../fence/connection-probes.ts'
 import { parsePromotionRecords } from '../promotion-records.ts'
@@ -22,9 +24,10 @@ const STATE_SQL = `select current_setting('transaction_read_only')::bool as "isR
   (select 1000 * extract(epoch from clock_timestamp() - last_msg_receipt_time)::float8 from pg_stat_wal_receiver
     where status = 'streaming') as "silentMs",
   (select system_identifier::text from pg_control_system()) as "systemId",
+  has_function_privilege('pg_read_file(text)', 'execute') as "canRead",
   ${CAN_LIST_SQL}`
 
-type StateRow = Record<'isReadOnly' | 'isReceiving' | 'canList', boolean> & { silentMs: number | null; systemId: string }
+type StateRow = Record<'isReadOnly' | 'isReceiving' | 'canList' | 'canRead', boolean> & { silentMs: number | null; systemId: string }
 
 /**
  * Returns the state of a site's server within about five seconds. Never throws. The session is not kept open, because it would delay a smart
@@ -43,12 +46,25 @@ export async function probeSite(site: Site): Promise<SiteProbe> {
 }
 
 async function readState(client: Client, site: Site): Promise<SiteProbe> {
-  const { standby, timeline } = await readPosition(client)
+  const { standby, timeline, lsn } = await readPosition(client)
   const row = await queryRow<StateRow>(client, STATE_SQL)
-  if (standby) return { state: 'standby', silentMs: row.silentMs ?? undefined, error: row.isReceiving ? undefined : 'not streaming' }
+  if (standby)
+    return {
+      state: 'standby',
+      lsn: lsn ?? undefined,
+      silentMs: row.silentMs ?? undefined,
+      error: row.isReceiving ? undefined : 'not streaming',
+    }
   // The privilege is checked first, because a denied call would add an error to the server log with each probe.
   const files = row.canList ? await queryColumn(client, 'select pg_ls_dir($1, true, false)', epochFolder(site)) : []
-  return { state: row.isReadOnly ? 'read-only' : 'primary', timeline, systemId: row.systemId, ...parsePromotionRecords(files) }
+  const forks = row.canRead ? await readForks(client, timeline) : undefined
+  return { state: row.isReadOnly ? 'read-only' : 'primary', timeline, systemId: row.systemId, forks, ...parsePromotionRecords(files) }
+}
+
+/** Returns undefined if the history file is missing. Timeline 1 has none. */
+async function readForks(client: Client, timeline: number): Promise<TimelineFork[] | undefined> {
+  if (timeline === 1) return []
+  return queryValue(client, 'select pg_read_file($1)', `pg_wal/${historyFileName(timeline)}`).then(parseHistory, () => undefined)
 }
 
 /** Returns a failed check if the probes may not read the promotion records of a site. Throws if the site does not answer. */

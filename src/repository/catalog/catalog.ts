@@ -34,6 +34,7 @@ import { compareReplicas, replicateAnnotations, replicatePoint } from './replica
 import type { CachingContext } from './memory-cache.ts'
 import { pollCatalog } from './poll.ts'
 import { publishBackup } from './publish-backup.ts'
+import { listPromotions, recordPromotion } from './signed-promotions.ts'
 import { requireSigner } from './signed-records.ts'
 
 /** Operations on the recovery points, recovery sets and audit log of one repository. */
@@ -126,6 +127,9 @@ export function createCatalog(context: CachingContext) {
 
     recordKit: bindAdding(recordKit),
     findNewestKit: bind(findNewestKit),
+
+    recordPromotion: bindAdding(recordPromotion),
+    listPromotions: bind(listPromotions),
 
     appendAuditRecord: bind(appendAuditRecord),
     listAuditKeys: bind(listAuditKeys),

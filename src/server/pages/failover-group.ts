@@ -3,9 +3,14 @@ import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { formatLocalTime } from '../../core/format.ts'
-import { describeSites } from '../../failover/watch/observe.ts'
 import { runName } from '../../temporal/runs/format.ts'
-import { type GroupOverview, hasObservedProblem, isGroupReady, getCurrentSites } from '../../status/failover-groups.ts'
+import {
+  describeObservedSites,
+  type GroupOverview,
+  hasObservedProblem,
+  isGroupReady,
+  getCurrentSites,
+} from '../../status/failover-groups.ts'
 import type { Health, Overview } from '../../status/health.ts'
 import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
@@ -83,7 +88,7 @@ const groupBadge = (group: GroupOverview): string => {
 function failingChecks(group: GroupOverview): string[] {
   const { failedCheck, checked, observed } = group
   if (observed && hasObservedProblem(group))
-    return [html`<p><b>${observed.alarms[0]?.text ?? 'The probes found a problem'}:</b> ${describeSites(observed.sites)}</p>`]
+    return [html`<p><b>${observed.alarms[0]?.text ?? 'The probes found a problem'}:</b> ${describeObservedSites(group)}</p>`]
   if (failedCheck)
     return [
       html`<p><b>Failover readiness is unknown.</b> <a href="${runPagePath(failedCheck.workflowId)}">See why the check failed</a></p>`,

@@ -52,11 +52,19 @@ test('a running switch raises no alarm and ends none, and a parked one is named 
 test('two primaries are an alarm until one of them is seen to stop, and the alarm names the promoted site', () => {
   expect(listCodes([1, PRIMARY, PROMOTED])).toEqual([])
   expect(observe([2, PRIMARY, PROMOTED]).alarms).toMatchObject([
-    { code: 'twoPrimaries', detail: expect.stringMatching(/^west is the primary/), command: 'systemctl stop pg-db1  # on east' },
+    { code: 'twoPrimaries', detail: expect.stringMatching(/\. west is the primary/), command: 'systemctl stop pg-db1  # on east' },
   ])
-  expect(observe([2, { ...PRIMARY, timeline: 3 }, PROMOTED]).alarms[0]?.detail).toMatch(/^Holdfast did not make the last promotion/)
+  expect(observe([2, { ...PRIMARY, timeline: 3 }, PROMOTED]).alarms[0]?.detail).toMatch(/It is unknown which site was promoted last/)
   expect(listCodes([2, PRIMARY, PROMOTED], [3, SILENT, PROMOTED])).toEqual(['twoPrimaries'])
   expect(listCodes([2, PRIMARY, PROMOTED], [1, { state: 'stopped' }, PROMOTED])).toEqual([])
+})
+
+test('the alarm about two primaries names the site that was promoted by hand and the target of DNS, or says that they are unknown', () => {
+  const forkedAt = (lsn: string): SiteProbe => ({ state: 'primary', timeline: 2, forks: [{ timeline: 1, lsn }] })
+  const getDetail = (east: SiteProbe, site?: string) =>
+    observe([2, east, forkedAt('0/10'), { dnsTargets: [{ record: 'db', site }] }]).alarms[0]?.detail
+  expect(getDetail({ ...PRIMARY, forks: [] }, 'east')).toMatch(/^DNS: db points to east. west is the primary, because it was promoted last/)
+  expect(getDetail(forkedAt('0/20'))).toMatch(/^DNS: it is unknown where db points. It is unknown which site was promoted last/)
 })
 
 test('an attested fence is an alarm until the promoted site no longer records it', () => {

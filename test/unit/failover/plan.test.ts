@@ -52,7 +52,7 @@ describe('a failover group', () => {
   it.each(['planned', 'unplanned', 'failback'] as const)('with two primaries is rejected in mode %s', (mode) => {
     expect(refusal(mode, facts('primary'), facts('primary'))).toMatchObject({
       code: 'NOT_READY',
-      next: expect.stringContaining('Holdfast did not make the last promotion'),
+      next: expect.stringContaining('It is unknown which site was promoted last'),
     })
   })
 
