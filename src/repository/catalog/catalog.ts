@@ -34,6 +34,7 @@ import { compareReplicas, replicateAnnotations, replicatePoint } from './replica
 import type { CachingContext } from './memory-cache.ts'
 import { pollCatalog } from './poll.ts'
 import { publishBackup } from './publish-backup.ts'
+import { listPromotions, recordPromotion } from './signed-promotions.ts'
 import { requireSigner } from './signed-records.ts'
 import { findTakeover, recordTakeover } from './takeover-records.ts'
 
@@ -130,6 +131,8 @@ export function createCatalog(context: CachingContext) {
 
     recordTakeover: bindAdding(recordTakeover),
     findTakeover: bind(findTakeover),
+    recordPromotion: bindAdding(recordPromotion),
+    listPromotions: bind(listPromotions),
 
     appendAuditRecord: bind(appendAuditRecord),
     listAuditKeys: bind(listAuditKeys),
