@@ -4,6 +4,7 @@ import { getOtherSiteName, resolveSite } from '../activities/failover/resolve-si
 import type { Config, FailoverGroupConfig } from '../src/config/schema.ts'
 import { type CompletedFence, WATCH_GROUPS } from '../src/contract/group-watch.ts'
 import { CONTROL_QUEUE } from '../src/contract/queues-and-roles.ts'
+import { recordPrimaryProbe } from '../src/failover/outage-start.ts'
 import { requireLocalSite } from '../src/failover/site-location.ts'
 import { completePendingFence } from '../src/failover/watch/complete-fence.ts'
 import { PROBE_INTERVAL_MS, probeSite } from '../src/failover/watch/probe.ts'
@@ -42,6 +43,7 @@ async function guardSite(config: Config, group: string, settings: FailoverGroupC
   const other = await resolveSite(settings, getOtherSiteName(settings, site))
   const local = await resolveSite(settings, site)
   await requireLocalSite(local, other)
+  await recordPrimaryProbe(local, other).catch((error: unknown) => log.debug({ error }, 'cannot record the probe of the primary'))
   await completePendingFence(local, {
     group,
     primary: other.name,

@@ -41,6 +41,7 @@ export const failover = defineWorkflow('failover', {
           run.phase('approval')
           const plan = await awaitApprovedPlan(run, operator, request, firstPlan)
           clock.mark('approval')
+          if (mode === 'unplanned') clock.startUnplannedOutage([firstPlan, plan])
           for (const name of skipSteps ?? []) steps.waive(['named', name], `left out at the request of ${requestedBy}`)
           const job = { ...request, run, operator, steps, plan, objectives }
           return { job, result: await switchOver(job, clock) }

@@ -10,10 +10,12 @@ import {
   type ReadinessCheck,
   type SiteFacts,
 } from '../../src/contract/failover.ts'
+import type { GroupObservation } from '../../src/contract/group-watch.ts'
 import { formatDuration, parseDurationMs, parseDurationSeconds, parseSizeBytes } from '../../src/core/format.ts'
 import { messageOf } from '../../src/core/errors.ts'
 import { omittedNames } from '../../src/core/omissions.ts'
 import { type ReplicationLag, measureLag } from '../../src/failover/lag-and-slots.ts'
+import { selectOutageStart } from '../../src/failover/outage-start.ts'
 import { checkServerHealth } from '../../src/failover/checks/archiver-and-slots.ts'
 import { findSiteArchive } from '../../src/failover/checks/wal-commands.ts'
 import { checkStandbySettings } from '../../src/failover/checks/standby-settings.ts'
@@ -52,6 +54,8 @@ export interface PlanRequest {
   ports?: Record<string, PortState>
   /** The names of the user's steps to leave out. */
   skipSteps?: string[]
+  /** The latest probes of the group by the control worker, if any. */
+  observed?: GroupObservation
 }
 
 /** Builds the failover plan that operators approve, without changing either site. Approvals refer to the plan by its `hash`. */
@@ -117,6 +121,7 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
     source: group.source,
     fromReachable: facts[from]?.reachable ?? false,
     lag,
+    outage: mode === 'unplanned' ? selectOutageStart(facts[from], facts[to], request.observed) : undefined,
     synchronous: planSynchronous(sites),
     dnsCacheExpiresAt: isSwitch || measured.streaming ? undefined : await estimateDnsExpiry(group, primary),
     traffic: records.map(({ state }) => state),

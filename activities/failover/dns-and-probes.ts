@@ -18,6 +18,7 @@ import { probePorts } from './signs-of-life.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
 import { listGroupSources } from '../../src/config/sites.ts'
 import { listFindings } from '../../src/contract/failover.ts'
+import { readGroupObservations } from '../../src/temporal/group-watch.ts'
 import { checkSiteLoss } from '../../src/status/site-loss.ts'
 
 /** The failover activities that run on the control queue. */
@@ -32,7 +33,9 @@ export function createFailoverActivities(services: Services) {
 
     /** Only a readiness check reads the repositories, because a failover must not wait for them. */
     planSwitch: withContext(async (request: PlanRequest & { isReadinessCheck?: boolean }, { signal }) => {
-      const plan = await buildPlan(config, request, signal)
+      // The probes only date the outage, so a failure to read them must not stop a failover.
+      const observations = request.mode === 'unplanned' ? await readGroupObservations(services.client).catch(() => undefined) : undefined
+      const plan = await buildPlan(config, { ...request, observed: observations?.[request.group] }, signal)
       if (!request.isReadinessCheck) return plan
       const checks = await checkSiteLoss({ config, services, client: async () => services.client }, listGroupSources(config, request.group))
       return { ...plan, checks: [...plan.checks, ...checks], text: [...plan.text, ...listFindings(checks)] }

@@ -20,6 +20,7 @@ import {
 } from '../../src/failover/promote/drain.ts'
 import { fenceSite } from '../../src/failover/fence/block-restart.ts'
 import { probePrimary } from '../../src/failover/fence/connection-probes.ts'
+import { readLastPrimaryProbe } from '../../src/failover/outage-start.ts'
 import { awaitReplayPast, promoteStandby } from '../../src/failover/promote/promote.ts'
 import { finishInterruptedRestart } from '../../src/failover/promote/stalled-restore-command.ts'
 import { removePendingFences } from '../../src/failover/promotion-records.ts'
@@ -82,6 +83,7 @@ const HOST_STEPS = {
       probesPeer && role === 'standby' ? probePrimary(await getSite(getOtherSiteName(group, site.name)), site) : undefined,
     ])
     const server = { running, role, isFenced, epoch, reason, timeline, lsn, walLevel, promotedEpoch, ...synchronous }
+    if (peer) peer.lastProbeAt = await readLastPrimaryProbe(site)
     return { ...server, reachable: true, walReadable, slots, settings, clusterManager, peer }
   },
 

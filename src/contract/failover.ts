@@ -51,6 +51,8 @@ export interface FailoverPlan {
     primaryLsn?: string
     text: string
   }
+  /** In an unplanned failover, the start of the outage. Absent if it is unknown. */
+  outage?: OutageStart
   /** The `synchronous_standby_names` of the site that is the primary after the operation. Absent in an asynchronous group. */
   synchronous?: Pick<SynchronousState, 'names' | 'isLifted'>
   /** In a failback or rebuild, the time until which DNS caches may still have the address of the site that is rebuilt. */
@@ -67,6 +69,18 @@ export interface FailoverPlan {
   traffic: unknown[]
   /** The user's own steps for this direction, of both modes, in order. Absent if there are none. */
   steps?: PlanStep[]
+}
+
+/** The last time (ISO 8601) at which the old primary is known to have worked. The outage did not begin earlier. */
+export interface OutageStart {
+  at: string
+  /**
+   * - `probe`: a probe found that it accepts writes.
+   * - `message`: the standby received a replication message from it.
+   * - `commit`: it made the last commit that the standby replayed. An idle primary may have worked for much longer.
+   * - `serving`: it still accepts writes, so the outage begins with its fence.
+   */
+  evidence: 'probe' | 'message' | 'commit' | 'serving'
 }
 
 /** One of the user's own steps. Steps with the same `phase` and `stage` run in parallel. */
@@ -311,5 +325,5 @@ export interface SiteFacts {
   /** The `host:port` at which the site's PostgreSQL server accepts connections. Only set if the site's Holdfast worker is unreachable. */
   listenAddress?: string
   /** On a standby before an unplanned failover: its observations of the primary. The times are in ISO 8601 format. */
-  peer?: { port: PortState; lastMessageAt?: string; lastCommitAt?: string }
+  peer?: { port: PortState; lastProbeAt?: string; lastMessageAt?: string; lastCommitAt?: string }
 }

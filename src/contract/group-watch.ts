@@ -49,6 +49,8 @@ export interface GroupObservation {
   /** When the probes began. */
   observedAt: string
   sites: Record<string, SiteProbe>
+  /** When the last round of probes began that found a site that accepts writes. */
+  lastPrimaryAt?: string
   noPrimarySince?: string
   twoPrimariesSince?: string
   /** The old primary whose attested fence is not verified yet. */

@@ -14,8 +14,8 @@ export interface ObjectiveResult {
 export interface RecoveryMeasurement {
   /** The scenario whose objectives apply. If absent, the source or failover group sets the objectives. */
   scenario?: string
-  /** `waitingSeconds` is the part of `seconds` that was spent waiting for people. */
-  rto: ObjectiveResult & { waitingSeconds: number }
+  /** `waitingSeconds` is the part of `seconds` that was spent waiting for people. `since` describes the start of a switch's outage. */
+  rto: ObjectiveResult & { waitingSeconds: number; since?: string }
   /** `rows` is the number of lost rows, if they were counted. */
   rpo: ObjectiveResult & { rows?: number }
 }
@@ -69,7 +69,7 @@ export function formatMeasurement({ scenario, rto, rpo }: RecoveryMeasurement, i
   const waiting = rto.waitingSeconds > 0 ? `, including ${formatSeconds(rto.waitingSeconds)} of waiting for people` : ''
   const rows = rpo.rows === undefined ? ' of writes, rows not counted' : ` of writes, ${plural(rpo.rows, 'row')}`
   return [
-    `Recovery time: ${format(rto, waiting)}`,
+    `Recovery time: ${format(rto, waiting)}${rto.since ? `; counted from ${rto.since}` : ''}`,
     isCopy ? `Age of the restored data: ${format(rpo, '')}` : `Data loss: ${format(rpo, rows)}`,
   ]
 }

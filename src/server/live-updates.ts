@@ -63,4 +63,4 @@ function hashOverview(overview: Overview): string {
   return version
 }
 const versions = new WeakMap<Overview, string>()
-const TIME_DEPENDENT_KEYS = new Set(['ageHours', 'lossSeconds', 'defaultLossSeconds', 'observedAt', 'silentMs'])
+const TIME_DEPENDENT_KEYS = new Set(['ageHours', 'lossSeconds', 'defaultLossSeconds', 'observedAt', 'lastPrimaryAt', 'silentMs'])

@@ -1,7 +1,7 @@
 /** Tests the recovery time, waiting time and data loss that restores and failovers report, with fake activities. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { confirmUpdate } from '../../src/contract/decisions.ts'
-import type { RecoveryMeasurement } from '../../src/core/measurement.ts'
+import { formatMeasurement, type RecoveryMeasurement } from '../../src/core/measurement.ts'
 import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
 import { awaitDecision, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
@@ -66,4 +66,28 @@ test('after a crash, the loss runs from the last replayed commit to the verified
   expect(measurement).toMatchObject({ rto: { waitingSeconds } })
   expect(measurement.rpo.seconds).toBeGreaterThanOrEqual(42 + 60)
   expect(measurement.rpo).not.toHaveProperty('rows')
+})
+
+const describeGroup = async () => ({ sources: ['shop'], sites: { east: 'db1', west: 'db2' }, objectives: { rtoSeconds: 300 } })
+const withOutage = (outage?: object): Fakes => ({ describeGroup, planSwitch: async () => ({ ...PLAN, outage }) })
+
+test('an unplanned failover counts from the start of the outage, unless the request gives another time', async () => {
+  const at = secondsAgo(600)
+  const fakes = withOutage({ at, evidence: 'probe' })
+  const { measurement } = await failOver({ mode: 'unplanned' }, fakes)
+  expect(measurement.rto.seconds).toBeGreaterThanOrEqual(600)
+  expect(formatMeasurement(measurement)[0]).toContain(
+    `OVER the objective of 5 min; counted from the last successful probe of the old primary, at ${at}`,
+  )
+  expect((await failOver({ mode: 'unplanned', failedAt: secondsAgo(1) }, fakes)).measurement.rto.met).toBe(true)
+})
+
+test('an outage with an unknown start does not count as within the objective', async () => {
+  const { measurement } = await failOver({ mode: 'unplanned' }, withOutage())
+  expect(formatMeasurement(measurement)[0]).toMatch(/not measured \(the start of the outage is unknown.*not checked against/)
+})
+
+test('the outage of a primary that still serves begins after the approval', async () => {
+  const { measurement } = await failOver({ mode: 'unplanned' }, withOutage({ at: secondsAgo(600), evidence: 'serving' }))
+  expect(measurement.rto).toMatchObject({ met: true, waitingSeconds: 0 })
 })

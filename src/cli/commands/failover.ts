@@ -13,7 +13,7 @@ export function addFailoverCommands(program: CliCommand): void {
     .description('make the standby site the primary; another person must approve it')
     .requiredOption(...REASON_OPTION)
     .option('--planned', 'switch without losing writes; both sites must be up', false)
-    .option('--failed-at <time>', 'start of the outage, from which the report measures the recovery time')
+    .option('--failed-at <time>', 'start of the outage; by default the last successful probe of the primary')
     .option('--accept-loss', 'continue even if the standby lacks more writes than allowed', false)
     .option('--skip-step <name...>', 'skip these steps of the group, for example if they need the failed site')
     .option(...SCENARIO_OPTION)

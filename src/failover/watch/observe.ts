@@ -45,6 +45,7 @@ export function observeGroup(round: ProbeRound, previous?: GroupObservation): Gr
   const observation = {
     observedAt,
     sites: Object.fromEntries(Object.entries(probes).map(([name, probe]) => [name, ignoreFirstTimeout(probe, previous?.sites[name])])),
+    lastPrimaryAt: primaries > 0 ? observedAt : previous?.lastPrimaryAt,
     noPrimarySince: primaries === 0 ? outageStart : undefined,
     twoPrimariesSince: primaries > 1 || hadTwo ? (previous?.twoPrimariesSince ?? observedAt) : undefined,
     unfencedSite: findUnfencedSite(probes, previous?.unfencedSite),

@@ -2,7 +2,9 @@
 import { expect, test } from 'vitest'
 import { showStatus } from '../../../src/cli/commands/status.ts'
 import { parseConfig } from '../../../src/config/load.ts'
+import type { SiteFacts } from '../../../src/contract/failover.ts'
 import type { GroupObservation, SiteProbe } from '../../../src/contract/group-watch.ts'
+import { selectOutageStart } from '../../../src/failover/outage-start.ts'
 import { observeGroup, type ProbeRound } from '../../../src/failover/watch/observe.ts'
 import { planNotifications } from '../../../src/notify/due-messages.ts'
 import { renderMetrics } from '../../../src/server/metrics.ts'
@@ -112,4 +114,18 @@ notifications: { channels: { hook: { type: webhook, url: "https://example.com" }
   const isResolved = (observed?: GroupObservation) =>
     plan(observed, state).state.threads.some(({ id, endedAt }) => id === 'primary/shop' && endedAt)
   expect([undefined, observe([1, SILENT, STANDBY]), observe([1, PRIMARY, STANDBY])].map(isResolved)).toEqual([false, false, true])
+})
+
+test('an outage starts at the last successful probe, or else at the latest sign of the primary', () => {
+  const at = (seconds: number) => new Date(START + 1000 * seconds).toISOString()
+  const select = (peer: object, observed?: Partial<GroupObservation>) =>
+    selectOutageStart(undefined, { peer } as SiteFacts, observed, START + 900_000)
+  const watched = observe([3, PRIMARY, STANDBY], [100, { state: 'hung' }, STANDBY])
+  expect(select({ lastMessageAt: at(500) }, watched)).toEqual({ at: at(10), evidence: 'probe' })
+
+  const afterGap = { lastPrimaryAt: at(0), noPrimarySince: at(600) }
+  expect(select({ lastMessageAt: at(500), lastCommitAt: at(1) }, afterGap)).toEqual({ at: at(500), evidence: 'message' })
+  const fresh = observe([7, SILENT, STANDBY])
+  expect(select({ lastProbeAt: at(-200), lastCommitAt: at(-9000) }, fresh)).toEqual({ at: at(-200), evidence: 'probe' })
+  expect(select({ lastProbeAt: '' }, fresh)).toBeUndefined()
 })
