@@ -52,6 +52,14 @@ test.concurrent('does not cut off a slow download', ({ expect }) => {
   })
 })
 
+test.concurrent('does not restart a server whose restore_command is only slow', ({ expect }) =>
+  withLostPrimary('test -e standby.signal && sleep 3 || sleep 12; exit 1', async (pair) => {
+    const readStart = () => pair.standby.query('select pg_postmaster_start_time()')
+    const before = await readStart()
+    expect(await promote(pair)).toMatchObject({ timeline: 2, isArchiveSkipped: false })
+    expect(await readStart()).toEqual(before)
+  }))
+
 test('starts a standby that an interrupted attempt had stopped', ({ expect }) =>
   withLostPrimary('false', async (pair) => {
     await appendFile(autoConf(pair), `restore_command = ''\nholdfast.restore_command_suspended = 'on'\n`)

@@ -86,15 +86,12 @@ export async function promoteStandby(site: Site, options: PromoteOptions): Promi
     intent = { fromTimeline: before.timeline, replayedLsn }
     await writeEpochFolderFile(site, intentFileName(epoch), JSON.stringify(intent))
     if (options.pendingFence) await writePendingFence(site, { epoch, method: options.pendingFence })
-    await bypassStalledRestoreCommand(site, epoch, (watched) => sendPromotion(watched, epoch, timeoutMs))
+    await bypassStalledRestoreCommand(site, epoch, async (watched) => {
+      await sendPromotion(watched, epoch, timeoutMs)
+      await awaitEndOfRecovery(watched, timeoutMs)
+    })
   }
-  const after = await until(
-    async () => {
-      const position = await withSite(site, readPosition)
-      return !position.standby && position
-    },
-    { timeoutMs, label: `site ${site.name} to leave recovery`, signal: site.signal },
-  )
+  const after = await awaitEndOfRecovery(site, timeoutMs)
   const isArchiveSkipped = await resumeRestoreCommand(site)
   const { fromTimeline, replayedLsn } = intent as PromotionIntent
   if (after.timeline <= fromTimeline)
@@ -133,6 +130,14 @@ export async function isPromoted(site: Site): Promise<boolean> {
   }
   // A promotion removes standby.signal before the server accepts writes.
   return !(await pathExists(join(site.dataDir, 'standby.signal')))
+}
+
+function awaitEndOfRecovery(site: Site, timeoutMs: number) {
+  const readIfPromoted = async () => {
+    const position = await withSite(site, readPosition)
+    return !position.standby && position
+  }
+  return until(readIfPromoted, { timeoutMs, label: `site ${site.name} to leave recovery`, signal: site.signal })
 }
 
 /** Requests the promotion, and holds the epoch lock until recovery has ended or `timeoutMs` has passed. */

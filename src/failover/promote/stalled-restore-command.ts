@@ -13,17 +13,19 @@ import { giveToPostgres } from '../../postgres/isolated-instance.ts'
 import { until } from '../../concurrency/wait.ts'
 import { writeDurably } from '../../filesystem/durable-files.ts'
 import { ifMissing } from '../../filesystem/missing-files.ts'
+import { sendSignal } from '../../process/procfs.ts'
 import { readSiteControlData } from '../control-data.ts'
 import { listDescendants } from '../epoch.ts'
 import { runSupervisorCommand } from '../fence/block-restart.ts'
 import { killSiteProcesses, listServerProcesses } from '../fence/stop-server.ts'
 import { readPosition, type Site, withSite } from '../site.ts'
 
-const POLL_MS = 250
-/** The command is watched once no WAL was fetched or replayed for this long. */
-const IDLE_MS = 8_000
-/** It has stalled if one call then runs for this long. If the calls return faster, the promotion ends sooner without a restart. */
-const CALL_MS = 2_000
+const POLL_MS = 1_000
+/**
+ * The command has stalled if one call runs for this long without fetching or replaying WAL. On a busy machine, a healthy call can take
+ * several seconds to find that a file does not exist.
+ */
+const STALL_MS = 20_000
 const RESTART_TIMEOUT_MS = 180_000
 
 /** The second line marks the first as temporary. ALTER SYSTEM would discard a comment. */
@@ -55,7 +57,10 @@ export async function bypassStalledRestoreCommand(site: Site, epoch: number, pro
 
 /** Repeats the restart if an earlier attempt was interrupted during it, and left the server down. */
 export async function finishInterruptedRestart(site: Site, epoch: number): Promise<void> {
-  if ((await isSuspended(site)) && !(await isAnswering(site))) await restartStandby(site, epoch)
+  if (!(await isSuspended(site)) || (await isAnswering(site))) return
+  // A promoted server may only be too busy to answer.
+  const isPromoted = (await readSiteControlData(site)).state === 'in production' && (await listServerProcesses(site)).length > 0
+  if (!isPromoted) await restartStandby(site, epoch)
 }
 
 /** Puts the site's own `restore_command` back into effect. Returns false if it was not suspended. */
@@ -66,16 +71,26 @@ export async function resumeRestoreCommand(site: Site): Promise<boolean> {
   return true
 }
 
+/** Resolves when a call has stalled, and leaves that call suspended. */
 async function awaitStall(site: Site): Promise<void> {
   const measureIdle = createChangeTimer()
-  const measureCall = createChangeTimer()
   while (true) {
     await delay(POLL_MS, undefined, { signal: site.signal })
     // A failed inspection must not end the promotion.
-    const isIdle = measureIdle(await readProgress(site).catch(() => undefined)) >= IDLE_MS
-    const call = isIdle ? await findRestoreCall(site).catch(() => undefined) : undefined
-    if (measureCall(call) >= CALL_MS && call !== undefined) return
+    const progress = await readProgress(site).catch(() => undefined)
+    const call = await findRestoreCall(site).catch(() => undefined)
+    if (measureIdle(`${call} ${progress}`) >= STALL_MS && call !== undefined && (await suspendCall(call))) return
   }
+}
+
+/**
+ * Suspends a call, and returns false if it has already ended. The promotion waits for the call, so it can no longer succeed between this
+ * decision and the restart.
+ */
+async function suspendCall(pid: number): Promise<boolean> {
+  sendSignal(pid, 'SIGSTOP')
+  // A process that is exiting has no command line.
+  return (await readFile(`/proc/${pid}/cmdline`, 'utf8').catch(() => '')) !== ''
 }
 
 /** Returns a function that returns the milliseconds since its argument last changed. */
