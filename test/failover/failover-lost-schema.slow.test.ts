@@ -4,6 +4,7 @@ import pg from 'pg'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { Pair } from '../../scripts/toolbox/pair.ts'
 import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
+import { writeCanary } from '../../src/failover/checks/canary.ts'
 import { findDivergence } from '../../src/failover/rebuild/divergence.ts'
 import { exportLostWrites, type LostWrites } from '../../src/failover/lost-writes/export.ts'
 import { lockOut, setTraps } from '../support/traps.ts'
@@ -37,7 +38,7 @@ let lost: LostWrites
 beforeAll(async () => {
   folder = await createAccessibleTempDir('holdfast-lost-')
   ;({ pair, east, west } = await openSides())
-  for (const name of ['temporary', 'changed', ...Object.keys(DROPS)]) {
+  for (const name of ['temporary', 'changed', 'canary', ...Object.keys(DROPS)]) {
     await east.place.query(`create database ${name} strategy file_copy`)
     await east.place.query('create table t (id int primary key, v text); create table old (id int)', name)
   }
@@ -58,6 +59,8 @@ beforeAll(async () => {
   for (const [name, [, change]] of Object.entries(DROPS))
     await east.place.query(`begin; create temp table z (id serial primary key) on commit drop; ${change}; commit`, name)
   await east.place.query('create role nobody_yet')
+  await writeCanary({ ...east.site, database: { ...east.site.database, dbname: 'canary' } }, { epoch: 0, note: 'wal switch' })
+  await east.place.query('grant usage on schema holdfast to nobody_yet; grant select, insert on holdfast.canary to nobody_yet', 'canary')
   await crash(east)
   await session.end().catch(() => {})
   await failOver(east, west, 1)
@@ -81,6 +84,10 @@ const warnings = (database: string) => warningsOf(lost).filter((warning) => warn
 test('does not report temporary tables as schema changes, whether they were dropped or left by the crash', () => {
   expect(lost.tables).toContainEqual({ database: 'temporary', name: 'public.t', rows: 1, deletes: 0 })
   expect(warnings('temporary')).toEqual([])
+})
+
+test("does not report Holdfast's own table and its grants as schema changes", () => {
+  expect(warnings('canary')).toEqual([])
 })
 
 test('names the tables and types that were created or altered, and the catalogs of other changes', () => {

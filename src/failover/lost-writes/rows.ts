@@ -146,9 +146,13 @@ const NON_SCHEMA_CATALOGS = [
   'pg_largeobject_metadata',
 ]
 
+/** The schema and the table that Holdfast creates and grants for its test writes. It creates them again on the new primary. */
+const OWN_OBJECTS = ['holdfast', 'holdfast.canary']
+
+/** Skips TOAST tables and their indexes, which change only with their table. */
 const changedRelationsSql = (catalog: string, column: string) =>
   `select c.oid::regclass::text as name from pg_catalog.${catalog} x join pg_catalog.pg_class c on c.oid = x.${column}
-   where x.xmin = any($1::xid[]) and c.relpersistence <> 't' and c.relkind <> 't'`
+   where x.xmin = any($1::xid[]) and c.relpersistence <> 't' and c.relnamespace <> 'pg_toast'::regnamespace`
 const NOT_TEMP_SCHEMA = `nspname !~ '^pg_(toast_)?temp_'`
 
 /**
@@ -175,8 +179,8 @@ const PERMANENT_OBJECTS_SQL: Readonly<Record<string, string>> = {
 }
 
 /**
- * Lists the database objects that were created or altered by transactions lost in a failover. Ignores temporary tables. For a system
- * catalog that has no query in `PERMANENT_OBJECTS_SQL`, lists the catalog's name instead of its objects.
+ * Lists the database objects that were created or altered by transactions lost in a failover. Ignores temporary tables and Holdfast's
+ * own objects. For a system catalog that has no query in `PERMANENT_OBJECTS_SQL`, lists the catalog's name instead of its objects.
  */
 async function listSchemaChanges({ client, xids }: LossQuery, changed: [string, RowChangeCounts][]): Promise<string[]> {
   const found = new Set<string>()
@@ -189,7 +193,7 @@ async function listSchemaChanges({ client, xids }: LossQuery, changed: [string, 
     const remaining = await queryValue<number>(client, `select count(*)::int from pg_catalog.${catalog} where xmin = any($1::xid[])`, xids)
     if (deletes > inserts - remaining) found.add(`possibly a dropped object in ${catalog}`)
   }
-  return [...found].sort()
+  return [...found].filter((name) => !OWN_OBJECTS.includes(name)).sort()
 }
 
 /** Database OID under which the WAL records changes to shared catalogs. */
