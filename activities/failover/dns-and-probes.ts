@@ -9,6 +9,7 @@ import { type Site, siteConnectionString } from '../../src/failover/site.ts'
 import { findSignsOfLife } from '../../src/failover/fence/connection-probes.ts'
 import { fenceByCommand, findFenceCommand, releaseCommandFence } from '../../src/failover/fence/command-fence.ts'
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
+import { probeSite } from '../../src/failover/watch/probe.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { buildPlan, type PlanRequest } from './build-plan.ts'
 import { createPlanStepActivities } from './plan-steps.ts'
@@ -28,7 +29,7 @@ export type FailoverActivities = ReturnType<typeof createFailoverActivities>
 export function createFailoverActivities(services: Services) {
   const { config } = services
   return {
-    ...createSiteActivities(services, { firstWrite, signsOfLife }),
+    ...createSiteActivities(services, { firstWrite, signsOfLife, isAcceptingWrites }),
     ...createPlanStepActivities(services),
 
     /** Only a readiness check reads the repositories, because a failover must not wait for them. */
@@ -140,6 +141,9 @@ async function firstWrite({ group, site, signal }: SiteJob, input: SiteRef & { e
 export async function signsOfLife({ site, getSite }: SiteJob, { standby, brief = false }: { standby: string; brief?: boolean }) {
   return { signs: await findSignsOfLife(site, await getSite(standby), { brief }) }
 }
+
+/** Returns true if the site's server answers over the network as a writable primary. */
+export const isAcceptingWrites = async ({ site }: SiteJob): Promise<boolean> => (await probeSite(site)).state === 'primary'
 
 /**
  * Confirms that the old primary shows no sign of life.

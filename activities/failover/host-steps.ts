@@ -30,7 +30,7 @@ import { openToClients } from '../../src/failover/rebuild/close-to-clients.ts'
 import { inspectSynchronous, liftStandbyNames, recordEvidence } from '../../src/failover/synchronous/state.ts'
 import { inspectSite, querySite, siteConnectionString } from '../../src/failover/site.ts'
 import { isAccessiblePath } from '../../src/filesystem/missing-files.ts'
-import { requireSiteDown, signsOfLife } from './dns-and-probes.ts'
+import { isAcceptingWrites, requireSiteDown, signsOfLife } from './dns-and-probes.ts'
 import { createPlanStepActivities } from './plan-steps.ts'
 import { createRebuildActivities } from './rebuild-standby.ts'
 import type { Services } from '../runtime/services.ts'
@@ -200,7 +200,7 @@ const HOST_STEPS = {
 export const createHostActivities = (services: Services) => ({
   ...createLocalSiteActivities(services, HOST_STEPS),
   // Probes the other site over the network.
-  ...createSiteActivities(services, { signsOfLife }),
+  ...createSiteActivities(services, { signsOfLife, isAcceptingWrites }),
   ...createRebuildActivities(services),
   ...createPlanStepActivities(services),
 })

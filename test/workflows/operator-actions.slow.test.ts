@@ -264,6 +264,21 @@ test('an abort after a fence command releases the fence', async () => {
   })
 })
 
+test.each([
+  [true, 'ABORTED'],
+  [false, 'FENCE_UNVERIFIED'],
+])('if a failed fence command cannot be released and the primary accepts writes (%s), an abort ends as %s', async (isAccepting, code) => {
+  const fail = () => Promise.reject(ApplicationFailure.nonRetryable('the cloud API is down', 'FENCE_UNVERIFIED'))
+  const own = { fenceByCommand: fail, releaseFence: fail, isAcceptingWrites: async () => isAccepting }
+  await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, fromReachable: false }, own), async () => {
+    const handle = await start({ ...INPUT, acceptLoss: true })
+    await awaitView(handle, (v) => v.awaiting?.subject === 'fenceOldPrimary')
+    await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'it is back' }] })
+    const failure = await failureOf(handle.result())
+    expect([failure.code, failure.message.includes('Rollback failed')]).toEqual([code, !isAccepting])
+  })
+})
+
 test('a late approval needs a new approval if the plan has changed, and is accepted otherwise', async () => {
   let looks = 0
   const planSwitch = async () => {

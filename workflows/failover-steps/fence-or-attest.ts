@@ -18,6 +18,8 @@ const WORKER_TIMEOUT = '10s'
 interface FenceAttempts {
   onHost?: boolean
   byCommand?: boolean
+  /** True if a fence command has isolated the host. */
+  isIsolated?: boolean
 }
 
 /**
@@ -27,7 +29,7 @@ interface FenceAttempts {
 export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary> {
   const { run, operator, steps } = job
   const attempts: FenceAttempts = {}
-  run.onRollback('unfence', () => rollBackFence(job.plan, attempts), 'FENCE_UNVERIFIED')
+  run.onRollback('unfence', () => rollBackFence(job, attempts), 'FENCE_UNVERIFIED')
   let canAutoRetry = true
   while (true) {
     await operator.gate()
@@ -35,6 +37,7 @@ export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary>
     if (job.isOldHostLost) {
       attempts.byCommand = true
       const fence = await fenceLostHost(job)
+      attempts.isIsolated = fence?.method === 'command'
       if (fence) return fence
       // The worker may be running again, and a fence on the host is more reliable than a fence command.
       job.isOldHostLost = false
@@ -217,23 +220,41 @@ function toAttestedFence({ actor, secondPerson, reason }: Attestation): FenceSum
  *
  * @throws PAST_NO_RETURN if the standby is already promoted.
  */
-async function rollBackFence(plan: FailoverPlan, attempts: FenceAttempts): Promise<void> {
+async function rollBackFence({ run, plan }: SwitchJob, attempts: FenceAttempts): Promise<void> {
   const { group, from, fromHost, to, toHost } = plan
   const epoch = plan.epoch + 1
   const { promoted } = await siteWorker(toHost).revokePromotion({ group, site: to, epoch })
   if (promoted) throw workflowFailure('PAST_NO_RETURN', `${to} is promoted`, { object: to })
-  try {
-    if (attempts.byCommand) await controlWith({ scheduleToCloseTimeout: '1m' }).releaseFence({ group, site: from })
-    if (attempts.onHost) await siteWorker(fromHost, { scheduleToStartTimeout: WORKER_TIMEOUT }).unfence({ group, site: from, epoch })
-  } catch (error) {
-    const { reason, next } = rootFailure(error)
-    const { state, failover } = describeAbandonedSwitch(plan)
-    const message = `Cannot start ${from} again: ${reason}. ${state}`
-    throw workflowFailure('FENCE_UNVERIFIED', message, {
-      object: from,
-      next: isActivityTimeout(error) ? failover : `${next}; or ${failover}`,
-    })
+
+  // One failure does not prevent the other undo.
+  const failures: unknown[] = []
+  const collect = (error: unknown) => failures.push(error)
+  if (attempts.byCommand) await controlWith({ scheduleToCloseTimeout: '1m' }).releaseFence({ group, site: from }).catch(collect)
+  if (attempts.onHost)
+    await siteWorker(fromHost, { scheduleToStartTimeout: WORKER_TIMEOUT }).unfence({ group, site: from, epoch }).catch(collect)
+  if (failures.length === 0) return
+
+  // A fence that never took effect needs no undo.
+  const [error] = failures
+  const { reason, next } = rootFailure(error)
+  if (!attempts.isIsolated && (await isAcceptingWrites(plan))) {
+    const advice = `Check that no part of the fence remains, such as a masked service, because its undo failed: ${reason}`
+    return run.setStep(['note', 'fence'], 'done', `${from} accepts writes, and is still the primary. ${advice}`)
   }
+  const { state, failover } = describeAbandonedSwitch(plan)
+  throw workflowFailure('FENCE_UNVERIFIED', `Cannot undo the fence of ${from}: ${reason}. ${state}`, {
+    object: from,
+    next: isActivityTimeout(error) ? failover : `${next}; or ${failover}`,
+  })
+}
+
+/** Probes the old primary from the control worker and from the standby's host, because either may be cut off from it. */
+async function isAcceptingWrites({ group, from, toHost }: FailoverPlan): Promise<boolean> {
+  const once = { retry: { maximumAttempts: 1 } }
+  const probes = [controlWith(once), siteWorker(toHost, once)].map((worker) =>
+    worker.isAcceptingWrites({ group, site: from }, from).catch(() => false),
+  )
+  return (await Promise.all(probes)).includes(true)
 }
 
 /** Describes a group whose switch has ended before the promotion and without contact to the old primary, and the way forward. */

@@ -48,6 +48,7 @@ export function failoverGroupFakes(plan: Partial<FailoverPlan> = {}, own: Fakes 
       throw new Error('no command fence')
     },
     releaseFence: async () => undefined,
+    isAcceptingWrites: async () => false,
     signsOfLife: async () => ({ signs: [] }),
     drainArchive: async () => ({ reachable: true, segments: 1, detail: '1 segment' }),
     archiveInherited: async () => ({ segments: 0 }),
