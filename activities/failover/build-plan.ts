@@ -11,7 +11,8 @@ import {
   type SiteFacts,
 } from '../../src/contract/failover.ts'
 import type { GroupObservation } from '../../src/contract/group-watch.ts'
-import { formatDuration, parseDurationMs, parseDurationSeconds, parseSizeBytes } from '../../src/core/format.ts'
+import { formatDuration, parseDurationMs } from '../../src/core/format.ts'
+import { parseLagLimit } from '../../src/core/failover-lag-limit.ts'
 import { messageOf } from '../../src/core/errors.ts'
 import { omittedNames } from '../../src/core/omissions.ts'
 import { type ReplicationLag, measureLag } from '../../src/failover/lag-and-slots.ts'
@@ -125,7 +126,7 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
     synchronous: planSynchronous(sites),
     dnsCacheExpiresAt: isSwitch || measured.streaming ? undefined : await estimateDnsExpiry(group, primary),
     traffic: records.map(({ state }) => state),
-    ...(/[smhd]$/.test(maxLag) ? { maxLagSeconds: parseDurationSeconds(maxLag) } : { maxLagBytes: parseSizeBytes(maxLag) }),
+    ...parseLagLimit(maxLag),
     checks,
     ...(steps.length > 0 && { steps }),
     text: [

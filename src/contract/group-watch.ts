@@ -32,13 +32,17 @@ export interface SiteProbe extends PromotionRecords {
   timeline?: number
   /** On a streaming standby, the age of the last message from its primary. */
   silentMs?: number
+  /** The end of WAL on a primary, or the replay position on a standby. */
+  walLsn?: string
+  /** On a standby, the age of the last replayed transaction. */
+  replayAgeSeconds?: number
   /** True if the latest probe timed out, and the other fields are from the probe before it. */
   isRetrying?: true
 }
 
-/** A violation of the rule that a group has exactly one primary. It has the same fields as a health reason. */
+/** A violation of the rule that a group has exactly one primary, or of its lag limit. It has the same fields as a health reason. */
 export interface GroupAlarm {
-  code: 'twoPrimaries' | 'noPrimary' | 'primaryUnreachable' | 'fenceUnverified'
+  code: 'twoPrimaries' | 'noPrimary' | 'primaryUnreachable' | 'fenceUnverified' | 'standbyLagging'
   text: string
   detail: string
   command: string
@@ -53,6 +57,8 @@ export interface GroupObservation {
   lastPrimaryAt?: string
   noPrimarySince?: string
   twoPrimariesSince?: string
+  /** Since when the standby's lag has exceeded `maxLag` in every round. */
+  laggingSince?: string
   /** The old primary whose attested fence is not verified yet. */
   unfencedSite?: string
   /** The most urgent alarm comes first. */

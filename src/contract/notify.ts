@@ -24,6 +24,8 @@ export const INCIDENT_KINDS = {
   missed: 'P2',
   /** The incident kind for a failover group that is not ready for a failover. */
   notReady: 'P2',
+  /** The incident kind for a standby whose lag has exceeded its limit for a minute. With this default severity, it has no further delay. */
+  lag: 'P2',
   /** The incident kind for a repository that is unreachable or above its size limit. */
   repository: 'P2',
   /** The incident kind for scheduled work that does not run: a schedule is missing, paused or skipping runs, or no worker is running. */
@@ -66,6 +68,8 @@ export interface IncidentThread {
   customers?: true
   /** If true, one message is sent, and no message follows when the incident ends. */
   once?: true
+  /** If true, the first message does not wait for the delay of the severity. */
+  isImmediate?: true
   /** The title of the incident's messages. The title never changes, so that mail clients group the messages. */
   title: string
   text: IncidentText

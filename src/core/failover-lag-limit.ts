@@ -1,5 +1,5 @@
 /** Decides whether a standby's replication lag exceeds the limit (`maxLag`) for a failover. */
-import { formatDuration } from './format.ts'
+import { formatDuration, parseDurationSeconds, parseSizeBytes } from './format.ts'
 
 interface LagWithLimit {
   lag: { known: boolean; isConfirmed?: boolean; bytes?: number; seconds?: number; text: string }
@@ -7,6 +7,10 @@ interface LagWithLimit {
   maxLagBytes?: number
   maxLagSeconds?: number
 }
+
+/** Parses the setting `maxLag`, which is an amount of WAL such as `16MB`, or a duration such as `5m`. */
+export const parseLagLimit = (maxLag: string): Omit<LagWithLimit, 'lag'> =>
+  /[smhd]$/.test(maxLag) ? { maxLagSeconds: parseDurationSeconds(maxLag) } : { maxLagBytes: parseSizeBytes(maxLag) }
 
 /**
  * Returns a message if the replication lag is unknown or above the limit, and undefined otherwise. With such a lag, a failover requires an

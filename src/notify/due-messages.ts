@@ -12,6 +12,7 @@ import {
   type PendingNotifications,
 } from '../contract/notify.ts'
 import { parseDurationSeconds } from '../core/format.ts'
+import { measureProbedLag } from '../failover/watch/lag.ts'
 import {
   type Incident,
   channelIncidents,
@@ -53,6 +54,7 @@ export function planNotifications({ overview, reasons }: NotificationInput, conf
   for (const { group, observed, isUnobserved } of overview.groups) {
     if (isUnobserved || observed?.noPrimarySince) unknown.add(`primary/${group}`).add(`fence/${group}`)
     if (isUnobserved || observed?.alarms.length) unknown.add(`ready/${group}`)
+    if (isUnobserved || measureProbedLag(observed?.sites ?? {}) === undefined) unknown.add(`lag/${group}`)
     if (isUnobserved || observed?.twoPrimariesSince) unknown.add(`primaries/${group}`)
   }
   const isUnknown = (id: string) => unknown.has(id) || (hasUnreachable && (id === 'records' || /^(log|replica|drill)\//.test(id)))
@@ -112,7 +114,21 @@ export function updateThreads(
 
 function openThread({ id, kind, title, text, state, customers, once }: Incident, at: string, config: NotificationsConfig): IncidentThread {
   const key = hash('sha256', `${id} ${at}`).slice(0, 12)
-  return { id, key, severity: getSeverity(config, kind), customers, once, title, text, state, openedAt: at, since: at, delivered: {} }
+  const thread = {
+    id,
+    key,
+    severity: getSeverity(config, kind),
+    customers,
+    once,
+    title,
+    text,
+    state,
+    openedAt: at,
+    since: at,
+    delivered: {},
+  }
+  // The probes have already waited for the lag to pass.
+  return kind === 'lag' && !config.incidents.lag ? { ...thread, isImmediate: true } : thread
 }
 
 function updateThread(thread: IncidentThread, { kind, text, state }: Incident, at: string, config: NotificationsConfig): IncidentThread {
@@ -145,9 +161,10 @@ export function listDueMessages(threads: readonly IncidentThread[], at: string, 
  * - An ongoing incident is due immediately for customers, and after the severity's configured delay for operators.
  * - An ended incident is due only if it was never observed as ongoing.
  */
-function isDue({ openedAt, endedAt, since, severity, customers }: IncidentThread, at: string, config: NotificationsConfig): boolean {
+function isDue(thread: IncidentThread, at: string, config: NotificationsConfig): boolean {
+  const { openedAt, endedAt, since, severity, customers, isImmediate } = thread
   if (endedAt !== undefined) return endedAt === openedAt
-  return customers === true || ageMs(since, at) >= 1000 * parseDurationSeconds(config.severities[severity].after)
+  return customers === true || isImmediate === true || ageMs(since, at) >= 1000 * parseDurationSeconds(config.severities[severity].after)
 }
 
 function buildMessage(channel: string, thread: IncidentThread, state: string, config: NotificationsConfig): NotificationMessage {

@@ -117,6 +117,7 @@ const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
   pagesViolated: 'Those deltas are marked as failed. Full backups and later deltas are not affected, because they read every row.',
   recordsUntrusted: 'The records are damaged, or were written without the signing key. Holdfast does not use them.',
   primaryUnprotected: 'It has no standby. If its host failed now, the writes since the failover could be lost.',
+  standbyLagging: 'If the primary site failed now, a failover could lose more data than maxLag allows.',
   groupNotReady: 'If the primary site failed now, a failover could fail or lose data.',
   drillFailed: 'A real recovery could fail in the same way, or miss its objectives.',
   drillPlanChanged: 'The changed recovery plan is untested.',

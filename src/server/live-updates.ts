@@ -63,4 +63,13 @@ function hashOverview(overview: Overview): string {
   return version
 }
 const versions = new WeakMap<Overview, string>()
-const TIME_DEPENDENT_KEYS = new Set(['ageHours', 'lossSeconds', 'defaultLossSeconds', 'observedAt', 'lastPrimaryAt', 'silentMs'])
+const TIME_DEPENDENT_KEYS = new Set([
+  'ageHours',
+  'lossSeconds',
+  'defaultLossSeconds',
+  'observedAt',
+  'lastPrimaryAt',
+  'silentMs',
+  'walLsn',
+  'replayAgeSeconds',
+])

@@ -88,6 +88,7 @@ export const REASONS = {
   configRejected: { health: 'degraded', kind: 'schedule', topic: 'reload' },
   runFailed: { health: 'degraded', kind: 'run', topic: 'run' },
   primaryUnprotected: { health: 'failing', kind: 'switch', topic: 'protection' },
+  standbyLagging: { health: 'degraded', kind: 'lag', topic: 'lag' },
   groupNotReady: { health: 'degraded', kind: 'notReady', topic: 'ready' },
   groupNotChecked: { health: 'unknown', kind: 'unverified', topic: 'checked' },
   drillFailed: { health: 'degraded', kind: 'drill', topic: 'drill' },

@@ -3,6 +3,7 @@ import type { FailoverGroupConfig } from '../../config/schema.ts'
 import type { GroupAlarm, GroupObservation, SiteProbe } from '../../contract/group-watch.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { adviseOnTwoPrimaries } from '../promotion-records.ts'
+import { observeLag } from './lag.ts'
 
 /** How long a group may have no primary before an alarm. A restart of the server usually takes less. */
 const NO_PRIMARY_MS = 30_000
@@ -12,7 +13,7 @@ const MAX_STREAM_SILENCE_MS = 35_000
 /** One round of probes, and the runs that were acting on the group at that time. */
 export interface ProbeRound {
   group: string
-  config: Pick<FailoverGroupConfig, 'sites'>
+  config: Pick<FailoverGroupConfig, 'sites' | 'maxLag'>
   observedAt: string
   probes: Record<string, SiteProbe>
   /** True while a switch or a restore in place has stopped the primary on purpose, and is not waiting for an operator. */
@@ -50,7 +51,8 @@ export function observeGroup(round: ProbeRound, previous?: GroupObservation): Gr
     twoPrimariesSince: primaries > 1 || hadTwo ? (previous?.twoPrimariesSince ?? observedAt) : undefined,
     unfencedSite: findUnfencedSite(probes, previous?.unfencedSite),
   }
-  return { ...observation, alarms: [...listAlarms(round, observation)] }
+  const { laggingSince, alarm } = observeLag({ ...observation, group: round.group, maxLag: round.config.maxLag }, previous)
+  return { ...observation, laggingSince, alarms: [...listAlarms(round, observation), ...(alarm ? [alarm] : [])] }
 }
 
 /** A single timeout may come from a stall of the probing process. */

@@ -21,10 +21,12 @@ const STATE_SQL = `select current_setting('transaction_read_only')::bool as "isR
     where status is null or status = 'streaming' and (timeout = '0' or now() < last_msg_receipt_time + timeout / 2 + '5s')) as "isReceiving",
   (select 1000 * extract(epoch from clock_timestamp() - last_msg_receipt_time)::float8 from pg_stat_wal_receiver
     where status = 'streaming') as "silentMs",
+  extract(epoch from clock_timestamp() - pg_last_xact_replay_timestamp())::float8 as "replayAgeSeconds",
   (select system_identifier::text from pg_control_system()) as "systemId",
   ${CAN_LIST_SQL}`
 
-type StateRow = Record<'isReadOnly' | 'isReceiving' | 'canList', boolean> & { silentMs: number | null; systemId: string }
+type StateRow = Record<'isReadOnly' | 'isReceiving' | 'canList', boolean> &
+  Record<'silentMs' | 'replayAgeSeconds', number | null> & { systemId: string }
 
 /**
  * Returns the state of a site's server within about five seconds. Never throws. The session is not kept open, because it would delay a smart
@@ -43,12 +45,16 @@ export async function probeSite(site: Site): Promise<SiteProbe> {
 }
 
 async function readState(client: Client, site: Site): Promise<SiteProbe> {
-  const { standby, timeline } = await readPosition(client)
+  const { standby, timeline, lsn } = await readPosition(client)
   const row = await queryRow<StateRow>(client, STATE_SQL)
-  if (standby) return { state: 'standby', silentMs: row.silentMs ?? undefined, error: row.isReceiving ? undefined : 'not streaming' }
+  const walLsn = lsn ?? undefined
+  if (standby) {
+    const ages = { silentMs: row.silentMs ?? undefined, replayAgeSeconds: row.replayAgeSeconds ?? undefined }
+    return { state: 'standby', walLsn, ...ages, error: row.isReceiving ? undefined : 'not streaming' }
+  }
   // The privilege is checked first, because a denied call would add an error to the server log with each probe.
   const files = row.canList ? await queryColumn(client, 'select pg_ls_dir($1, true, false)', epochFolder(site)) : []
-  return { state: row.isReadOnly ? 'read-only' : 'primary', timeline, systemId: row.systemId, ...parsePromotionRecords(files) }
+  return { state: row.isReadOnly ? 'read-only' : 'primary', walLsn, timeline, systemId: row.systemId, ...parsePromotionRecords(files) }
 }
 
 /** Returns a failed check if the probes may not read the promotion records of a site. Throws if the site does not answer. */

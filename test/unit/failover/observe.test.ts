@@ -14,7 +14,7 @@ import { assessHealth, formatHealthHeadline, type Overview } from '../../../src/
 
 const START = Date.parse('2026-03-10T09:00:00Z')
 const site = (host: string) => ({ host, supervisor: { stop: ['systemctl', 'stop', `pg-${host}`] } })
-const config = { sites: { east: site('db1'), west: site('db2') } } as unknown as ProbeRound['config']
+const config = { maxLag: '16MB', sites: { east: site('db1'), west: site('db2') } } as unknown as ProbeRound['config']
 const PRIMARY: SiteProbe = { state: 'primary', timeline: 1 }
 const STANDBY: SiteProbe = { state: 'standby' }
 const SILENT: SiteProbe = { state: 'unreachable' }
@@ -97,16 +97,17 @@ test('a stale or missing observation is not healthy, and a single timeout change
   expect([afterTimeouts(1), afterTimeouts(2)]).toEqual(['recoverable', 'degraded'])
 })
 
-test('the P1 incident is resolved by a primary, and not by a missing or restarted observation', () => {
-  const settings = parseConfig(
-    `
+const settings = parseConfig(
+  `
 repositories: { hot: { type: folder, path: /srv/backups } }
 encryption: { recipients: [age1x] }
 signing: { keyId: a, publicKeys: { a: QQ== } }
 sources: {}
 notifications: { channels: { hook: { type: webhook, url: "https://example.com" } } }`,
-    'holdfast.yaml',
-  )
+  'holdfast.yaml',
+)
+
+test('the P1 incident is resolved by a primary, and not by a missing or restarted observation', () => {
   const plan = (observed?: GroupObservation, state?: Parameters<typeof planNotifications>[2]) =>
     planNotifications({ overview: buildOverview(observed, 30), reasons: new Map() }, settings, state)
   const { messages, state } = plan(observe([7, SILENT, STANDBY]))
@@ -128,4 +129,37 @@ test('an outage starts at the last successful probe, or else at the latest sign 
   const fresh = observe([7, SILENT, STANDBY])
   expect(select({ lastProbeAt: at(-200), lastCommitAt: at(-9000) }, fresh)).toEqual({ at: at(-200), evidence: 'probe' })
   expect(select({ lastProbeAt: '' }, fresh)).toBeUndefined()
+})
+
+const AHEAD: SiteProbe = { ...PRIMARY, walLsn: '0/9000000' }
+const BEHIND: SiteProbe = { ...STANDBY, walLsn: '0/1000000', replayAgeSeconds: 400 }
+const CAUGHT_UP: SiteProbe = { ...BEHIND, walLsn: '0/9000000' }
+
+test('a lag above the limit is an alarm after a minute without a break, in bytes or in time', () => {
+  expect(listCodes([12, AHEAD, BEHIND])).toEqual([])
+  expect(listCodes([12, AHEAD, BEHIND], [1, AHEAD, SILENT])).toEqual(['standbyLagging'])
+  expect(listCodes([12, AHEAD, BEHIND], [1, AHEAD, CAUGHT_UP], [12, AHEAD, BEHIND])).toEqual([])
+  const within = (maxLag: string, standby: SiteProbe) => listCodes([20, AHEAD, standby, { config: { ...config, maxLag } }])
+  expect([within('5m', BEHIND), within('10m', BEHIND), within('1GB', BEHIND), within('5m', CAUGHT_UP)]).toEqual([
+    ['standbyLagging'],
+    [],
+    [],
+    [],
+  ])
+})
+
+test('a lag alarm degrades the status, is sent without a further delay, and ends only when the standby has caught up', () => {
+  const plan = (observed: GroupObservation, state?: Parameters<typeof planNotifications>[2]) =>
+    planNotifications(
+      { overview: buildOverview(observed, (Date.parse(observed.observedAt) - START) / 1000), reasons: new Map() },
+      settings,
+      state,
+    )
+  const lagging = observe([13, AHEAD, BEHIND])
+  expect(buildOverview(lagging, 60).health).toBe('degraded')
+  const { messages, state } = plan(lagging)
+  expect(messages).toMatchObject([{ id: 'lag/shop', severity: 'P2' }])
+  const isResolved = (standby: SiteProbe) =>
+    plan(observe([14, AHEAD, standby]), state).state.threads.some(({ id, endedAt }) => id === 'lag/shop' && endedAt)
+  expect([SILENT, CAUGHT_UP].map(isResolved)).toEqual([false, true])
 })

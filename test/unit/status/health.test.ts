@@ -112,6 +112,21 @@ const CASES: [HealthReason['code'] | 'none', State, Health, Health | undefined, 
   ['primaryUnprotected', afterFailover(1, runOf('backup', { outcome: 'success' })), 'failing', 'failing', 3],
   ['none', afterFailover(0.1), 'recoverable', 'recoverable', 0],
   ['none', afterFailover(1, runOf('backup', { outcome: 'success', startedAt: minutesLater(-7) })), 'recoverable', 'recoverable', 0],
+  [
+    'standbyLagging',
+    {
+      groups: [
+        {
+          group: 'shop',
+          command: '',
+          observed: { observedAt: AT, sites: {}, alarms: [{ code: 'standbyLagging', text: 'shop lags', detail: '1 GB', command: 'x' }] },
+        },
+      ],
+    },
+    'degraded',
+    'recoverable',
+    3,
+  ],
   ['groupNotReady', { groups: [{ group: 'shop', command: '', checked }] }, 'degraded', 'recoverable', 3],
   ...(['twoPrimaries', 'noPrimary', 'primaryUnreachable', 'fenceUnverified'] as const).map((code): (typeof CASES)[number] => {
     const observed = { observedAt: AT, sites: {}, alarms: [{ code, text: 'shop has an alarm', detail: 'east is hung', command: 'x' }] }
