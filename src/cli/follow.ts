@@ -16,11 +16,13 @@ import { toFailure } from '../temporal/runs/convert-failure.ts'
 import { formatProgress, readActivityProgress } from '../temporal/runs/describe.ts'
 import { formatDecision } from '../temporal/runs/format-decision.ts'
 import { formatWorkflowResult, type Lines } from '../temporal/runs/format.ts'
+import { describeMissingWorkers } from '../temporal/runs/missing-workers.ts'
 import { askForConfirmation } from './confirm.ts'
 import { type CommandContext, Detached, getCurrentUser, loadCommandConfig, withClientOf } from './context.ts'
 import type { CommandOutput } from './output.ts'
 
 const POLL_INTERVAL_MS = 500
+const WORKER_CHECK_INTERVAL_MS = 3_000
 /**
  * The timeout of a workflow query. A running worker answers a query quickly. Without a worker, the server would hold the request for a long
  * time.
@@ -130,6 +132,7 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
   // Identifies the request for approval that was printed last.
   let shownExpiry: string | undefined
   let shownCommands = ''
+  let workersCheckedAt = Date.now()
   const onEnd = () => {
     hasEnded = true
     stopped.resolve(undefined)
@@ -152,6 +155,10 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
         shownExpiry = view.decision?.expiresAt
         const progress = await fetchProgressText(handle, output.live)
         showFinishedSteps(output, view)
+        if (Date.now() - workersCheckedAt > WORKER_CHECK_INTERVAL_MS) {
+          workersCheckedAt = Date.now()
+          for (const line of await describeMissingWorkers(handle).catch(() => [])) output.settled(line)
+        }
         const commands = formatRunCommands(listRunCommands(handle.workflowId, view)).join('\n')
         if (commands !== '' && commands !== shownCommands) output.note(commands)
         shownCommands = commands

@@ -83,3 +83,9 @@ export const formatTableRestoreCommand = (source: string, id: string, ...tables:
 /** Returns the command that shows a table in all recovery points. */
 export const formatTableHistoryCommand = (source: string, table: string): string =>
   `holdfast point history ${source} ${quoteShellArg(table)}`
+
+/** Advises on a restore whose host has no worker. The command restores `recoveryPoint`, or else the state at `time` (ISO 8601). */
+export function formatOfflineAdvice(source = '<source>', recoveryPoint = 'latest', time?: string): string {
+  const point = recoveryPoint === 'latest' ? (time ? ` --time ${time}` : '') : ` ${quoteShellArg(recoveryPoint)}`
+  return `If that host is lost, restore into a folder on any machine: holdfast restore ${source}${point} --offline --into <folder>`
+}

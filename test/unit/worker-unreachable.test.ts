@@ -2,8 +2,9 @@
 import { ActivityFailure, ChildWorkflowFailure, TimeoutFailure, type TimeoutType } from '@temporalio/common'
 import { WorkflowFailedError } from '@temporalio/client'
 import { expect, test } from 'vitest'
+import { formatOfflineAdvice } from '../../src/core/shell.ts'
 import { toFailure } from '../../src/temporal/runs/convert-failure.ts'
-import { explainMissingWorker } from '../../workflows/lib/failure.ts'
+import { explainMissingWorker, recordFailedHost } from '../../workflows/lib/failure.ts'
 
 const timedOut = (type: TimeoutType) => {
   const cause = new TimeoutFailure(`activity ${type} timeout`, undefined, type)
@@ -27,6 +28,17 @@ test('a schedule-to-start timeout names the host or source, and the command to s
     timedOut('SCHEDULE_TO_START'),
   )
   expect(shown(explainMissingWorker(inChild, 'shop'))).toMatchObject({ code: 'WORKER_UNREACHABLE', object: 'shop' })
+})
+
+test('a restore on a lost host names that host, and the offline restore of the same time', () => {
+  const error = timedOut('SCHEDULE_TO_START')
+  recordFailedHost(error, 'east')
+  expect(
+    shown(explainMissingWorker(error, 'shop', undefined, formatOfflineAdvice('shop', 'latest', '2026-02-21T03:00:00Z'))),
+  ).toMatchObject({
+    object: 'east',
+    next: expect.stringMatching(/--roles host:east.*holdfast restore shop --time 2026-02-21T03:00:00Z --offline --into/),
+  })
 })
 
 test('does not wrap an already explained error again', () => {

@@ -35,7 +35,7 @@ import {
   PRIORITY,
 } from '../../src/contract/queues-and-roles.ts'
 import type { SiteOutage } from '../../src/contract/drills.ts'
-import { rootFailure, workflowFailure } from './failure.ts'
+import { recordFailedHost, rootFailure, workflowFailure } from './failure.ts'
 
 type DataActivities = ApplicationActivities &
   BackupActivities &
@@ -140,10 +140,13 @@ function createProxy<A>(options: ActivityOptions, scratchGroup?: ScratchGroupRef
       const host = hostOfQueue(options.taskQueue ?? '')
       if (!scratch && isDataWorker(host) && !options.scheduleToStartTimeout)
         return runOnDataWorker(host, { ...options, cancellationType, summary }, name, input)
-      if (!scratch)
-        return proxyActivities({ ...options, taskQueue: selectQueue(name, options), cancellationType, summary })[name]?.(
-          ...toArguments(input),
-        )
+      if (!scratch) {
+        const activities = proxyActivities({ ...options, taskQueue: selectQueue(name, options), cancellationType, summary })
+        const result = activities[name]?.(...toArguments(input))
+        // Runs before the caller's handlers, and leaves the type of the failure unchanged.
+        if (host && !isDataWorker(host)) result?.catch((error: unknown) => recordFailedHost(error, host))
+        return result
+      }
       // The timeout allows for a restart of the worker.
       const routing = { taskQueue: hostQueue(scratch.host), scheduleToStartTimeout: '90s', summary: name } as const
       return proxyActivities({ ...options, ...routing, cancellationType })['runOnScratchGroup']?.({ scratch, name, input })

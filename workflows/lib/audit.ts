@@ -6,6 +6,7 @@ import type { VerificationResult } from '../../src/contract/results.ts'
 import { REPORTED_WORKFLOWS } from '../../src/contract/run-trace.ts'
 import type { RunOutcome } from '../../src/contract/search-attributes.ts'
 import { CONTROL_RETRY, controlWith, isRehearsal } from './activity-options.ts'
+import { formatOfflineAdvice } from '../../src/core/shell.ts'
 import { rootFailure, explainMissingWorker, getFailureOutcome } from './failure.ts'
 import { type Run, unlessEmpty } from './run-state.ts'
 import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
@@ -65,7 +66,8 @@ export const describeMissingRecord = ({ id, notRecorded }: VerificationResult): 
 
 export async function withAuditRecord(run: Run, subject: AuditSubject, body: () => Promise<object>): Promise<RunCompletion> {
   const result = await body().catch(async (cause: unknown) => {
-    const error = explainMissingWorker(cause, subject.source ?? subject.group ?? subject.workflow)
+    const alternative = run.trace.restore && formatOfflineAdvice(subject.source, subject.recoveryPoint, run.trace.restore.time)
+    const error = explainMissingWorker(cause, subject.source ?? subject.group ?? subject.workflow, undefined, alternative)
     const { code, message, reason, next } = rootFailure(error)
     run.trace.failure = { reason, next }
     const outcome = getFailureOutcome(error)

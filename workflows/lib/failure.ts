@@ -27,14 +27,26 @@ interface RootFailure {
   reason: string
   next?: string
   details: Omit<FailureParts, 'reason' | 'next'>
+  /** The host whose worker did not start the activity. */
+  host?: string
+}
+
+/** Temporal's failure of an activity does not name its task queue. */
+const hostsOfFailures = new WeakMap<object, string>()
+
+/** Records that `error` is the failure of an activity on `host`, so that {@link rootFailure} can name a missing worker. */
+export function recordFailedHost(error: unknown, host: string): void {
+  if (error instanceof ActivityFailure) hostsOfFailures.set(error, host)
 }
 
 /** Returns the innermost cause of an error, without Temporal's activity and child workflow wrappers. */
 export function rootFailure(error: unknown): RootFailure {
   let cause: unknown = error
   let step = ''
+  let host: string | undefined
   while ((cause instanceof ActivityFailure || cause instanceof ChildWorkflowFailure) && cause.cause) {
     if (cause instanceof ActivityFailure) step = cause.activityType
+    host = hostsOfFailures.get(cause)
     cause = cause.cause
   }
   if (cause instanceof ApplicationFailure) {
@@ -42,11 +54,17 @@ export function rootFailure(error: unknown): RootFailure {
     return { code: cause.type ?? 'FAILED', message: cause.message, reason, next, details }
   }
   const describe = (code: string, message: string, next?: string) => ({ code, message, reason: message, next, details: {} })
+  const worker = host ? `worker on the host ${host}` : 'worker'
   // A schedule-to-start timeout means that no worker is running, so it gets its own error code.
-  if (cause instanceof TimeoutFailure && cause.timeoutType === 'SCHEDULE_TO_START')
-    return describe('WORKER_UNREACHABLE', `no worker started the step ${step} in time`, ERRORS.WORKER_UNREACHABLE.next)
+  if (cause instanceof TimeoutFailure && cause.timeoutType === 'SCHEDULE_TO_START') {
+    const next = ERRORS.WORKER_UNREACHABLE.next.replace('<name>', host ?? '<name>')
+    return { ...describe('WORKER_UNREACHABLE', `no ${worker} started the step ${step} in time`, next), host }
+  }
   if (cause instanceof TimeoutFailure && cause.timeoutType === 'HEARTBEAT')
-    return describe(cause.name, `the worker stopped answering in the step ${step}: it was killed, or its host is suspended or overloaded`)
+    return describe(
+      cause.name,
+      `the ${worker} stopped answering in the step ${step}: it was killed, or its host is suspended or overloaded`,
+    )
   return describe(cause instanceof TemporalFailure ? cause.name : 'FAILED', messageOf(cause))
 }
 
@@ -78,11 +96,14 @@ export const toErrorCode = (code: string, fallback: ErrorCode): ErrorCode => (co
 
 /**
  * Extends a WORKER_UNREACHABLE error with the name of the affected source or group, and the host if known. Returns other errors unchanged.
+ *
+ * @param alternative - Advice on how to go on without the worker.
  */
-export function explainMissingWorker(error: unknown, subject: string, host?: string): unknown {
-  const { code, reason, details } = rootFailure(error)
+export function explainMissingWorker(error: unknown, subject: string, expectedHost?: string, alternative?: string): unknown {
+  const { code, reason, details, host = expectedHost } = rootFailure(error)
   if (code !== 'WORKER_UNREACHABLE' || details.object !== undefined) return error
-  const next = host && `start a worker there: holdfast worker --roles host:${host}; then start the run again`
+  const next =
+    host && `start a worker there: holdfast worker --roles host:${host}; then start the run again${alternative ? `. ${alternative}` : ''}`
   return workflowFailure(code, `${subject}: ${reason}`, { object: host ?? subject, next })
 }
 

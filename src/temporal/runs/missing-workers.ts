@@ -1,0 +1,38 @@
+/** Finds the hosts for whose workers a run is waiting. */
+import type { WorkflowHandle } from '@temporalio/client'
+import { defaultPayloadConverter } from '@temporalio/common'
+import { hostOfQueue, isDataWorker } from '../../contract/queues-and-roles.ts'
+import { toRestoreScope } from '../../contract/restore-scope.ts'
+import { formatOfflineAdvice } from '../../core/shell.ts'
+
+/** Workers accept every task immediately, so a task that has waited for this long has no worker. */
+const MAX_START_DELAY_MS = 10_000
+/** The numeric value of the enum member PENDING_ACTIVITY_STATE_SCHEDULED in Temporal's API. */
+const SCHEDULED = 1
+
+/**
+ * Returns a message for each host whose worker has not started a step of the run, with the commands that go on.
+ *
+ * @param now - The present, in epoch milliseconds.
+ */
+export async function describeMissingWorkers(handle: WorkflowHandle, now = Date.now()): Promise<string[]> {
+  const { raw, type } = await handle.describe()
+  const waiting = (raw.pendingActivities ?? []).filter(
+    ({ state, scheduledTime }) => state === SCHEDULED && now - Number(scheduledTime?.seconds) * 1000 > MAX_START_DELAY_MS,
+  )
+  if (waiting.length === 0) return []
+
+  // Only the history has the task queue of an activity.
+  const events = (await handle.fetchHistory()).events ?? []
+  const hosts = events.flatMap(({ activityTaskScheduledEventAttributes: task }) =>
+    waiting.some(({ activityId }) => activityId === task?.activityId) ? (hostOfQueue(task?.taskQueue?.name ?? '') ?? []) : [],
+  )
+
+  const payload = events[0]?.workflowExecutionStartedEventAttributes?.input?.payloads?.[0]
+  const input = payload && defaultPayloadConverter.fromPayload<{ source?: string; recoveryPoint?: string }>(payload)
+  const restore = toRestoreScope(type, input)
+  const alternative = restore ? `. ${formatOfflineAdvice(input?.source, input?.recoveryPoint, restore.time)}` : ''
+  return [...new Set(hosts)]
+    .filter((host) => !isDataWorker(host))
+    .map((host) => `Waiting for a worker on the host ${host}. Start it there: holdfast worker --roles host:${host}${alternative}`)
+}
