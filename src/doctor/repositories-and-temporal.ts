@@ -19,7 +19,7 @@ import { listMissingSearchAttributes } from '../temporal/runs/control.ts'
 const RETRY_POLICY = { attempts: 2, firstPauseMs: 500 }
 
 /** Checks the free space of the folders on this machine that Holdfast writes to. */
-export async function checkDisks(config: Config, recorder: DoctorRecorder, _services: unknown, stateDir?: string): Promise<void> {
+export async function checkDisks(config: Config, recorder: DoctorRecorder, stateDir?: string): Promise<void> {
   const stateDisk = stateDir ? [await inspectDisk('the state folder', stateDir)] : []
   for (const { use, state, detail } of [...stateDisk, ...(await inspectDisks(config))])
     recorder.record(use, 'free space', { ok: state === 'ok', detail, next: 'check that disk and free up space, or move the folder' })

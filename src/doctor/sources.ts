@@ -6,7 +6,8 @@ import { type Config, type FailoverGroupConfig, isCluster, type PostgresSourceCo
 import { applyRestoreLogin } from '../config/restore-credentials.ts'
 import { isDropped } from '../config/server-sources.ts'
 import { findSourceGroup } from '../config/sites.ts'
-import { resolveSecret } from '../schema/secrets.ts'
+import { isAccessiblePath } from '../filesystem/missing-files.ts'
+import { isLiteralSecret, resolveSecret } from '../schema/secrets.ts'
 import { createSilentContext } from '../core/progress.ts'
 import { formatRestoreLoginHint, RESTORE_ROLE } from '../core/shell.ts'
 import type { HealthCheckResult } from '../core/driver-results.ts'
@@ -30,17 +31,37 @@ import { createConnection } from '../network/temporal-connection.ts'
 import type { OpenedServices } from '../status/opened-services.ts'
 import { isPostgresDatabaseEmpty } from './find-server-and-databases.ts'
 import type { DoctorRecorder } from './report.ts'
+import type { SourceLocations } from './source-locations.ts'
 import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from './grants.ts'
 import { checkPostgresTls } from './tls.ts'
 
 const PREFLIGHT_MS = 120_000
 
 /** Runs the preflight checks of each source, which detect problems that would fail or degrade its next backup. */
-export async function checkSources(config: Config, recorder: DoctorRecorder, services: OpenedServices): Promise<void> {
+export async function checkSources(
+  config: Config,
+  recorder: DoctorRecorder,
+  services: OpenedServices,
+  locations: SourceLocations = {},
+): Promise<void> {
   checkArchiveOwners(config, recorder)
   await checkSites(config, recorder, services)
   for (const [name, source] of Object.entries(config.sources)) {
     if (isDropped(config, name)) continue
+
+    // The files, sockets and programs of another host cannot be checked from here.
+    const next = `also run holdfast doctor on the host ${source.host}`
+    if (locations[name] === 'elsewhere') {
+      recorder.record(name, 'preflight', { detail: `not checked, because it belongs to the host ${source.host}`, next, isAdvice: true })
+      continue
+    }
+    const { path } = getTraits(source)
+    if (locations[name] === 'unknown' && path && isLiteralSecret(path) && !(await isAccessiblePath(path))) {
+      const detail = `not checked: it belongs to the host ${source.host}, and this machine does not have ${path}`
+      recorder.fail(name, 'preflight', detail, `${next}; if this is that host, correct the path or its permissions`)
+      continue
+    }
+
     // A source whose backups Holdfast stores has one preflight, for its own repository.
     const engines: (EngineRepository | undefined)[] = getTraits(source).engineRepositories ?? [undefined]
     // The checks of the server are the same for every repository, and are reported once.
@@ -50,7 +71,7 @@ export async function checkSources(config: Config, recorder: DoctorRecorder, ser
       const object = repository === source.repository ? name : `${name} in ${repository}`
       if (engine && !(await hasStanza(engine))) {
         const detail = `${engine.pgbackrestConfig} is not on this machine or lacks the stanza ${engine.stanza}, so the host was not checked`
-        recorder.fail(object, 'preflight', detail, `also run holdfast doctor on the host ${source.host}`)
+        recorder.fail(object, 'preflight', detail, next)
         continue
       }
       await recorder.guard(object, 'preflight', async () => {
@@ -114,12 +135,12 @@ const DATABASES_QUERY = `select system_identifier::text as server, current_datab
 /**
  * Reports databases that no source backs up. A user who creates a database on a server with backups may wrongly assume that it is covered.
  */
-async function checkDatabaseCoverage(config: Config, recorder: DoctorRecorder): Promise<void> {
+async function checkDatabaseCoverage(config: Config, recorder: DoctorRecorder, locations: SourceLocations): Promise<void> {
   const coverages: SourceCoverage[] = []
   for (const [name, source] of listPostgresSources(config)) {
     // The connection check has already reported an unreachable server.
     const isUnreachable = recorder.all.some(({ object, name: check, ok }) => object === name && check === 'connection' && !ok)
-    if (isUnreachable || isDropped(config, name)) continue
+    if (isUnreachable || isDropped(config, name) || (await isOnlyOnOtherHost(config, name, source, locations))) continue
     // A failover group has no fixed server, and its physical source covers all databases.
     if (findSourceGroup(config, name)) continue
     await recorder.guard(name, 'other databases', async () => {
@@ -162,7 +183,7 @@ interface ServerTarget {
 const MAX_CLOCK_OFFSET_MS = 1_000
 
 /** Connects to the PostgreSQL server of each source and site, and checks its TLS, clock, version and privileges. */
-export async function checkServers(config: Config, recorder: DoctorRecorder): Promise<void> {
+export async function checkServers(config: Config, recorder: DoctorRecorder, locations: SourceLocations = {}): Promise<void> {
   for (const [name, { settings, inventory }] of config.serverSources ?? [])
     await recorder.guard(name, 'databases', async () => {
       const fallbacks = (inventory?.databases ?? []).flatMap(({ database, droppedAt }) => (droppedAt ? [] : database))
@@ -170,7 +191,7 @@ export async function checkServers(config: Config, recorder: DoctorRecorder): Pr
       recorder.pass(name, 'databases', 'the login can list the databases of the server')
     })
   for (const [name, source] of listPostgresSources(config)) {
-    if (isDropped(config, name)) continue
+    if (isDropped(config, name) || (await isOnlyOnOtherHost(config, name, source, locations))) continue
     await recorder.guard(name, 'connection', async () => {
       for (const server of await listSourceServers(config, name, source)) await checkServer(server, recorder)
       // A whole cluster is restored without a superuser, and the sites of a failover group have their own addresses.
@@ -178,7 +199,7 @@ export async function checkServers(config: Config, recorder: DoctorRecorder): Pr
         await recorder.guard(name, 'restore login', () => checkRestoreLogin(config, name, source, recorder))
     })
   }
-  await checkDatabaseCoverage(config, recorder)
+  await checkDatabaseCoverage(config, recorder, locations)
   for (const [name, group] of Object.entries(config.failoverGroups)) {
     for (const site of Object.keys(group.sites)) {
       await recorder.guard(`${name}/${site}`, 'connection', async () =>
@@ -186,6 +207,15 @@ export async function checkServers(config: Config, recorder: DoctorRecorder): Pr
       )
     }
   }
+}
+
+/** Returns true if a source belongs to another machine, and its connection needs a socket, a loopback address or a secret there. */
+async function isOnlyOnOtherHost(config: Config, name: string, source: PostgresSourceConfig, locations: SourceLocations): Promise<boolean> {
+  if (locations[name] !== 'elsewhere' || findSourceGroup(config, name)) return false
+  const params = await resolveSecret(source.connection)
+    .then(parseConnection)
+    .catch((): ConnectionParams => ({}))
+  return /^([/@]|127\.|::1$|localhost$|$)/.test(params['hostaddr'] ?? params['host'] ?? '')
 }
 
 /** Tests `restore.connection` before an emergency needs it. A missing right is only a hint, because a run can bring its own login. */

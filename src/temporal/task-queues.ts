@@ -76,6 +76,13 @@ export async function hasOtherDataWorker(client: Client, host: string): Promise<
   return (await listWorkers(client, client.options.namespace, DATA_QUEUE)).some(({ names, isAlive }) => isAlive && !names.includes(host))
 }
 
+/** Returns the host names of the machines whose workers polled the queue of `host` in the last five minutes. */
+export async function listWorkerMachines(client: Client, host: string): Promise<string[]> {
+  return (await listWorkers(client, client.options.namespace, hostQueue(host))).map(({ processName }) => toMachineName(processName))
+}
+
+const toMachineName = (processName: string): string => processName.replace(/^\d+@|\/.*/g, '')
+
 /** Counts the workers that polled the queue in the last two minutes. */
 export async function countWorkers(client: Client, namespace: string, queue: string): Promise<number> {
   return (await listWorkers(client, namespace, queue)).filter(({ isAlive }) => isAlive).length
@@ -90,7 +97,7 @@ export function inspectQueues(client: Client, config: Config, now: number): Prom
         .map(([name]) => name)
       const workers = (await listWorkers(client, config.temporal.namespace, queue, now)).filter(({ isAlive }) => isAlive)
       const exposed = workers.filter(({ processName }) => processName.endsWith(NO_SANDBOX_SUFFIX))
-      const withoutSandbox = exposed.map(({ processName }) => processName.replace(/^\d+@|\/.*/g, ''))
+      const withoutSandbox = exposed.map(({ processName }) => toMachineName(processName))
       return { queue, roles, sources, workers: workers.length, ...(exposed.length > 0 && { withoutSandbox }) }
     }),
   )

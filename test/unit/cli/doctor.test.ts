@@ -6,6 +6,7 @@ import { generateSigningKey } from '../../../src/repository/catalog/signing.ts'
 import { checkConfig, checkSecrets } from '../../../src/doctor/keys-and-secrets.ts'
 import { createDoctorRecorder, type DoctorCheck, formatDoctorReport } from '../../../src/doctor/report.ts'
 import { checkRepositories } from '../../../src/doctor/repositories-and-temporal.ts'
+import { locateSources } from '../../../src/doctor/source-locations.ts'
 import { checkClockOffset, checkSources } from '../../../src/doctor/sources.ts'
 import { listRequiredQueues } from '../../../src/temporal/task-queues.ts'
 import { checkPostgresTls, checkTemporalTls, checkUrlTls } from '../../../src/doctor/tls.ts'
@@ -142,6 +143,27 @@ describe('doctor WAL archive checks', () => {
       ['archives.now', true],
     ])
     expect(() => of({ archive: 'now', previousArchives: ['older'] })).toThrow('no archive "older"')
+  })
+})
+
+describe('doctor on another machine', () => {
+  const services = { driver: () => Promise.reject(new Error('there is no such folder')) } as never
+  const site = (host: string, address: string) => ({ host, address, dataDir: '/data', supervisor: SUPERVISOR })
+  const SUPERVISOR = { start: ['true'], stop: ['true'], mask: ['true'], unmask: ['true'] }
+  const folder = (host: string) => ({ driver: 'files', path: '/missing/uploads', repository: 'hot', host })
+
+  it('does not look for the folder of another host, but does for its own', async () => {
+    const sites = { east: site('far', '192.0.2.1'), west: site('near', '127.0.0.1') }
+    const shop = { primary: 'east', sites, database: { user: 'u', replicationUser: 'r', slot: 's' }, fence: [{ type: 'stop-instance' }] }
+    const sources = { far: folder('far'), near: folder('near'), idle: folder('idle') }
+    const split = parseConfig(JSON.stringify({ ...config, temporal: { address: '127.0.0.1:1' }, sources, failoverGroups: { shop } }), 'x')
+    const locations = await locateSources(split)
+    const checks = await runChecks((shown, into) => checkSources(shown, into, services, locations), split)
+    expect(checks.filter(({ name }) => name === 'preflight')).toMatchObject([
+      { object: 'far', ok: true, next: 'also run holdfast doctor on the host far' },
+      { object: 'near', ok: false, detail: expect.stringContaining('no such folder') },
+      { object: 'idle', ok: false, detail: expect.stringContaining('belongs to the host idle') },
+    ])
   })
 })
 
