@@ -84,8 +84,13 @@ export const formatTableRestoreCommand = (source: string, id: string, ...tables:
 export const formatTableHistoryCommand = (source: string, table: string): string =>
   `holdfast point history ${source} ${quoteShellArg(table)}`
 
-/** Advises on a restore whose host has no worker. The command restores `recoveryPoint`, or else the state at `time` (ISO 8601). */
-export function formatOfflineAdvice(source = '<source>', recoveryPoint = 'latest', time?: string): string {
-  const point = recoveryPoint === 'latest' ? (time ? ` --time ${time}` : '') : ` ${quoteShellArg(recoveryPoint)}`
-  return `If that host is lost, restore into a folder on any machine: holdfast restore ${source}${point} --offline --into <folder>`
+/**
+ * Advises on a restore whose host has no worker.
+ *
+ * @param scope - `time` is the requested time (ISO 8601). A point-in-time recovery has no `target`, and may stop at something other than a time.
+ */
+export function formatOfflineAdvice({ target, time }: { target?: string; time?: string }, source = '<source>', point = 'latest'): string {
+  const stop = time ? ` --time ${time}` : target ? '' : ' <the same target option>'
+  const selection = point === 'latest' ? stop : ` ${quoteShellArg(point)}`
+  return `If that host is lost, restore into a folder on any machine: holdfast restore ${source}${selection} --offline --into <folder>`
 }

@@ -34,7 +34,7 @@ test('a restore on a lost host names that host, and the offline restore of the s
   const error = timedOut('SCHEDULE_TO_START')
   recordFailedHost(error, 'east')
   expect(
-    shown(explainMissingWorker(error, 'shop', undefined, formatOfflineAdvice('shop', 'latest', '2026-02-21T03:00:00Z'))),
+    shown(explainMissingWorker(error, 'shop', undefined, formatOfflineAdvice({ time: '2026-02-21T03:00:00Z' }, 'shop'))),
   ).toMatchObject({
     object: 'east',
     next: expect.stringMatching(/--roles host:east.*holdfast restore shop --time 2026-02-21T03:00:00Z --offline --into/),

@@ -66,7 +66,7 @@ export const describeMissingRecord = ({ id, notRecorded }: VerificationResult): 
 
 export async function withAuditRecord(run: Run, subject: AuditSubject, body: () => Promise<object>): Promise<RunCompletion> {
   const result = await body().catch(async (cause: unknown) => {
-    const alternative = run.trace.restore && formatOfflineAdvice(subject.source, subject.recoveryPoint, run.trace.restore.time)
+    const alternative = run.trace.restore && formatOfflineAdvice(run.trace.restore, subject.source, subject.recoveryPoint)
     const error = explainMissingWorker(cause, subject.source ?? subject.group ?? subject.workflow, undefined, alternative)
     const { code, message, reason, next } = rootFailure(error)
     run.trace.failure = { reason, next }

@@ -31,7 +31,7 @@ export async function describeMissingWorkers(handle: WorkflowHandle, now = Date.
   const payload = events[0]?.workflowExecutionStartedEventAttributes?.input?.payloads?.[0]
   const input = payload && defaultPayloadConverter.fromPayload<{ source?: string; recoveryPoint?: string }>(payload)
   const restore = toRestoreScope(type, input)
-  const alternative = restore ? `. ${formatOfflineAdvice(input?.source, input?.recoveryPoint, restore.time)}` : ''
+  const alternative = restore ? `. ${formatOfflineAdvice(restore, input?.source, input?.recoveryPoint)}` : ''
   return [...new Set(hosts)]
     .filter((host) => !isDataWorker(host))
     .map((host) => `Waiting for a worker on the host ${host}. Start it there: holdfast worker --roles host:${host}${alternative}`)
