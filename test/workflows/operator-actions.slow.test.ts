@@ -3,6 +3,7 @@ import { ApplicationFailure, type WorkflowHandle } from '@temporalio/client'
 import { describe, expect, test } from 'vitest'
 import type { FailoverReport } from '../../src/contract/failover.ts'
 import { abort, approve, attestFenced, pause, reject, resume, retryStep, skipStep } from '../../src/contract/updates-and-signals.ts'
+import { toFailure } from '../../src/temporal/runs/convert-failure.ts'
 import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
 import { failureOf } from '../support/workflows/stage.ts'
 import { APPROVAL, atApproval, awaitView, INPUT, rejectionMessage, stage, start, useStage, view } from '../support/workflows/operator.ts'
@@ -274,7 +275,7 @@ test.each([
     const handle = await start({ ...INPUT, acceptLoss: true })
     await awaitView(handle, (v) => v.awaiting?.subject === 'fenceOldPrimary')
     await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'it is back' }] })
-    const failure = await failureOf(handle.result())
+    const failure = toFailure(await handle.result().catch((error: unknown) => error))
     expect([failure.code, failure.message.includes('Rollback failed')]).toEqual([code, !isAccepting])
   })
 })

@@ -150,7 +150,7 @@ describe('doctor on another machine', () => {
   const services = { driver: () => Promise.reject(new Error('there is no such folder')) } as never
   const site = (host: string, address: string) => ({ host, address, dataDir: '/data', supervisor: SUPERVISOR })
   const SUPERVISOR = { start: ['true'], stop: ['true'], mask: ['true'], unmask: ['true'] }
-  const folder = (host: string) => ({ driver: 'files', path: '/missing/uploads', repository: 'hot', host })
+  const folder = (host: string) => ({ driver: 'files', root: '/missing/uploads', repository: 'hot', host })
 
   it('does not look for the folder of another host, but does for its own', async () => {
     const sites = { east: site('far', '192.0.2.1'), west: site('near', '127.0.0.1') }
