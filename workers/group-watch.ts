@@ -7,14 +7,18 @@ import type { Config, FailoverGroupConfig } from '../src/config/schema.ts'
 import { listGroupSources } from '../src/config/sites.ts'
 import { type CompletedFence, WATCH_GROUPS } from '../src/contract/group-watch.ts'
 import { CONTROL_QUEUE } from '../src/contract/queues-and-roles.ts'
+import { recordPrimaryProbe } from '../src/failover/outage-start.ts'
 import { requireLocalSite } from '../src/failover/site-location.ts'
 import { fenceIfReplaced } from '../src/failover/watch/complete-fence.ts'
 import { PROBE_INTERVAL_MS, probeSite } from '../src/failover/watch/probe.ts'
+import { logger } from '../src/observability/logger.ts'
 import type { Catalog } from '../src/repository/catalog/catalog.ts'
 import type { Promotion } from '../src/repository/catalog/signed-promotions.ts'
 import { isRecentObservation, readGroupObservations } from '../src/temporal/group-watch.ts'
 import { RESTART_INTERVAL_MS, repeat, withNewClient } from './background-tasks.ts'
 import { openServices } from './services.ts'
+
+const log = logger('groups')
 
 /** A repository may be in the lost site, and must not delay the fence. */
 const REPOSITORY_TIMEOUT_MS = 10_000
@@ -65,6 +69,10 @@ export function startGroupWatch(config: Config, roles: { control: boolean; hosts
   }
 }
 
+/** Returns true if one of the hosts runs a site of a failover group. */
+export const hasSite = ({ failoverGroups }: Config, { hosts }: { hosts: string[] }): boolean =>
+  Object.values(failoverGroups).some(({ sites }) => Object.values(sites).some(({ host }) => hosts.includes(host)))
+
 function formatServer({ sites }: FailoverGroupConfig, site: string): string {
   return `${sites[site]?.address}:${sites[site]?.port}`
 }
@@ -96,6 +104,7 @@ async function guardSite(watched: WatchedSite): Promise<void> {
   const other = await resolveSite(settings, getOtherSiteName(settings, site))
   const local = await resolveSite(settings, site)
   await requireLocalSite(local, other)
+  await recordPrimaryProbe(local, other).catch((error: unknown) => log.debug({ error }, 'cannot record the probe of the primary'))
   await fenceIfReplaced(local, {
     group,
     primary: other.name,

@@ -4,15 +4,7 @@ import { hostname } from 'node:os'
 import { isDeepStrictEqual } from 'node:util'
 import { Context } from '@temporalio/activity'
 import { Client } from '@temporalio/client'
-import {
-  type ActivityInterceptorsFactory,
-  DefaultLogger,
-  NativeConnection,
-  type NativeConnectionOptions,
-  Runtime,
-  Worker,
-  type WorkerOptions,
-} from '@temporalio/worker'
+import { type ActivityInterceptorsFactory, DefaultLogger, Runtime, Worker, type WorkerOptions } from '@temporalio/worker'
 import { createImportActivities } from '../activities/backup/import.ts'
 import { createApplicationActivities } from '../activities/restore/applications.ts'
 import { createBackupActivities } from '../activities/backup/backup.ts'
@@ -59,7 +51,8 @@ import { NO_SANDBOX_RISK, NO_SANDBOX_SUFFIX } from '../src/temporal/task-queues.
 import { connectionSettings, missingNamespace, temporalUnreachableError } from '../src/network/temporal-connection.ts'
 import { findRetiredSource, RETIRED_SOURCE_WORKFLOWS, retiredSourceError } from '../src/storage/retired-sources.ts'
 import { ConfigGenerations, type RunIdentity } from './config-generations.ts'
-import { startGroupWatch } from './group-watch.ts'
+import { connectWorker } from './connect-worker.ts'
+import { hasSite, startGroupWatch } from './group-watch.ts'
 import { createOutageServices, createRetiredServices, createServices, openServices, type WiredServices } from './services.ts'
 import { openTracing, type Tracing } from './tracing.ts'
 import { loadWorkflowBundle } from './workflow-bundle.ts'
@@ -139,7 +132,7 @@ export async function startWorker(config: Config, roles: WorkerRoles, abandoned?
   const identity = `${PROCESS_IDENTITY}${sandboxProblem ? NO_SANDBOX_SUFFIX : ''}`
   // Starts first, because an old primary must be fenced even if Temporal is unreachable.
   let stopGroupWatch = startGroupWatch(config, roles)
-  const connection = await connectUnlessAbandoned(settings, abandoned).catch(async (error: unknown) => {
+  const connection = await connectWorker(settings, { abandoned, isPatient: hasSite(config, roles) }).catch(async (error: unknown) => {
     await stopGroupWatch()
     throw temporalUnreachableError(config.temporal.address, error)
   })
@@ -230,16 +223,6 @@ export async function startWorker(config: Config, roles: WorkerRoles, abandoned?
       await ended
     },
   }
-}
-
-function connectUnlessAbandoned(settings: NativeConnectionOptions | undefined, abandoned?: Promise<unknown>): Promise<NativeConnection> {
-  const connecting = NativeConnection.connect(settings)
-  if (!abandoned) return connecting
-  const { promise, resolve, reject } = Promise.withResolvers<NativeConnection>()
-  void abandoned.then(() => reject(new Error('another control plane has taken over')))
-  connecting.then(resolve, reject)
-  promise.catch(() => connecting.then((connection) => connection.close())).catch(() => {})
-  return promise
 }
 
 /** Returns the two functions that replace the configuration of a worker. They call `apply` one at a time. */

@@ -9,6 +9,7 @@ import { type Site, siteConnectionString } from '../../src/failover/site.ts'
 import { findSignsOfLife } from '../../src/failover/fence/connection-probes.ts'
 import { fenceByCommand, findFenceCommand, releaseCommandFence } from '../../src/failover/fence/command-fence.ts'
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
+import { probeSite } from '../../src/failover/watch/probe.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { buildPlan, type PlanRequest } from './build-plan.ts'
 import { createPlanStepActivities } from './plan-steps.ts'
@@ -18,6 +19,7 @@ import { probePorts } from './signs-of-life.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
 import { listGroupSources } from '../../src/config/sites.ts'
 import { listFindings } from '../../src/contract/failover.ts'
+import { readGroupObservations } from '../../src/temporal/group-watch.ts'
 import { checkSiteLoss } from '../../src/status/site-loss.ts'
 
 /** The failover activities that run on the control queue. */
@@ -27,12 +29,14 @@ export type FailoverActivities = ReturnType<typeof createFailoverActivities>
 export function createFailoverActivities(services: Services) {
   const { config } = services
   return {
-    ...createSiteActivities(services, { firstWrite, signsOfLife }),
+    ...createSiteActivities(services, { firstWrite, signsOfLife, isAcceptingWrites }),
     ...createPlanStepActivities(services),
 
     /** Only a readiness check reads the repositories, because a failover must not wait for them. */
     planSwitch: withContext(async (request: PlanRequest & { isReadinessCheck?: boolean }, { signal }) => {
-      const plan = await buildPlan(config, request, signal)
+      // The probes only date the outage, so a failure to read them must not stop a failover.
+      const observations = request.mode === 'unplanned' ? await readGroupObservations(services.client).catch(() => undefined) : undefined
+      const plan = await buildPlan(config, { ...request, observed: observations?.[request.group] }, signal)
       if (!request.isReadinessCheck) return plan
       const checks = await checkSiteLoss({ config, services, client: async () => services.client }, listGroupSources(config, request.group))
       return { ...plan, checks: [...plan.checks, ...checks], text: [...plan.text, ...listFindings(checks)] }
@@ -137,6 +141,9 @@ async function firstWrite({ group, site, signal }: SiteJob, input: SiteRef & { e
 export async function signsOfLife({ site, getSite }: SiteJob, { standby, brief = false }: { standby: string; brief?: boolean }) {
   return { signs: await findSignsOfLife(site, await getSite(standby), { brief }) }
 }
+
+/** Returns true if the site's server answers over the network as a writable primary. */
+export const isAcceptingWrites = async ({ site }: SiteJob): Promise<boolean> => (await probeSite(site)).state === 'primary'
 
 /**
  * Confirms that the old primary shows no sign of life.

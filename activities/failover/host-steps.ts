@@ -20,6 +20,7 @@ import {
 } from '../../src/failover/promote/drain.ts'
 import { fenceSite } from '../../src/failover/fence/block-restart.ts'
 import { probePrimary } from '../../src/failover/fence/connection-probes.ts'
+import { readLastPrimaryProbe } from '../../src/failover/outage-start.ts'
 import { awaitReplayPast, promoteStandby } from '../../src/failover/promote/promote.ts'
 import { finishInterruptedRestart } from '../../src/failover/promote/stalled-restore-command.ts'
 import { removePendingFences } from '../../src/failover/promotion-records.ts'
@@ -29,7 +30,7 @@ import { openToClients } from '../../src/failover/rebuild/close-to-clients.ts'
 import { inspectSynchronous, liftStandbyNames, recordEvidence } from '../../src/failover/synchronous/state.ts'
 import { inspectSite, querySite, siteConnectionString } from '../../src/failover/site.ts'
 import { isAccessiblePath } from '../../src/filesystem/missing-files.ts'
-import { requireSiteDown, signsOfLife } from './dns-and-probes.ts'
+import { isAcceptingWrites, requireSiteDown, signsOfLife } from './dns-and-probes.ts'
 import { createPlanStepActivities } from './plan-steps.ts'
 import { createRebuildActivities } from './rebuild-standby.ts'
 import type { Services } from '../runtime/services.ts'
@@ -82,6 +83,7 @@ const HOST_STEPS = {
       probesPeer && role === 'standby' ? probePrimary(await getSite(getOtherSiteName(group, site.name)), site) : undefined,
     ])
     const server = { running, role, isFenced, epoch, reason, timeline, lsn, walLevel, promotedEpoch, ...synchronous }
+    if (peer) peer.lastProbeAt = await readLastPrimaryProbe(site)
     return { ...server, reachable: true, walReadable, slots, settings, clusterManager, peer }
   },
 
@@ -198,7 +200,7 @@ const HOST_STEPS = {
 export const createHostActivities = (services: Services) => ({
   ...createLocalSiteActivities(services, HOST_STEPS),
   // Probes the other site over the network.
-  ...createSiteActivities(services, { signsOfLife }),
+  ...createSiteActivities(services, { signsOfLife, isAcceptingWrites }),
   ...createRebuildActivities(services),
   ...createPlanStepActivities(services),
 })

@@ -36,17 +36,19 @@ export interface SiteProbe extends PromotionRecords, SiteHistory {
   state: 'primary' | 'standby' | 'read-only' | 'stopped' | 'hung' | 'rejecting' | 'unreachable'
   /** Why the server rejects the probe, or that a standby does not stream. */
   error?: string
-  /** On a standby, the replay position. */
-  lsn?: string
   /** On a streaming standby, the age of the last message from its primary. */
   silentMs?: number
+  /** The end of WAL on a primary, or the replay position on a standby. */
+  walLsn?: string
+  /** On a standby, the age of the last replayed transaction. */
+  replayAgeSeconds?: number
   /** True if the latest probe timed out, and the other fields are from the probe before it. */
   isRetrying?: true
 }
 
-/** A violation of the rule that a group has exactly one primary. It has the same fields as a health reason. */
+/** A violation of the rule that a group has exactly one primary, or of its lag limit. It has the same fields as a health reason. */
 export interface GroupAlarm {
-  code: 'twoPrimaries' | 'noPrimary' | 'primaryUnreachable' | 'fenceUnverified'
+  code: 'twoPrimaries' | 'noPrimary' | 'primaryUnreachable' | 'fenceUnverified' | 'standbyLagging'
   text: string
   detail: string
   command: string
@@ -57,8 +59,12 @@ export interface GroupObservation {
   /** When the probes began. */
   observedAt: string
   sites: Record<string, SiteProbe>
+  /** When the last round of probes began that found a site that accepts writes. */
+  lastPrimaryAt?: string
   noPrimarySince?: string
   twoPrimariesSince?: string
+  /** Since when the standby's lag has exceeded `maxLag` in every round. */
+  laggingSince?: string
   /** The old primary whose attested fence is not verified yet. */
   unfencedSite?: string
   /** The most urgent alarm comes first. */

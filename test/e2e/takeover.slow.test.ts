@@ -127,7 +127,7 @@ describe('apply --take-over', { timeout: 300_000 }, () => {
   })
 
   it('stops the schedules of the old control plane, says so once, and still restores there', async () => {
-    const { east, dir, listAnnouncements } = installation
+    const { east, listAnnouncements } = installation
     await expect.poll(() => listSchedules(east), WAIT).toEqual(['holdfast/uploads/retention'])
     await expect.poll(listAnnouncements, WAIT).not.toEqual([])
     expect(await listReasons(old)).toContain('takenOver')
@@ -135,9 +135,8 @@ describe('apply --take-over', { timeout: 300_000 }, () => {
     expect(await listReasons(next)).not.toContain('takenOver')
     expect(await refusal(old('apply'))).toMatchObject({ code: 'TAKEN_OVER', next: expect.stringContaining('apply --take-over') })
 
-    const restored = await answer<{ instance: string }>(old('restore', 'uploads', '--offline', '--into', join(dir, 'restored')))
-    expect(await readFile(join(dir, 'restored', 'invoice.txt'), 'utf8'), JSON.stringify(restored)).toBe('paid')
-    const { instance } = await answer<{ instance: string }>(old('restore', 'uploads'))
+    const { instance, directory } = await answer<{ instance: string; directory: string }>(old('restore', 'uploads'))
+    expect(await readdir(directory, { recursive: true })).toContainEqual(expect.stringContaining('invoice.txt'))
     await answer(old('instance', 'discard', 'uploads', instance))
 
     // The status has a problem, which the owner of the repositories would report.

@@ -88,7 +88,7 @@ test('fences on a record only if the promotion was not undone, and the site is n
   await guard(east, undefined, [], { listPromotions: beginRestore })
   await rm(signalFile)
 
-  await guard(east, { state: 'standby', lsn: 'F/0' })
+  await guard(east, { state: 'standby', walLsn: 'F/0' })
   await guard(east, { state: 'unreachable' }, [record])
   expect(await inspectSite(east)).toMatchObject(SERVING)
 

@@ -3,6 +3,7 @@ import { ApplicationFailure, type WorkflowHandle } from '@temporalio/client'
 import { describe, expect, test } from 'vitest'
 import type { FailoverReport } from '../../src/contract/failover.ts'
 import { abort, approve, attestFenced, pause, reject, resume, retryStep, skipStep } from '../../src/contract/updates-and-signals.ts'
+import { toFailure } from '../../src/temporal/runs/convert-failure.ts'
 import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
 import { failureOf } from '../support/workflows/stage.ts'
 import { APPROVAL, atApproval, awaitView, INPUT, rejectionMessage, stage, start, useStage, view } from '../support/workflows/operator.ts'
@@ -261,6 +262,21 @@ test('an abort after a fence command releases the fence', async () => {
     await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'it is back' }] })
     expect((await failureOf(handle.result())).code).toBe('ABORTED')
     expect(stage.ran.slice(-3)).toEqual(['revokePromotion', 'releaseFence', 'writeAuditRecord'])
+  })
+})
+
+test.each([
+  [true, 'ABORTED'],
+  [false, 'FENCE_UNVERIFIED'],
+])('if a failed fence command cannot be released and the primary accepts writes (%s), an abort ends as %s', async (isAccepting, code) => {
+  const fail = () => Promise.reject(ApplicationFailure.nonRetryable('the cloud API is down', 'FENCE_UNVERIFIED'))
+  const own = { fenceByCommand: fail, releaseFence: fail, isAcceptingWrites: async () => isAccepting }
+  await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, fromReachable: false }, own), async () => {
+    const handle = await start({ ...INPUT, acceptLoss: true })
+    await awaitView(handle, (v) => v.awaiting?.subject === 'fenceOldPrimary')
+    await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'it is back' }] })
+    const failure = toFailure(await handle.result().catch((error: unknown) => error))
+    expect([failure.code, failure.message.includes('Rollback failed')]).toEqual([code, !isAccepting])
   })
 })
 

@@ -118,7 +118,7 @@ async function readSiteHistory(site: Site): Promise<Required<SiteHistory>> {
   return { systemId, timeline, forks: parseHistory(await readHistoryFile(join(site.dataDir, 'pg_wal'), timeline)) }
 }
 
-async function saveStandbyPosition(site: Site, { lsn, error }: SiteProbe): Promise<undefined> {
+async function saveStandbyPosition(site: Site, { walLsn: lsn, error }: SiteProbe): Promise<undefined> {
   const position = openStandbyPosition(site)
   if (!lsn || error || lsn === (await position.read())) return
   await ensureEpochFolder(site)
