@@ -135,8 +135,8 @@ describe('apply --take-over', { timeout: 300_000 }, () => {
     expect(await listReasons(next)).not.toContain('takenOver')
     expect(await refusal(old('apply'))).toMatchObject({ code: 'TAKEN_OVER', next: expect.stringContaining('apply --take-over') })
 
-    const { instance, directory } = await answer<{ instance: string; directory: string }>(old('restore', 'uploads'))
-    expect(await readdir(directory, { recursive: true })).toContainEqual(expect.stringContaining('invoice.txt'))
+    const { instance } = await answer<{ instance: string }>(old('restore', 'uploads'))
+    expect(await readdir(instance, { recursive: true })).toContainEqual(expect.stringContaining('invoice.txt'))
     await answer(old('instance', 'discard', 'uploads', instance))
 
     // The status has a problem, which the owner of the repositories would report.

@@ -3,7 +3,6 @@ import { resolve } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Client } from '@temporalio/client'
 import { loadConfig } from '../../config/load.ts'
-import { DEFAULT_CONFIG_FILE } from '../../config/read-file.ts'
 import type { Config } from '../../config/schema.ts'
 import { WATCH_GROUPS } from '../../contract/group-watch.ts'
 import { CONTROL_QUEUE } from '../../contract/queues-and-roles.ts'
@@ -153,17 +152,16 @@ async function terminateRuns({ workflow }: Client): Promise<string[]> {
 }
 
 /** Runs a control and data worker until the process is stopped, and prints the alarms of the failover groups. */
-async function runWorker({ wiring, output }: CommandContext, client: Client, config: Config, configFile: string): Promise<void> {
+async function runWorker({ wiring, options, output }: CommandContext, client: Client, config: Config, configFile: string): Promise<void> {
   const stopped = new AbortController()
-  const holdfast =
-    resolve(configFile) === resolve(DEFAULT_CONFIG_FILE) ? 'holdfast' : `holdfast --config ${quoteShellArg(resolve(configFile))}`
+  const holdfast = configFile === options.config ? 'holdfast' : `holdfast --config ${quoteShellArg(configFile)}`
   // The log would bury the messages for the user.
   process.env['HOLDFAST_LOG_LEVEL'] ||= 'error'
   let shown: string[] = []
   const showAlarms = async () => {
     const alarms = Object.values(await readGroupObservations(client)).flatMap((group) => group.alarms)
     for (const { text, detail, command } of alarms.filter(({ text }) => !shown.includes(text)))
-      output.note(`P1: ${text}: ${detail}\n  next, in another terminal: ${command.replace(/^holdfast/, holdfast)}`)
+      output.note(`P1: ${text}: ${detail}\n  next: ${command.replace(/^holdfast/, holdfast)}`)
     shown = alarms.map(({ text }) => text)
   }
   const followAlarms = async () => {
@@ -171,9 +169,14 @@ async function runWorker({ wiring, output }: CommandContext, client: Client, con
   }
   const hasGroups = Object.keys(config.failoverGroups).length > 0
   const onReady = async ({ address }: { address: string }) => {
+    if (address !== config.temporal.address)
+      return output.note(
+        `The control plane has moved. This worker is connected to ${address}. If another one runs there, Ctrl-C stops this one.`,
+      )
     output.note(`Worker ${ROLES} is connected to ${address}. Ctrl-C stops it, and with it the backups and alarms.`)
     output.note(`To keep it running: ${holdfast} service install worker. For the page: ${holdfast} service install serve`)
-    if (hasGroups) output.note('If a failover group has no primary, its P1 message and the failover command follow within a minute.')
+    if (hasGroups)
+      output.note('If a failover group has no primary, its P1 message follows within a minute. Run its command in another terminal.')
   }
   if (hasGroups) void followAlarms()
   await wiring.serve({ configFile, roles: ROLES, onReady }).finally(() => stopped.abort())
