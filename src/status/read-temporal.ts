@@ -124,7 +124,8 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
       schedules,
       queues,
       keys,
-      notices,
+      // No worker clears the notice once the standby is removed from the configuration.
+      notices: { ...notices, standbyUnreachable: config.temporal.standby && notices.standbyUnreachable },
       stalledSince,
       groups,
       waiting,

@@ -136,7 +136,7 @@ describe('apply --take-over', { timeout: 300_000 }, () => {
     expect(await refusal(old('apply'))).toMatchObject({ code: 'TAKEN_OVER', next: expect.stringContaining('apply --take-over') })
 
     const { instance } = await answer<{ instance: string }>(old('restore', 'uploads'))
-    expect(await readdir(instance, { recursive: true })).toContainEqual(expect.stringContaining('invoice.txt'))
+    expect(await readdir(join(tmpdir(), instance), { recursive: true })).toContainEqual(expect.stringContaining('invoice.txt'))
     await answer(old('instance', 'discard', 'uploads', instance))
 
     // The status has a problem, which the owner of the repositories would report.
@@ -217,6 +217,17 @@ describe('take-over', { timeout: 300_000 }, () => {
     const single = await installation.addMachine('single', { address: eastAddress })
     expect(await refusal(single('take-over'))).toMatchObject({ code: 'CONFIG_INVALID', object: 'temporal.standby' })
     expect(await refusal(machines.laptop('up'))).toMatchObject({ code: 'CONFIG_INVALID', object: 'temporal.standby' })
+  })
+
+  it('refuses while the first Temporal works on a restore', async () => {
+    const [id = ''] = await listIds(machines.laptop)
+    const { workflowId } = await answer<{ workflowId: string }>(machines.laptop('restore', 'uploads', id, '--in-place', '--detach'))
+    const listRunning = async () =>
+      (JSON.parse((await holdfast(machines.laptop('status', '--json'))).stdout) as { running: object[] }).running
+    await expect.poll(listRunning, WAIT).toContainEqual(expect.objectContaining({ workflowId }))
+    expect(await refusal(machines.laptop('take-over', '--no-worker'))).toMatchObject({ code: 'BUSY', object: workflowId })
+    await answer(machines.laptop('run', 'cancel', workflowId))
+    await expect.poll(listRunning, WAIT).toEqual([])
   })
 
   it('takes over from a silent Temporal with a recovery kit, and the worker of a host and a command follow', async () => {

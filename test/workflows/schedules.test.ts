@@ -346,12 +346,14 @@ describe('connectClient', () => {
     }
   })
 
-  it('uses the credentials of a profile only for the address of that profile', async () => {
+  it('uses the credentials of a profile only for the address of that profile and its standby', async () => {
     Object.assign(process.env, { TEMPORAL_ADDRESS: 'cloud.example:7233', TEMPORAL_API_KEY: 'a key for the cloud' })
     try {
       const { connectionSettings } = await import('../../src/network/temporal-connection.ts')
       expect(connectionSettings(server.address)).toEqual({ address: server.address })
       expect(connectionSettings('cloud.example:7233')).toMatchObject({ apiKey: 'a key for the cloud', tls: true })
+      const standby = connectionSettings('west.example:7233', { address: 'cloud.example:7233' })
+      expect(standby).toMatchObject({ address: 'west.example:7233', apiKey: 'a key for the cloud', tls: true })
       const own = await connectClient(server)
       await own.connection.close()
     } finally {

@@ -174,7 +174,8 @@ async function runWorker({ wiring, options, output }: CommandContext, client: Cl
         `The control plane has moved. This worker is connected to ${address}. If another one runs there, Ctrl-C stops this one.`,
       )
     output.note(`Worker ${ROLES} is connected to ${address}. Ctrl-C stops it, and with it the backups and alarms.`)
-    output.note(`To keep it running: ${holdfast} service install worker. For the page: ${holdfast} service install serve`)
+    output.note(`To keep it running: ${holdfast} service install worker (on a database host, add its role to --roles).`)
+    output.note(`For the page: ${holdfast} service install serve`)
     if (hasGroups)
       output.note('If a failover group has no primary, its P1 message follows within a minute. Run its command in another terminal.')
   }

@@ -48,10 +48,20 @@ export function renderRunbook(plan: GroupPlan): string {
   ]
   const head = [
     `# Runbook: move ${group} from ${from} to ${to} without Holdfast`,
-    `Use this runbook if Holdfast or Temporal is down. Export it again after each change of the configuration, and keep it outside both sites. For the other direction, export \`holdfast plan ${group} --to ${from} --runbook\`.`,
+    `Use this runbook if Holdfast or Temporal is down, and no standby Temporal can take over. Export it again after each change of the configuration, and keep it outside both sites. For the other direction, export \`holdfast plan ${group} --to ${from} --runbook\`.`,
     preparation.map((line) => `- ${line}`).join('\n'),
   ]
-  return [...head, ...sections].join('\n\n')
+  const afterwards = [
+    '## After the promotion',
+    [
+      `Start the workers on both database hosts again. The worker of ${from} fences its server as soon as it learns of the promotion.`,
+      'If Temporal is lost, **no backup runs and no alarm is sent**. Run `holdfast take-over` in the surviving region, as docs/two-regions.md describes.',
+      `Take a backup of each source of ${group}. When ${from} is back, \`holdfast standby rebuild ${group}\` exports its lost writes and makes it the standby.`,
+    ]
+      .map((line) => `- ${line}`)
+      .join('\n'),
+  ]
+  return [...head, ...sections, ...afterwards].join('\n\n')
 }
 
 function renderStep({ title, host, note, commands }: RunbookStep, index: number): string[] {
