@@ -48,7 +48,7 @@ async function expire(options: { source?: string; prunedIds?: string[] } = {}): 
     return GONE
   }
   const services = {
-    config: { sources },
+    config: { sources, repositories: { hot: {} } },
     catalog: async () => catalogOn(store),
     driver: async () => ({ preflight: () => preflight() }),
     repositoryDriver: async (name: string) => (name === 'dumps' ? {} : { pointInTime: { pruneWal: expireArchive } }),
@@ -118,7 +118,7 @@ it('keeps a recovery point that the archive reports as needed for the PITR windo
     return ['20250101-120000F']
   }
   const services = {
-    config: { sources },
+    config: { sources, repositories: { hot: {} } },
     catalog: async () => catalogOn(store),
     repositoryDriver: async () => ({ pointInTime: { findBases } }),
   }
