@@ -135,8 +135,8 @@ async function announce(config: Config, summary: string): Promise<void> {
   const { threads } = updateThreads({ since: at, threads: [], ended: {} }, now, config.notifications)
 
   // No later check would send the message, so it skips the delay of its severity.
-  const overdue = threads.map((thread) => ({ ...thread, since: new Date(0).toISOString() }))
-  const deliveries = listDueMessages(overdue, at, config.notifications).map((message) => {
+  const immediate = threads.map((thread) => ({ ...thread, isImmediate: true as const }))
+  const deliveries = listDueMessages(immediate, at, config.notifications).map((message) => {
     const isSent = () =>
       send(config, message).then(
         () => true,

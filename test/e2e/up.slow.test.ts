@@ -98,7 +98,7 @@ describe('holdfast up', { timeout: 400_000 }, () => {
 
   it('prints five lines, applies the schedules and verifies a first backup', async () => {
     up = await startUp()
-    await up.waitFor('the first backup is')
+    await up.waitFor('The first backups')
     expect(up.output().trim().split('\n')).toEqual([
       expect.stringMatching(/^Holdfast \S+ is up with 1 source and 2 schedules\./),
       `Page:      ${pageUrl()}`,
@@ -107,6 +107,7 @@ describe('holdfast up', { timeout: 400_000 }, () => {
       expect.stringContaining('holdfast service install'),
       'first: taking and verifying the first backup',
       expect.stringMatching(/^first: the first backup is verified/),
+      'The first backups are done: 1 source backed up and verified',
     ])
     expect(await listSchedules()).toEqual(['holdfast/first/scheduled', 'holdfast/keys'])
     const client = await connectClient({ address: `127.0.0.1:${ports.temporal}`, namespace: 'default' })

@@ -60,7 +60,10 @@ describe("a worker for east on west's machine, while west runs", () => {
     ['east runs, behind NAT', NAT],
   ])('refuses every step if %s', async (_, addresses) => {
     const config = configureOnWest(addresses)
-    const steps = Object.keys(createHostActivities({ config } as Services)).filter((name) => !/signsOfLife|PlanStep/.test(name))
+    // The probes work over the network, and so may run on any host.
+    const steps = Object.keys(createHostActivities({ config } as Services)).filter(
+      (name) => !/signsOfLife|isAcceptingWrites|PlanStep/.test(name),
+    )
     for (const step of ['fenceStandby', ...steps]) await expect(runStep(config, step, 'east'), step).rejects.toMatchObject(WRONG_HOST)
     expect(await pair.standby.query('select pg_is_in_recovery() as standby')).toEqual([{ standby: true }])
     expect(await runStep(config, 'inspect', 'west')).toMatchObject({ role: 'standby' })
