@@ -164,7 +164,7 @@ describe('publishing', () => {
       expect(await store.head(KEY)).toBeDefined()
       await run.result()
       frozen.retrieve()
-      expect(await first.ended).toEqual({ id: POINT, isRetentionDue: true, parents: [] })
+      expect(await first.ended).toEqual({ id: POINT, isRetentionDue: true, parents: [], shrinkNotes: [] })
     })
     expect(await listed(store)).toEqual([POINT])
   })

@@ -99,7 +99,7 @@ it.each([
   ['sslmode=verify-full sslrootcert=DIR/missing.pem', 'correct the path', false],
   ['sslmode=require ssl_min_protocol_version=TLSv1.3', 'TLS versions', true],
   ['dbname=private', 'grant connect on database "private" to "backup"', false],
-  ['dbname=options', 'create database "options"', false],
+  ['dbname=options', 'correct the database name', false],
   ['dbname=template0', 'allow_connections true', true],
   ['password=wrong', 'correct the user or the password', false],
   ['user=rejected', 'pg_hba.conf', false],
