@@ -1,4 +1,5 @@
 /** Runs the folders with the longest test files first, so that a run does not end with one long file while the other cores are idle. */
+import { hash } from 'node:crypto'
 import { relative, sep } from 'node:path'
 import { BaseSequencer, type TestSpecification } from 'vitest/node'
 
@@ -18,10 +19,12 @@ export const FOLDERS = [
 ]
 
 export class LongestFirst extends BaseSequencer {
-  /** Deals the files out in the order of their paths. Neighbouring files take similar times, so the shards do too. */
+  /** Assigns each file by the hash of its path. A new file moves no other, so shards that ran on different commits leave no gap. */
   override async shard(files: TestSpecification[]): Promise<TestSpecification[]> {
     const { index, count } = this.ctx.config.shard ?? { index: 1, count: 1 }
-    return files.toSorted((a, b) => (a.moduleId < b.moduleId ? -1 : 1)).filter((_, at) => at % count === index - 1)
+    const findShard = ({ moduleId }: TestSpecification) =>
+      hash('sha256', relative(this.ctx.config.root, moduleId), 'buffer').readUInt8() % count
+    return files.filter((file) => findShard(file) === index - 1)
   }
 
   override async sort(files: TestSpecification[]): Promise<TestSpecification[]> {
