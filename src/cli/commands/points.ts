@@ -107,7 +107,7 @@ export function addPointCommands(program: CliCommand): void {
     .description('delete a recovery point, unless it is needed or on hold')
     .option('--confirm <id>', 'do not ask: repeat the ID of the recovery point')
     .option(...REASON_OPTION)
-    .option('--repository <name>', 'delete only the replica in this repository')
+    .option('--repository <name>', "delete the replica in this repository (default: only the source's own copy)")
     .addOption(byOption())
     .startsWorkflow('deleteRecoveryPoint')
 }
