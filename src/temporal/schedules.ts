@@ -235,8 +235,8 @@ export async function reconcileSchedules(
     changes[change].push(id)
     if (dryRun) continue
     if (replaced.includes(id)) await remove(id)
-    if (!found) await createSchedule(client, config, schedule)
-    else if (change === 'update' || getOwner(found).join() !== owner.join()) await updateSchedule(client, id, definition)
+    if (!found && (await createSchedule(client, config, schedule))) continue
+    if (!found || change === 'update' || getOwner(found).join() !== owner.join()) await updateSchedule(client, id, definition)
   }
   if (!dryRun) for (const id of changes.delete) await remove(id)
   return changes
@@ -262,7 +262,7 @@ export async function deleteActiveSchedules({ schedule }: Client, onDeleted: (id
   return count
 }
 
-/** Creates a schedule. Returns false if it is the schedule of a discovered database, and another process has just created it. */
+/** Creates a schedule. Returns false if another process has just created it, such as `holdfast up` after a change of the file. */
 export async function createSchedule(client: Client, config: Config, schedule: DesiredSchedule): Promise<boolean> {
   const { id: scheduleId, server } = schedule
   const { definition } = buildDefinition(schedule, identifyInstallation(config))
@@ -271,7 +271,7 @@ export async function createSchedule(client: Client, config: Config, schedule: D
     await client.schedule.create({ scheduleId, ...definition, ...memo })
     return true
   } catch (error) {
-    if (server && error instanceof Error && error.name === 'ScheduleAlreadyRunning') return false
+    if (error instanceof Error && error.name === 'ScheduleAlreadyRunning') return false
     throw error
   }
 }

@@ -220,8 +220,10 @@ describe('take-over', { timeout: 300_000 }, () => {
   })
 
   it('refuses while the first Temporal works on a restore', async () => {
-    const [id = ''] = await listIds(machines.laptop)
-    const { workflowId } = await answer<{ workflowId: string }>(machines.laptop('restore', 'uploads', id, '--in-place', '--detach'))
+    // The restore waits for its confirmation.
+    const workflowId = 'restore/uploads/unconfirmed'
+    const args = [{ source: 'uploads', target: 'in-place' }]
+    await call(installation.east, ({ workflow }) => workflow.start('restore', { workflowId, taskQueue: 'holdfast', args }))
     const listRunning = async () =>
       (JSON.parse((await holdfast(machines.laptop('status', '--json'))).stdout) as { running: object[] }).running
     await expect.poll(listRunning, WAIT).toContainEqual(expect.objectContaining({ workflowId }))

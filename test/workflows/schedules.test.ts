@@ -268,6 +268,12 @@ describe('reconcileSchedules', { timeout: 300_000 }, () => {
       expect(await reconcileSchedules(client, withKeys(...keys), { dryRun: false })).toMatchObject({ unchanged: ['holdfast/orders/full'] })
   })
 
+  it('lets several processes create the same schedule at once', async () => {
+    const same = config('schedules: { full: { calendar: "Sun 02:00" } }')
+    await Promise.all([1, 2, 3].map(() => reconcileSchedules(client, same, { dryRun: false })))
+    expect(await reconcileSchedules(client, same, { dryRun: true })).toMatchObject({ create: [], update: [] })
+  })
+
   it('reports a schedule as missed if it does not exist or was due, but not before its first run time', async () => {
     const hourly = config('schedules: { retention: { calendar: hourly }, full: { calendar: hourly } }')
     await reconcileSchedules(client, config('schedules: { retention: { calendar: hourly } }'), { dryRun: false })
