@@ -222,10 +222,12 @@ describe('take-over', { timeout: 300_000 }, () => {
   it('refuses while the first Temporal works on a restore', async () => {
     // The restore waits for its confirmation.
     const workflowId = 'restore/uploads/unconfirmed'
-    const args = [{ source: 'uploads', target: 'in-place' }]
+    const args = [{ source: 'uploads', recoveryPoint: 'latest', requestedBy: 'ana', target: 'in-place' }]
     await call(installation.east, ({ workflow }) => workflow.start('restore', { workflowId, taskQueue: 'holdfast', args }))
     const listRunning = async () =>
       (JSON.parse((await holdfast(machines.laptop('status', '--json'))).stdout) as { running: object[] }).running
+    const showRun = async () => (await holdfast(machines.laptop('run', 'show', workflowId))).stdout
+    await expect.poll(showRun, WAIT).toContain('holdfast run confirm')
     await expect.poll(listRunning, WAIT).toContainEqual(expect.objectContaining({ workflowId }))
     expect(await refusal(machines.laptop('take-over', '--no-worker'))).toMatchObject({ code: 'BUSY', object: workflowId })
     await answer(machines.laptop('run', 'cancel', workflowId))
