@@ -62,8 +62,10 @@ describe('locks', () => {
     const preempted = signalled(-1, 'preempt')
     const granted = signalled(preempted)
     const timers = all.slice(preempted, granted).map(({ timerStartedEventAttributes: timer }) => secondsOf(timer?.startToFireTimeout))
+    // The lock counts from the start of its workflow task. The event of the signal has the time of that task's end.
+    const decided = all.slice(0, preempted).findLast(({ workflowTaskStartedEventAttributes: started }) => started)
     return {
-      given: secondsOf(all[granted]?.eventTime) - secondsOf(all[preempted]?.eventTime),
+      given: secondsOf(all[granted]?.eventTime) - secondsOf(decided?.eventTime),
       meant: timers.reduce((sum, seconds) => sum + seconds, 0),
     }
   }
