@@ -1,6 +1,6 @@
 /** The background tasks of a worker for failover groups: keeping `watchGroups` running, recording promotions, and fencing replaced primaries. */
 import { type Client, WorkflowExecutionAlreadyStartedError } from '@temporalio/client'
-import { getOtherSiteName, resolveSite } from '../activities/failover/resolve-site.ts'
+import { getOtherSiteName, resolveNode, resolveSite } from '../activities/failover/resolve-site.ts'
 import { until } from '../src/concurrency/wait.ts'
 import { getSourceConfig, listSourceRepositories } from '../src/config/lookup.ts'
 import type { Config, FailoverGroupConfig } from '../src/config/schema.ts'
@@ -17,6 +17,7 @@ import type { Promotion } from '../src/repository/catalog/signed-promotions.ts'
 import { isRecentObservation, readGroupObservations } from '../src/temporal/group-watch.ts'
 import { RESTART_INTERVAL_MS, repeat, withNewClient } from './background-tasks.ts'
 import { openServices } from './services.ts'
+import { listGroupServers, usesPatroni } from '../src/config/nodes.ts'
 
 const log = logger('groups')
 
@@ -29,6 +30,7 @@ interface WatchedSite {
   group: string
   settings: FailoverGroupConfig
   site: string
+  host: string
   /** The repositories of the group's sources. */
   repositories: string[]
   /** Throws PROCESS_TIMEOUT if the repository does not answer, and CANCELLED if the worker stops. */
@@ -51,9 +53,9 @@ export function startGroupWatch(config: Config, roles: { control: boolean; hosts
   }
   const tasks = groups.flatMap(([group, settings]) => {
     const ofSources = listGroupSources(config, group).flatMap((source) => listSourceRepositories(getSourceConfig(config, source)))
-    return Object.entries(settings.sites)
-      .filter(([, { host }]) => roles.hosts.includes(host))
-      .map(([site]) => ({ config, group, settings, site, repositories: [...new Set(ofSources)], withCatalog }))
+    return listGroupServers(settings)
+      .filter(({ host }) => roles.hosts.includes(host))
+      .map(({ site, host }) => ({ config, group, settings, site, host, repositories: [...new Set(ofSources)], withCatalog }))
       .flatMap((watched) => [
         repeat(`check whether ${watched.site} must be fenced`, PROBE_INTERVAL_MS, stopping.signal, () => guardSite(watched)),
         repeat(`record the promotion of ${watched.site}`, PROBE_INTERVAL_MS, stopping.signal, createPromotionRecorder(watched)),
@@ -71,7 +73,9 @@ export function startGroupWatch(config: Config, roles: { control: boolean; hosts
 
 /** Returns true if one of the hosts runs a site of a failover group. */
 export const hasSite = ({ failoverGroups }: Config, { hosts }: { hosts: string[] }): boolean =>
-  Object.values(failoverGroups).some(({ sites }) => Object.values(sites).some(({ host }) => hosts.includes(host)))
+  Object.values(failoverGroups)
+    .flatMap(listGroupServers)
+    .some(({ host }) => hosts.includes(host))
 
 function formatServer({ sites }: FailoverGroupConfig, site: string): string {
   return `${sites[site]?.address}:${sites[site]?.port}`
@@ -81,7 +85,8 @@ function formatServer({ sites }: FailoverGroupConfig, site: string): string {
 function createPromotionRecorder({ group, settings, site, repositories, withCatalog }: WatchedSite): () => Promise<void> {
   const recorded = new Map<string, string>()
   return async () => {
-    const { state, systemId, timeline, forks } = await probeSite(await resolveSite(settings, site))
+    if (usesPatroni(settings)) return
+    const { state, systemId, timeline, forks } = await probeSite(await resolveNode(settings, site))
     if (state !== 'primary' || !systemId || !timeline || !forks?.length) return
     const promotion = { group, site, server: formatServer(settings, site), systemId, timeline, forks }
     const text = JSON.stringify(promotion)
@@ -100,9 +105,9 @@ async function listPromotions({ group, settings, repositories, withCatalog }: Wa
 }
 
 async function guardSite(watched: WatchedSite): Promise<void> {
-  const { config, group, settings, site } = watched
+  const { config, group, settings, site, host } = watched
   const other = await resolveSite(settings, getOtherSiteName(settings, site))
-  const local = await resolveSite(settings, site)
+  const local = await resolveNode(settings, site, host)
   await requireLocalSite(local, other)
   await recordPrimaryProbe(local, other).catch((error: unknown) => log.debug({ error }, 'cannot record the probe of the primary'))
   await fenceIfReplaced(local, {

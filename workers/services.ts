@@ -2,13 +2,7 @@
 import { tmpdir } from 'node:os'
 import { resolve } from 'node:path'
 import type { Client } from '@temporalio/client'
-import {
-  resolveLiveHost,
-  findPrimarySite,
-  resolveRepositoryHost,
-  findSiteOnHost,
-  getSourceConfigOnHost,
-} from '../activities/backup/source-host.ts'
+import { findPrimaryServer, resolveRepositoryHost, findNodeOnHost, getSourceConfigOnHost } from '../activities/backup/source-host.ts'
 import { getSourceConfig, type RepositoryDriver, type RepositoryLimits, type Services } from '../activities/runtime/services.ts'
 import { createCatalog } from '../src/repository/catalog/catalog.ts'
 import { witnessWrites } from '../src/repository/catalog/completeness.ts'
@@ -17,9 +11,8 @@ import { type CatalogCache, createCatalogCache } from '../src/repository/catalog
 import { createVerifier, type Signer } from '../src/repository/catalog/signing.ts'
 import { openSigner } from '../src/repository/key-files.ts'
 import { getConfigEntry, listEngineRepositories } from '../src/config/lookup.ts'
-import { findSourceGroup } from '../src/config/sites.ts'
 import { applyRestoreLogin, type RestoreAccess, type SourceLogin } from '../src/config/restore-credentials.ts'
-import type { Config, RepositoryConfig, SiteConfig, SourceConfig } from '../src/config/schema.ts'
+import type { Config, RepositoryConfig, SourceConfig } from '../src/config/schema.ts'
 import type { BandwidthConfig } from '../src/schema/windows-and-bandwidth.ts'
 import { resolveSecret } from '../src/schema/secrets.ts'
 import { removeSite } from '../src/config/without-site.ts'
@@ -29,7 +22,6 @@ import { errors, HoldfastError } from '../src/core/errors.ts'
 import { createLocalClock, isInWeeklyWindow, parseWeeklyWindow } from '../src/core/time-windows.ts'
 import { openSource, type Source } from '../src/drivers/source.ts'
 import type { OwnStorage } from '../src/driver-kit/own-storage.ts'
-import { formatConnection, parseConnection } from '../src/postgres/client.ts'
 import { loadDriver, getTraits } from '../src/drivers/registry.ts'
 import { createSemaphore } from '../src/concurrency/semaphore.ts'
 import { createBandwidthLimiter } from '../src/repository/stream/multipart-upload.ts'
@@ -37,6 +29,7 @@ import { openStore } from '../src/repository/stores/open.ts'
 import type { Store } from '../src/repository/stores/store.ts'
 import { addRetiredSource, type RetiredSource, retiredSourceError } from '../src/storage/retired-sources.ts'
 import { openWalArchive } from '../src/storage/select-readable-replica.ts'
+import { pointToServer } from '../src/config/nodes.ts'
 
 export interface WiredServices extends Services {
   close(): Promise<void>
@@ -127,16 +120,16 @@ export function openServices(config: Config, client?: Client): Omit<WiredService
   }
 }
 
-/** Opens the driver of a source. In a failover group, the driver connects to the site on `host`, or else to the current primary. */
+/** Opens the driver of a source. With nodes or a failover group, it connects to the server on `host`, or else to the current primary. */
 async function createDriver(config: Config, name: string, host?: string, restore?: RestoreAccess, repository?: string): Promise<Source> {
   if (restore?.server !== undefined) {
     const connection = await resolveSecret(getConfigEntry('server', config.servers, restore.server).connection)
     return openConfiguredSource(config, name, { config: getSourceConfig(config, name), secret: resolveSecret }, connection)
   }
-  const site = findSiteOnHost(config, name, host)
-  const source = getSourceConfigOnHost(config, name, site?.host ?? (await resolveLiveHost(config, name)), repository)
-  const login = await selectLogin(config, name, source, restore)
-  const connection = await (site ? resolveSiteConnection(site, login) : resolveLiveConnection(config, name, login))
+  const server = findNodeOnHost(config, name, host) ?? (await findPrimaryServer(config, name))
+  const login = await selectLogin(config, name, getSourceConfigOnHost(config, name, server?.host, repository), restore)
+  const configured = await resolveConfiguredConnection(login)
+  const connection = server ? pointToServer(configured, server) : configured
   return openConfiguredSource(config, name, login, connection)
 }
 
@@ -198,13 +191,10 @@ function listOwnStorage(config: Config, host: string | undefined): OwnStorage {
 const resolveConfiguredConnection = ({ config, secret }: SourceLogin): Promise<string> => secret(getTraits(config).connection ?? '')
 
 async function resolveLiveConnection(config: Config, name: string, login: SourceLogin): Promise<string> {
-  const group = findSourceGroup(config, name)
-  const site = group?.sites[await findPrimarySite(group)]
-  return site ? resolveSiteConnection(site, login) : resolveConfiguredConnection(login)
+  const server = await findPrimaryServer(config, name)
+  const connection = await resolveConfiguredConnection(login)
+  return server ? pointToServer(connection, server) : connection
 }
-
-const resolveSiteConnection = async ({ address, port }: SiteConfig, login: SourceLogin): Promise<string> =>
-  formatConnection(parseConnection(await resolveConfiguredConnection(login)), { host: address, hostaddr: undefined, port: String(port) })
 
 /**
  * Extra slots, beyond a repository's `concurrentBackups` limit, for the safety backup that is taken before a restore overwrites live data.

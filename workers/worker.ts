@@ -25,6 +25,7 @@ import { createNotifyActivities } from '../activities/notify/detect-and-send.ts'
 import { createDrillActivities } from '../activities/drills/resolve-drill.ts'
 import { createFailoverActivities } from '../activities/failover/dns-and-probes.ts'
 import { createVerifyActivities } from '../activities/verify/verify.ts'
+import { createPatroniActivities } from '../activities/restore/patroni.ts'
 import { createPitrActivities } from '../activities/restore/point-in-time.ts'
 import { createRestoreActivities } from '../activities/restore/restore.ts'
 import { createRetentionActivities } from '../activities/retention/prune-and-hold-points.ts'
@@ -327,6 +328,7 @@ function createActivities(services: WiredServices, audit: AuditActivities) {
     ...createApplicationActivities(services),
     ...createCopyBackActivities(services),
     ...createInstanceActivities(services),
+    ...createPatroniActivities(services),
     ...createKeptDatabaseActivities(services),
     ...createMigrateActivities(services),
   }

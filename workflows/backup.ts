@@ -109,7 +109,7 @@ async function backUpToRepositories(run: Run, input: ParsedInput<'backup'>) {
     const tags = repository && points.length === 0 ? [...input.tags, FALLBACK_TAG] : input.tags
     const hasAlternative = points.length > 0 || name !== candidates.at(-1)
     try {
-      points.push(await run.withRollback(() => backUpOrDiscard(run, { ...input, repository, tags }, resolved, hasAlternative)))
+      points.push(await backUpOnLeader(run, { ...input, repository, tags }, resolved, hasAlternative))
       if (!isBackedUpSeparately || isAwaited(input.kind)) break
     } catch (error) {
       if (isCancellation(error)) throw error
@@ -124,6 +124,23 @@ async function backUpToRepositories(run: Run, input: ParsedInput<'backup'>) {
   for (const { name, error } of failures)
     run.warn('not-replicated', `The repository ${name} did not receive this backup: ${rootFailure(error).message}`)
   return { first, others, resolved }
+}
+
+const MAX_LEADER_CHANGES = 2
+
+/** Creates a recovery point. If that fails and another node leads the cluster by then, starts again there, and updates `resolved.host`. */
+async function backUpOnLeader(run: Run, input: ParsedInput<'backup'>, resolved: ResolvedSource, hasAlternative: boolean) {
+  for (let changes = 0; ; changes += 1) {
+    try {
+      return await run.withRollback(() => backUpOrDiscard(run, input, resolved, hasAlternative))
+    } catch (error) {
+      if (!resolved.hasNodes || changes === MAX_LEADER_CHANGES || isCancellation(error)) throw error
+      const { host } = await lookup.resolveSource({ source: input.source }).catch(tolerate(() => resolved))
+      if (host === resolved.host) throw error
+      run.notes.push(`the leader changed from ${resolved.host} to ${host}, so the backup was started again there`)
+      resolved.host = host
+    }
+  }
 }
 
 type RepositoryFailure = { name?: string; error: unknown }

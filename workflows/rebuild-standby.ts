@@ -11,6 +11,7 @@ import { defineWorkflow } from './lib/define-workflow.ts'
 import { tolerate, workflowFailure } from './lib/failure.ts'
 import { unlessEmpty } from './lib/run-state.ts'
 import { withLocks } from './lib/with-locks.ts'
+import { joinOtherNodes, listSiteHosts, runOnHosts } from './failover-steps/patroni-nodes.ts'
 
 const DATA_KIND_LABELS = { nothing: 'no data', standby: 'a standby', own: 'data that may exist nowhere else' }
 /** How long to wait for a restarted standby to resume streaming. After this timeout, the standby is rebuilt. */
@@ -56,7 +57,10 @@ type RebuildOutcome = Pick<StandbyReport, 'method' | 'methodReason' | 'lostWrite
 async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<RebuildOutcome> {
   const { run, steps, plan } = job
   const { group, from: primary, fromHost, to: site, toHost, epoch, checks } = plan
-  const fenceStandby = () => siteWorker(toHost).fenceStandby({ group, site, epoch }, `${site}, epoch ${epoch}`)
+  const fenceStandby = () =>
+    runOnHosts(listSiteHosts(plan, site, toHost), (host) =>
+      siteWorker(host).fenceStandby({ group, site, epoch }, `${site}, epoch ${epoch}`),
+    )
   const fence = async () => {
     // The fence fails if the site has become a primary. An automatic retry could then fence that primary while it restarts.
     await steps.required(['fence', site], fenceStandby, undefined, { needsOperator: true })
@@ -96,7 +100,7 @@ async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<
 function tryRestartStandby(job: GroupJob): Promise<boolean> {
   const { group, from: primary, fromHost, to: site, toHost, epoch } = job.plan
   const restart = async () => {
-    await siteWorker(toHost).raiseStandbySettings({ group, site, primary }, site)
+    await siteWorker(toHost).raiseStandbySettings({ group, site, primary, epoch }, site)
     await siteWorker(toHost).unfence({ group, site, epoch }, site)
     await awaitStreaming(job, { site, primary, timeoutMs: RESTART_TIMEOUT_MS }, fromHost)
     return true
@@ -106,6 +110,8 @@ function tryRestartStandby(job: GroupJob): Promise<boolean> {
 
 /** Ends the workflow for a standby that needs no rebuild. Deletes any old data directory left by an interrupted rebuild. */
 async function finishWithoutRebuild(job: GroupJob, method: 'none' | 'restart'): Promise<RebuildOutcome> {
-  await recordEvidence(job.plan, job.plan.to, job.plan.toHost)
+  const { from: primary, to: site, toHost } = job.plan
+  await recordEvidence(job.plan, site, toHost)
+  await joinOtherNodes(job, { site, primary }, toHost)
   return { method, lostWrites: NO_LOST_WRITES, keptDataDir: await removeOldData(job) }
 }

@@ -31,7 +31,7 @@ import { createArtifactSource } from '../../src/repository/stream/artifact-sourc
 import { measureTransfer } from '../runtime/estimate-completion.ts'
 import { type AttemptContext, reportProgress, withContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { getSlotRequest } from '../runtime/concurrency-limit.ts'
-import { resolveLiveHost, resolveRestoreHost, findPrimarySite, resolveRepositoryHost } from './source-host.ts'
+import { awaitLiveHost, findPrimarySite, getSourceConfigOnHost, resolveRepositoryHost, resolveRestoreHost } from './source-host.ts'
 import { countStoredBytes, createPublishActivities } from './publish.ts'
 import { openSourceRepository, type RecoveryPointRef, resolveRepositoryName, type Services, getSourceConfig } from '../runtime/services.ts'
 import { recordDamage } from '../verify/record-result.ts'
@@ -49,6 +49,10 @@ export interface ResolvedSource {
   host?: string
   /** The failover group (primary and standby) that the source belongs to. Set only if `resolveSource` was called with `inPlace`. */
   group?: string
+  /** The hosts of the Patroni cluster that `host` belongs to. Set only if `resolveSource` was called with `inPlace`. */
+  patroniHosts?: string[]
+  /** True if the leader of a cluster can move to another host during a backup. */
+  hasNodes?: true
   /** True if the driver first writes a snapshot, which a separate activity uploads. */
   staged?: boolean
   autoVerify?: boolean
@@ -107,16 +111,15 @@ export function createBackupActivities(services: Services) {
       const serverHost = input.server === undefined ? undefined : getConfigEntry('server', config.servers, input.server).host
       const lacksReplay = (repositoryOnly || inPlace) && !(await loadDriver(configured)).pointInTime?.plan ? (true as const) : undefined
       if (repositoryOnly) return { ...common, objectives, lacksReplay, host: serverHost ?? (await resolveRepositoryHost(config, source)) }
-      if (inPlace)
-        return {
-          ...common,
-          objectives,
-          lacksReplay,
-          host: await resolveRestoreHost(config, source),
-          group: findGroupOfPhysicalSource(config, source)?.[0],
-        }
+      const host = await (inPlace ? resolveRestoreHost : awaitLiveHost)(config, source)
+      const onHost = getSourceConfigOnHost(config, source, host)
+      const { nodes, patroni } = isCluster(onHost) ? onHost : {}
+      if (inPlace) {
+        const group = findGroupOfPhysicalSource(config, source)?.[0]
+        return { ...common, objectives, lacksReplay, host, group, patroniHosts: patroni && nodes?.map((node) => node.host) }
+      }
       const replicas = targets.flatMap(({ to, schedule }) => (schedule || isBackedUpSeparately ? [] : [to]))
-      return { ...common, host: await resolveLiveHost(config, source), staged: await hasSnapshots(configured), autoVerify, replicas }
+      return { ...common, host, hasNodes: nodes && true, staged: await hasSnapshots(configured), autoVerify, replicas }
     },
 
     /**

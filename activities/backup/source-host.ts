@@ -1,117 +1,173 @@
-/** Decides which host runs the activities of a source. A source in a failover group moves with the primary. */
+/** Decides which host runs the activities of a source. A source in a failover group, or with nodes, moves with its primary. */
+import { until } from '../../src/concurrency/wait.ts'
 import { listReplicaTargets } from '../../src/config/lookup.ts'
-import { type Config, type FailoverGroupConfig, type SiteConfig, type SourceConfig, usesPgbackrest } from '../../src/config/schema.ts'
-import { findGroupOfPhysicalSource, listSourceSites } from '../../src/config/sites.ts'
-import { errors, messageOf } from '../../src/core/errors.ts'
-import type { PgbackrestConfig } from '../../src/drivers/postgres-physical/config.ts'
-import { readPosition, withSite } from '../../src/failover/site.ts'
+import { listGroupServers, listSiteServers, pointToServer } from '../../src/config/nodes.ts'
+import { type Config, type FailoverGroupConfig, isCluster, type SourceConfig, usesPgbackrest } from '../../src/config/schema.ts'
+import { findGroupOfPhysicalSource, findSourceGroup, listSourceNodes } from '../../src/config/sites.ts'
+import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
+import type { PhysicalSourceConfig } from '../../src/drivers/postgres-physical/config.ts'
+import { getTraits } from '../../src/drivers/registry.ts'
+import { readNodeRole, withSite } from '../../src/failover/site.ts'
 import { requireLocalSite } from '../../src/failover/site-location.ts'
+import { withClient } from '../../src/postgres/client.ts'
+import type { NodeConfig } from '../../src/schema/nodes.ts'
+import { resolveSecret } from '../../src/schema/secrets.ts'
+import { resolveNode, resolveSitePair } from '../failover/resolve-site.ts'
 import { getSourceConfig } from '../runtime/services.ts'
-import { resolveSite, resolveSitePair } from '../failover/resolve-site.ts'
+
+/** The role of one server on which a source can run. */
+interface ServerProbe extends NodeConfig {
+  /** The name in messages: the site, or the host of a node. */
+  name: string
+  site?: string
+  role?: 'primary' | 'standby' | 'replica'
+  timeline?: number
+  /** The connection error, if the server did not respond. */
+  error?: string
+}
+
+const NODE_TIMEOUT_MS = 5_000
+/** Patroni's default `ttl` of 30 seconds, one `loop_wait`, and time for the promotion. */
+const ELECTION_TIMEOUT_MS = 75_000
+
+const toFailedProbe = (error: unknown) => ({ error: messageOf(error) || 'no answer' })
+
+function probeGroup(group: FailoverGroupConfig): Promise<ServerProbe[]> {
+  const probes = listGroupServers(group).map(async (server) => {
+    const { site, host, patroni } = server
+    const read = async () =>
+      withSite(await resolveNode(group, site, host), (client) => readNodeRole(client, patroni && group.database.slot))
+    return { ...server, name: patroni ? host : site, ...(await read().catch(toFailedProbe)) }
+  })
+  return Promise.all(probes)
+}
+
+/** Probes the servers of the source's failover group, or else its nodes. Empty if the source has a fixed server. */
+async function probeServers(config: Config, name: string): Promise<ServerProbe[]> {
+  const group = findSourceGroup(config, name)
+  if (group) return probeGroup(group)
+  const probes = listSourceNodes(config, name).map(async (node) => {
+    const options = { signal: AbortSignal.timeout(NODE_TIMEOUT_MS) }
+    const read = async () => withClient(await connectToNode(config, name, node.host), options, (client) => readNodeRole(client, '-'))
+    return { ...node, name: node.host, ...(await read().catch(toFailedProbe)) }
+  })
+  return Promise.all(probes)
+}
+
+/** @throws SOURCE_UNREACHABLE unless exactly one server accepts writes. It is retryable while a cluster may be electing its leader. */
+function requireOnePrimary(probes: ServerProbe[]): ServerProbe {
+  const [primary, second] = probes.filter(({ role }) => role === 'primary')
+  if (primary && !second) return primary
+  const summary = probes.map(({ name, role, error }) => `${name}: ${role === 'primary' ? 'accepts writes' : (error ?? role)}`).join('; ')
+  const isGroup = probes.some(({ site }) => site !== undefined)
+  if (primary)
+    throw errors.sourceUnreachable(`${isGroup ? 'both sites' : 'several nodes'} accept writes: ${summary}`, {
+      next: `stop one of the two ${isGroup ? 'sites' : 'nodes'} now: clients may be writing to both`,
+      retryable: false,
+    })
+  const lacksLeader = (site?: string) => !probes.some((other) => other.site === site && other.role === 'standby')
+  const isElecting = probes.some(({ site, role }) => role === 'replica' && lacksLeader(site))
+  throw errors.sourceUnreachable(`no ${isGroup ? 'site' : 'node'} accepts writes: ${summary}`, {
+    next:
+      isGroup && !isElecting
+        ? 'fail over: holdfast failover <group> --reason <text>'
+        : 'see why the cluster has no leader: patronictl list',
+    retryable: isElecting,
+  })
+}
 
 /**
  * Returns the name of the site that currently accepts writes.
  *
  * @throws SOURCE_UNREACHABLE if no site or both sites accept writes.
  */
-export async function findPrimarySite(group: FailoverGroupConfig): Promise<string> {
-  const roles = await probeSiteRoles(group)
-  const primaries = roles.filter((probe) => probe.primary)
-  if (primaries.length === 1 && primaries[0]) return primaries[0].site
-  const summary = roles.map((probe) => `${probe.site}: ${probe.primary ? 'accepts writes' : (probe.error ?? 'standby')}`).join('; ')
-  throw errors.sourceUnreachable(primaries.length > 1 ? `both sites accept writes: ${summary}` : `no site accepts writes: ${summary}`, {
-    next:
-      primaries.length > 1
-        ? 'stop one of the two sites now: clients may be writing to both'
-        : 'fail over: holdfast failover <group> --reason <text>',
-    retryable: false,
-  })
-}
+export const findPrimarySite = async (group: FailoverGroupConfig): Promise<string> => requireOnePrimary(await probeGroup(group)).site ?? ''
 
 /**
- * Selects the server of a failover group whose host will run repository-only work. Prefers the primary with the newest timeline. Without one, falls
- * back to a reachable server, preferably on the host `configured`, so that restores work during an outage. If no server answers, prefers a
- * host that refuses the connection to a silent one, which may be lost.
- */
-async function selectRepositorySite(group: FailoverGroupConfig, configured: string | undefined): Promise<string | undefined> {
-  const roles = await probeSiteRoles(group)
-  const primaries = roles.filter((probe) => probe.primary)
-  if (primaries.length > 0) return primaries.sort((a, b) => (b.timeline ?? 0) - (a.timeline ?? 0))[0]?.site
-  const isConfigured = ({ site }: { site: string }) => group.sites[site]?.host === configured
-  const answering = roles.filter(({ error }) => error === undefined)
-  const refusing = roles.filter(({ error = '' }) => /ECONNREFUSED|the database system is/.test(error))
-  const candidates = answering.length > 0 ? answering : refusing
-  return (candidates.find(isConfigured) ?? candidates[0] ?? roles.find(isConfigured))?.site
-}
-
-/**
- * Selects the server of a failover group whose data a restore in place will replace. In order of preference:
- * 1. The running primary.
- * 2. The unreachable server, if the other server is a running standby.
- * 3. The primary named in the configuration.
+ * Returns the server that accepts writes, or undefined if the source has a fixed server.
  *
- * @throws SOURCE_UNREACHABLE if both servers accept writes.
+ * @throws SOURCE_UNREACHABLE unless exactly one server accepts writes.
  */
-async function selectRestoreSite(group: FailoverGroupConfig): Promise<string> {
-  const roles = await probeSiteRoles(group)
-  if (roles.some(({ primary }) => primary)) return findPrimarySite(group)
-  const standbys = roles.filter(({ error }) => error === undefined)
-  const others = roles.filter(({ error }) => error !== undefined)
-  return standbys.length === 1 && others[0] ? others[0].site : group.primary
+export async function findPrimaryServer(config: Config, name: string): Promise<NodeConfig | undefined> {
+  const probes = await probeServers(config, name)
+  return probes.length > 0 ? requireOnePrimary(probes) : undefined
 }
 
-interface SiteRoleProbe {
-  site: string
-  primary: boolean
-  timeline?: number
-  /** The connection error, if the site did not respond. */
-  error?: string
+/** Returns the connection string of a source's own login on the node of `host`. */
+export async function connectToNode(config: Config, name: string, host: string): Promise<string> {
+  const connection = await resolveSecret(getTraits(getSourceConfig(config, name)).connection ?? '')
+  const node = findNodeOnHost(config, name, host)
+  return node ? pointToServer(connection, node) : connection
 }
 
-function probeSiteRoles(group: FailoverGroupConfig): Promise<SiteRoleProbe[]> {
-  return Promise.all(
-    Object.keys(group.sites).map(async (site) => {
-      try {
-        const { standby, timeline } = await withSite(await resolveSite(group, site), readPosition)
-        return { site, primary: !standby, timeline }
-      } catch (error) {
-        return { site, primary: false, error: messageOf(error) || 'no answer' }
-      }
-    }),
-  )
-}
+/** Returns true if the activities of the source move between hosts. */
+const followsPrimary = (config: Config, name: string): boolean => listSourceNodes(config, name).length > 0
 
 /**
  * Returns the host that must run activities that connect to the source, or undefined if any worker can run them. For a pgBackRest source in
- * a failover group, this is the host of the current primary.
+ * a failover group, and for a source with nodes, this is the host of the current primary.
  *
- * @throws SOURCE_UNREACHABLE if that failover group does not have exactly one primary.
+ * @throws SOURCE_UNREACHABLE if such a source does not have exactly one primary.
  */
 export async function resolveLiveHost(config: Config, name: string): Promise<string | undefined> {
-  const [, group] = findGroupOfPhysicalSource(config, name) ?? []
-  return group ? group.sites[await findPrimarySite(group)]?.host : getSourceConfig(config, name).host
+  return (followsPrimary(config, name) ? await findPrimaryServer(config, name) : getSourceConfig(config, name))?.host
 }
 
-/** Returns the host for a restore in place. Also works while a failover group has no primary. */
-export async function resolveRestoreHost(config: Config, name: string): Promise<string | undefined> {
-  const [, group] = findGroupOfPhysicalSource(config, name) ?? []
-  return group ? group.sites[await selectRestoreSite(group)]?.host : getSourceConfig(config, name).host
-}
-
-/** Returns the host for activities that use only a source's repository and not its database. Works even while a failover group is down. */
-export async function resolveRepositoryHost(config: Config, name: string): Promise<string | undefined> {
-  const { host } = getSourceConfig(config, name)
-  const [, group] = findGroupOfPhysicalSource(config, name) ?? []
-  const site = group && (await selectRepositorySite(group, host))
-  return (site !== undefined && group?.sites[site]?.host) || host
+/** Like {@link resolveLiveHost}, but waits while a cluster elects its leader. */
+export async function awaitLiveHost(config: Config, name: string): Promise<string | undefined> {
+  const deadline = Date.now() + ELECTION_TIMEOUT_MS
+  const retryIfElecting = (error: unknown) => {
+    if (!(error instanceof HoldfastError && error.retryable)) throw error
+    if (Date.now() < deadline) return undefined
+    throw errors.sourceUnreachable(error.message, { next: error.next, retryable: false })
+  }
+  const resolve = () => resolveLiveHost(config, name).then((host) => ({ host }), retryIfElecting)
+  return (await until(resolve, { timeoutMs: ELECTION_TIMEOUT_MS + 30_000, everyMs: 1_000, label: `a leader of ${name}` })).host
 }
 
 /**
- * Returns the site (primary or standby server) of the source's failover group that runs on `host`. Returns undefined if no site runs on
- * that host, or if the source does not use pgBackRest.
+ * Returns the host whose data a restore in place will replace. In order of preference:
+ * 1. The running primary.
+ * 2. In a failover group, the site without a leader, if the other site is a running standby. Otherwise the configured primary site.
+ * 3. Among nodes, the first that does not answer, because it may be the damaged leader. Otherwise the first.
+ *
+ * @throws SOURCE_UNREACHABLE if two servers accept writes.
  */
-export function findSiteOnHost(config: Config, name: string, host: string | undefined): SiteConfig | undefined {
-  return listSourceSites(config, name).find((site) => site.host === host)
+export async function resolveRestoreHost(config: Config, name: string): Promise<string | undefined> {
+  if (!followsPrimary(config, name)) return getSourceConfig(config, name).host
+  const probes = await probeServers(config, name)
+  if (probes.some(({ role }) => role === 'primary')) return requireOnePrimary(probes).host
+  const standbys = probes.filter(({ role }) => role === 'standby').map(({ site }) => site)
+  const others = probes.filter(({ site }) => !standbys.includes(site))
+  const site = standbys.length === 1 && others[0] ? others[0].site : findSourceGroup(config, name)?.primary
+  const candidates = probes.filter((probe) => probe.site === site)
+  return (candidates.find(({ error }) => error !== undefined) ?? candidates[0])?.host
+}
+
+/**
+ * Returns the host for activities that use only a source's repository and not its database. Prefers the primary with the newest timeline.
+ * Without one, falls back to a reachable server, preferably on the configured host, so that restores work during an outage. If no server
+ * answers, prefers a host that refuses the connection to a silent one, which may be lost.
+ */
+export async function resolveRepositoryHost(config: Config, name: string): Promise<string | undefined> {
+  const { host } = getSourceConfig(config, name)
+  if (!followsPrimary(config, name)) return host
+  const probes = await probeServers(config, name)
+  const [primary] = probes.filter(({ role }) => role === 'primary').sort((a, b) => (b.timeline ?? 0) - (a.timeline ?? 0))
+  const answering = probes.filter(({ error }) => error === undefined)
+  const refusing = probes.filter(({ error = '' }) => /ECONNREFUSED|the database system is/.test(error))
+  const candidates = answering.length > 0 ? answering : refusing
+  return (primary ?? candidates.find((probe) => probe.host === host) ?? candidates[0])?.host ?? host
+}
+
+/** Returns the server of a physical source that runs on `host`: a site of its failover group, or a node. Undefined if there is none. */
+export const findNodeOnHost = (config: Config, name: string, host: string | undefined): NodeConfig | undefined =>
+  listSourceNodes(config, name).find((node) => node.host === host)
+
+function findGroupServer(config: Config, name: string, host: string | undefined) {
+  const [, group] = findGroupOfPhysicalSource(config, name) ?? []
+  const server = group && listGroupServers(group).find((candidate) => candidate.host === host)
+  return server && { group, server }
 }
 
 /**
@@ -120,22 +176,21 @@ export function findSiteOnHost(config: Config, name: string, host: string | unde
  * @throws WRONG_HOST if the site is elsewhere, or if nothing shows where it is.
  */
 export async function requireLocalSourceSite(config: Config, name: string, host: string | undefined): Promise<void> {
-  const [, group] = findGroupOfPhysicalSource(config, name) ?? []
-  const site = Object.entries(group?.sites ?? {}).find(([, site]) => site.host === host)?.[0]
-  if (group && site) await requireLocalSite(...(await resolveSitePair(group, site)))
+  const found = findGroupServer(config, name, host)
+  if (found) await requireLocalSite(...(await resolveSitePair(found.group, found.server.site, host)))
 }
 
 /**
- * Returns the configuration of a source as it applies on `host`. If the source uses pgBackRest and `host` runs a server of its failover
- * group, the result has that server's paths and service commands.
+ * Returns the configuration of a source as it applies on `host`. If `host` runs a node of the source or a server of its failover group,
+ * the result has that server's paths, and its service commands or its Patroni cluster.
  *
  * @param repository - Selects the pgBackRest repository that the driver uses. If it is a replica, it changes places with the source's own
  *   repository in the result. Other drivers ignore it.
  */
 export function getSourceConfigOnHost(config: Config, name: string, host: string | undefined, repository?: string): SourceConfig {
   const configured = getSourceConfig(config, name)
-  if (!usesPgbackrest(configured)) return configured
-  const source = applySiteSettings(configured, findSiteOnHost(config, name, host))
+  const source = isCluster(configured) ? applyServerSettings(config, name, configured, host) : configured
+  if (!usesPgbackrest(source)) return source
   const targets = listReplicaTargets(source)
   const selected = targets.find(({ to }) => to === repository)
   if (!selected?.pgbackrestConfig) return source
@@ -144,9 +199,15 @@ export function getSourceConfigOnHost(config: Config, name: string, host: string
   return { ...source, repository: selected.to, pgbackrestConfig: selected.pgbackrestConfig, replicas }
 }
 
-function applySiteSettings(source: PgbackrestConfig, site: SiteConfig | undefined): PgbackrestConfig {
-  if (!site) return source
-  const { osUser = source.osUser, pgbackrestConfig = source.pgbackrestConfig, binDir, dataDir, supervisor } = site
-  const service = { stop: supervisor.stop, start: supervisor.start }
-  return { ...source, host: site.host, osUser, pgbackrestConfig, binDir, dataDir, service }
+function applyServerSettings(config: Config, name: string, source: PhysicalSourceConfig, host: string | undefined): PhysicalSourceConfig {
+  const node = findNodeOnHost(config, name, host)
+  if (!node) return source
+  const { dataDir = source.dataDir, pgbackrestConfig } = node
+  const onNode = { ...source, host, dataDir, ...(pgbackrestConfig && { pgbackrestConfig }) }
+  const { group, server } = findGroupServer(config, name, host) ?? {}
+  if (!server) return onNode
+  const { osUser = source.osUser, binDir, configDir, patroni, supervisor } = server
+  const site = group?.sites[server.site]
+  if (site && patroni) return { ...onNode, osUser, binDir, configDir, patroni, nodes: listSiteServers(site), service: undefined }
+  return { ...onNode, osUser, binDir, service: { stop: supervisor.stop, start: supervisor.start } }
 }

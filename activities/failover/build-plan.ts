@@ -35,8 +35,9 @@ import {
   assessCommitLoss,
   type SynchronousInput,
 } from '../../src/failover/synchronous/assess.ts'
-import { createWalCommands, getFailoverGroup, resolveSite } from './resolve-site.ts'
+import { createWalCommands, getFailoverGroup, resolveNode } from './resolve-site.ts'
 import { describeSignsOfLife, probePorts } from './signs-of-life.ts'
+import { usesPatroni } from '../../src/config/nodes.ts'
 
 /** Limits the search for unlogged tables, which connects to every database, possibly during an outage. */
 const UNLOGGED_TABLES_TIMEOUT_MS = 5_000
@@ -76,8 +77,8 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
     facts: addListenAddresses(group, facts, ports),
   })
   const { from, to, epoch } = decision
-  const primary = await resolveSite(group, from, signal)
-  const standby = await resolveSite(group, to, signal)
+  const primary = await resolveNode(group, from, facts[from]?.cluster?.host, signal)
+  const standby = await resolveNode(group, to, facts[to]?.cluster?.host, signal)
   const measured = await measureLag(facts[from]?.role === 'primary' ? primary : undefined, standby)
   const sites = { group: name, mode, from, to, facts }
   const lag = addProof(summarizeLag(measured, facts, decision, createWalCommands(config, group, primary) !== undefined), sites)
@@ -120,7 +121,8 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
     toHost: standby.host,
     epoch,
     source: group.source,
-    fromReachable: facts[from]?.reachable ?? false,
+    fromReachable: (facts[from]?.reachable ?? false) && !facts[from]?.cluster?.silentHosts.length,
+    ...describeClusters(group, facts),
     lag,
     outage: mode === 'unplanned' ? selectOutageStart(facts[from], facts[to], request.observed) : undefined,
     synchronous: planSynchronous(sites),
@@ -145,6 +147,12 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
     approvals: { count: approvals.count, withinMs: parseDurationMs(approvals.within) },
   }
   return { ...plan, hash: blake3(JSON.stringify(plan)).toString('hex').slice(0, 12) }
+}
+
+function describeClusters(group: FailoverGroupConfig, facts: FactsBySite): Pick<FailoverPlan, 'nodes' | 'silentHosts'> {
+  if (!usesPatroni(group)) return {}
+  const clusters = Object.entries(group.sites).flatMap(([site, { nodes }]) => (nodes ? [[site, nodes.map(({ host }) => host)]] : []))
+  return { nodes: Object.fromEntries(clusters), silentHosts: Object.values(facts).flatMap(({ cluster }) => cluster?.silentHosts ?? []) }
 }
 
 /** Explains why the standby does not replay. Advises resuming only if its settings are known to be high enough: otherwise it would shut down. */

@@ -51,7 +51,9 @@ export function createFailoverActivities(services: Services) {
       const { source, database, primary, sites, objectives } = getFailoverGroup(config, group)
       // All sources that follow the primary. Their backups are blocked during a failover.
       const sources = listGroupSources(config, group)
-      const hosts = Object.fromEntries(Object.entries(sites).map(([name, site]) => [name, site.host]))
+      const hosts = Object.fromEntries(
+        Object.entries(sites).map(([name, site]) => [name, site.nodes?.map(({ host }) => host) ?? site.host]),
+      )
       return { source, sources, slot: database.slot, primary, sites: hosts, objectives: resolveObjectives(config, objectives, scenario) }
     },
 

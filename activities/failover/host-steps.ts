@@ -21,14 +21,14 @@ import {
 import { fenceSite } from '../../src/failover/fence/block-restart.ts'
 import { probePrimary } from '../../src/failover/fence/connection-probes.ts'
 import { readLastPrimaryProbe } from '../../src/failover/outage-start.ts'
-import { awaitReplayPast, promoteStandby } from '../../src/failover/promote/promote.ts'
+import { awaitReplayPast, promoteStandby, recordPromotion } from '../../src/failover/promote/promote.ts'
 import { finishInterruptedRestart } from '../../src/failover/promote/stalled-restore-command.ts'
 import { removePendingFences } from '../../src/failover/promotion-records.ts'
 import { readSlotFiles } from '../../src/failover/lag-and-slots.ts'
 import { revokePromotion, unfenceSite } from '../../src/failover/promote/abort.ts'
 import { openToClients } from '../../src/failover/rebuild/close-to-clients.ts'
 import { inspectSynchronous, liftStandbyNames, recordEvidence } from '../../src/failover/synchronous/state.ts'
-import { inspectSite, querySite, siteConnectionString } from '../../src/failover/site.ts'
+import { inspectSite, listNodes, querySite, readNodeRole, type Site, siteConnectionString, withSite } from '../../src/failover/site.ts'
 import { isAccessiblePath } from '../../src/filesystem/missing-files.ts'
 import { isAcceptingWrites, requireSiteDown, signsOfLife } from './dns-and-probes.ts'
 import { createPlanStepActivities } from './plan-steps.ts'
@@ -43,6 +43,8 @@ import {
   type SiteJob,
 } from './resolve-site.ts'
 import { readLastReplayedCommit } from '../../src/postgres/last-replayed-commit.ts'
+import { isPatroni, listPatroniProblems, type PatroniSite } from '../../src/failover/patroni/cluster.ts'
+import { listMemberSlots } from '../../src/patroni/api.ts'
 
 interface ReplayTarget {
   /** The old primary's final WAL position after a clean shutdown. Takes precedence over `mustPass`. */
@@ -76,15 +78,16 @@ const HOST_STEPS = {
     const { running, role, isFenced, epoch, answer: reason, timeline, lsn, walLevel, promotedEpoch } = await inspectSite(site)
     const walReadable = await isAccessiblePath(join(site.dataDir, 'pg_wal'))
     const slots = await readSlotFiles(site.dataDir)
-    const [settings, clusterManager, synchronous, peer] = await Promise.all([
+    const [settings, clusterManager, more, peer] = await Promise.all([
       readSiteSettings(site, role !== 'down'),
       findClusterManager(site, role !== 'down'),
-      inspectSynchronous(site, role),
+      // Patroni manages synchronous replication inside its site, and the other site is never synchronous.
+      isPatroni(site) ? inspectNode(site, role, probesPeer) : inspectSynchronous(site, role),
       probesPeer && role === 'standby' ? probePrimary(await getSite(getOtherSiteName(group, site.name)), site) : undefined,
     ])
-    const server = { running, role, isFenced, epoch, reason, timeline, lsn, walLevel, promotedEpoch, ...synchronous }
+    const server = { running, role, isFenced, epoch, reason, timeline, lsn, walLevel, promotedEpoch, slots }
     if (peer) peer.lastProbeAt = await readLastPrimaryProbe(site)
-    return { ...server, reachable: true, walReadable, slots, settings, clusterManager, peer }
+    return { ...server, reachable: true, walReadable, settings, clusterManager, peer, ...more }
   },
 
   /** Prepares a running primary for a quick shutdown. Returns the number of WAL segments that are still not archived. */
@@ -95,13 +98,17 @@ const HOST_STEPS = {
     return backlog
   },
 
-  async fenceOldPrimary(job: SiteJob, { epoch, mode }: { epoch: number; mode: 'planned' | 'unplanned' }): Promise<FenceSummary> {
+  async fenceOldPrimary(job: SiteJob, { epoch, ...input }: { epoch: number; mode: 'planned' | 'unplanned' }): Promise<FenceSummary> {
+    // Only the leader of a Patroni cluster has to stop cleanly.
+    const isReplica = job.site.patroni && (await hasStandbySignal(job.site))
+    const mode = isReplica ? 'unplanned' : input.mode
     const standby = mode === 'planned' ? await job.getSite(getOtherSiteName(job.group, job.site.name)) : undefined
     const report = await fenceSite(job.site, { epoch, mode, standby, timeoutMs: getStopTimeoutMs(job.group), onStep: job.reportPhase })
     return {
       verified: report.verified,
       method: 'stop-instance',
       clean: report.cleanShutdown && report.controlState === 'shut down',
+      isReplica,
       lsn: report.lsn,
       timeline: report.timeline,
       killed: report.killed.length,
@@ -180,20 +187,39 @@ const HOST_STEPS = {
     return { promoted: (await revokePromotion(site, epoch)).promoted }
   },
 
-  async unfence({ site, requireCurrent }: SiteJob, { epoch }: { epoch: number }): Promise<void> {
+  async unfence({ site, requireCurrent }: SiteJob, { epoch, awaitsLeader }: { epoch: number; awaitsLeader?: boolean }): Promise<void> {
     // A task that was sent during a partition may arrive after a later run has promoted the other site.
     await requireCurrent()
-    await unfenceSite(site, epoch)
+    await unfenceSite(site, epoch, { awaitsLeader })
   },
 
   /** Runs on the promoted site, after the old primary's host has completed the fence of `epoch`. */
   removePendingFence: ({ site }: SiteJob, { epoch }: { epoch: number }) => removePendingFences(site, epoch + 1),
+
+  recordPromotion: ({ site }: SiteJob, { epoch }: { epoch: number }) => recordPromotion(site, epoch),
 
   liftSynchronous: async ({ site }: SiteJob) => ({ names: await liftStandbyNames(site) }),
 
   recordEvidence: async ({ group, site, getSite }: SiteJob) => recordEvidence(site, await getSite(getOtherSiteName(group, site.name))),
 
   openToClients: ({ site }: SiteJob, { epoch }: { epoch: number }) => openToClients(site, epoch),
+}
+
+const hasStandbySignal = ({ dataDir }: Site): Promise<boolean> => isAccessiblePath(join(dataDir, 'standby.signal'))
+
+/** Returns the facts that differ for a node of a Patroni cluster. */
+async function inspectNode(node: PatroniSite, role: SiteFacts['role'], isUrgent = false): Promise<Partial<SiteFacts>> {
+  // Patroni creates the slots of its members on every new leader.
+  const ofMembers = role === 'primary' && !isUrgent ? await listMemberSlots(listNodes(node)) : undefined
+  const slots = (await readSlotFiles(node.dataDir)).filter(({ name, kind }) => (ofMembers ? !ofMembers.includes(name) : kind === 'logical'))
+  if (role === 'down') return { slots, isReplica: await hasStandbySignal(node) }
+
+  const { slot } = node.database
+  const isReplica = (await withSite(node, (client) => readNodeRole(client, slot))).role === 'replica'
+  const needsNoControl = isUrgent && (isReplica || role === 'primary')
+  const patroniProblems = needsNoControl ? [] : await listPatroniProblems(node, { isPrimary: role === 'primary', isUrgent })
+  const reason = `no node of its Patroni cluster accepts writes, or streams through the slot ${slot}`
+  return { slots, isReplica, patroniProblems, ...(isReplica && { role: 'down', reason }) }
 }
 
 /** Creates all failover activities that a site's host serves on its own task queue. */

@@ -6,7 +6,6 @@ import { errors, messageOf } from '../../src/core/errors.ts'
 import { formatKeyTimestamp } from '../../src/core/ids.ts'
 import { toWarnings } from '../../src/core/warnings.ts'
 import { listUnarchivedWal, readArchiveCommand } from '../../src/failover/archive-status.ts'
-import { raiseStandbySettings } from '../../src/failover/checks/standby-settings.ts'
 import { archiveReadyFiles } from '../../src/failover/promote/drain.ts'
 import { fenceSite } from '../../src/failover/fence/block-restart.ts'
 import { findDivergence, tryFindDivergence, hasDiverged } from '../../src/failover/rebuild/divergence.ts'
@@ -14,7 +13,14 @@ import { removeOldDataIfExported, findUnexportedCopy, type DivergencePoint } fro
 import { exportLostWrites, type LostWritesReport } from '../../src/failover/lost-writes/export.ts'
 import { getRebuildPaths } from '../../src/failover/rebuild/progress-file.ts'
 import { reclone } from '../../src/failover/rebuild/reclone.ts'
-import { awaitStreaming, classifySiteData, createDataDirectory, hasCluster, rejoinAsStandby } from '../../src/failover/rebuild/standby.ts'
+import {
+  awaitStreaming,
+  classifySiteData,
+  createDataDirectory,
+  hasCluster,
+  prepareStandbyStart,
+  rejoinAsStandby,
+} from '../../src/failover/rebuild/standby.ts'
 import { rewind } from '../../src/failover/rebuild/rewind.ts'
 import { inspectSite, listSitePids, type Site } from '../../src/failover/site.ts'
 import { restoreStandbyNames } from '../../src/failover/synchronous/state.ts'
@@ -31,6 +37,8 @@ import {
   type SiteWalCommands,
 } from './resolve-site.ts'
 import { getSourceConfig } from '../runtime/services.ts'
+import { isPatroni } from '../../src/failover/patroni/cluster.ts'
+import { joinCluster } from '../../src/failover/patroni/join.ts'
 
 interface RebuildInput {
   primary: string
@@ -104,9 +112,14 @@ const REBUILD_STEPS = {
     return { method: 'reclone', kept: await findOldDataDir(job.site) }
   },
 
-  /** Raises the settings of a stopped standby that are lower than the primary's, so that it can start again. */
-  async raiseStandbySettings({ site, getSite }: SiteJob, { primary }: { primary: string }): Promise<void> {
-    await raiseStandbySettings(site, await getSite(primary))
+  /** Raises the settings of a stopped standby that are lower than the primary's, or demotes its Patroni, so that it can start again. */
+  async raiseStandbySettings({ site, getSite }: SiteJob, { primary, epoch }: RebuildInput): Promise<void> {
+    await prepareStandbyStart(site, await getSite(primary), epoch)
+  },
+
+  /** Starts a node of a standby cluster whose leader streams already. */
+  async joinCluster({ site, getSite, reportPhase }: SiteJob, { primary, epoch }: RebuildInput): Promise<{ isCopied: boolean }> {
+    return { isCopied: isPatroni(site) && (await joinCluster(site, await getSite(primary), epoch, reportPhase)) }
   },
 
   /** Makes the old primary stream from the new primary after a clean switchover, which needs no rewind. */
@@ -132,6 +145,7 @@ const PRIMARY_STEPS = {
     await ensureSlot(primary)
     const { streaming, slot } = await awaitStreaming(primary, site, { timeoutMs, epoch })
     await removePendingFences(primary, epoch)
+    if (primary.patroni) return { streaming, slot }
     const { isLifted, names } = await restoreStandbyNames(primary)
     return { streaming, slot, liftedNames: isLifted ? names : undefined }
   },

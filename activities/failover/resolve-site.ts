@@ -11,11 +11,12 @@ import { giveToPostgres } from '../../src/postgres/isolated-instance.ts'
 import { withControlFileDir } from '../../src/failover/control-data.ts'
 import type { ArchivePush } from '../../src/failover/archive-status.ts'
 import { getRebuildPaths } from '../../src/failover/rebuild/progress-file.ts'
-import { resolveSiteBinDir, type Site } from '../../src/failover/site.ts'
+import { findLeader, resolveSiteBinDir, type Site } from '../../src/failover/site.ts'
 import { requireLocalSite } from '../../src/failover/site-location.ts'
 import type { ArchiveGet } from '../../src/postgres/wal-files.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'
+import { listSiteServers } from '../../src/config/nodes.ts'
 
 /**
  * Returns the configuration of a failover group.
@@ -35,27 +36,40 @@ export function getFailoverGroup(config: Config, name: string): FailoverGroupCon
 }
 
 /**
- * Returns a site with its passwords and program directory resolved.
+ * Returns a site with its passwords and program directory resolved. For a Patroni cluster, asks the nodes which of them leads.
  *
  * @throws NOT_FOUND if the group has no such site.
  */
-export async function resolveSite(group: FailoverGroupConfig, name: string, signal?: AbortSignal): Promise<Site> {
+export const resolveSite = async (group: FailoverGroupConfig, name: string, signal?: AbortSignal): Promise<Site> =>
+  findLeader(await resolveNode(group, name, undefined, signal))
+
+/** Like {@link resolveSite}, without any connection. For a Patroni cluster, returns the node on `host`, or else the first node. */
+export async function resolveNode(group: FailoverGroupConfig, name: string, host?: string, signal?: AbortSignal): Promise<Site> {
   const site = group.sites[name]
   if (!site)
     throw errors.notFound(`There is no site "${name}"; the failover group has ${Object.keys(group.sites).join(', ')}`, {
       object: name,
       details: { isUnknownName: true },
     })
-  const binDir = await resolveSiteBinDir(site)
+  const servers = listSiteServers(site)
+  const server = servers.find((candidate) => candidate.host === host) ?? servers[0]
+  const binDir = await resolveSiteBinDir(server)
   const password = group.database.password && (await resolveSecret(group.database.password))
   const replicationPassword = group.database.replicationPassword && (await resolveSecret(group.database.replicationPassword))
-  return { ...site, name, binDir, database: { ...group.database, password, replicationPassword }, signal }
+  return {
+    ...server,
+    ...(site.nodes && { cluster: servers }),
+    name,
+    binDir,
+    database: { ...group.database, password, replicationPassword },
+    signal,
+  }
 }
 
-/** Resolves a site and the group's other site. The other site is missing while a drill simulates its loss. */
-export async function resolveSitePair(group: FailoverGroupConfig, name: string): Promise<[Site, Site | undefined]> {
+/** Resolves a site, as its node on `host`, and the group's other site. The other site is missing while a drill simulates its loss. */
+export async function resolveSitePair(group: FailoverGroupConfig, name: string, host?: string): Promise<[Site, Site | undefined]> {
   const other = Object.keys(group.sites).find((site) => site !== name)
-  return [await resolveSite(group, name), other === undefined ? undefined : await resolveSite(group, other)]
+  return [await resolveNode(group, name, host), other === undefined ? undefined : await resolveNode(group, other)]
 }
 
 /** Returns the name of the group's other site. */
@@ -84,8 +98,9 @@ export type SiteServices = Pick<Services, 'config' | 'store'>
 export interface SiteJob extends AttemptContext {
   services: SiteServices
   group: FailoverGroupConfig
+  /** The site. For a Patroni cluster, the node on the activity's host, or else the leader. */
   site: Site
-  /** Resolves another site of the group. */
+  /** Resolves another site of the group, as its leader. */
   getSite(name: string): Promise<Site>
   reportPhase(phase: string): void
 }
@@ -103,7 +118,9 @@ export function createSiteActivities<Steps extends Record<string, SiteStep>>(ser
       const group = getFailoverGroup(services.config, input.group)
       const getSite = (name: string) => resolveSite(group, name, context.signal)
       const reportPhase = (phase: string) => context.onProgress({ phase })
-      return step({ ...context, services, group, site: await getSite(input.site), getSite, reportPhase }, input as never)
+      const node = await resolveNode(group, input.site, context.host, context.signal)
+      const site = node.host === context.host ? node : await findLeader(node)
+      return step({ ...context, services, group, site, getSite, reportPhase }, input as never)
     })
   const activities = Object.entries(steps).map(([name, step]) => [name, bind(step)])
   return Object.fromEntries(activities) as { [Name in keyof Steps]: SiteActivity<Steps[Name]> }
@@ -121,7 +138,7 @@ export function createLocalSiteActivities<Steps extends Record<string, SiteStep>
   localSiteKey: 'site' | 'primary' = 'site',
 ) {
   const guard = (step: SiteStep) => async (job: SiteJob, input: never) => {
-    await requireLocalSite(...(await resolveSitePair(job.group, input[localSiteKey])))
+    await requireLocalSite(...(await resolveSitePair(job.group, input[localSiteKey], job.host)))
     return step(job, input)
   }
   const guarded = Object.entries(steps).map(([name, step]) => [name, guard(step)])

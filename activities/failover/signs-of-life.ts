@@ -2,11 +2,11 @@
 import type { FailoverGroupConfig } from '../../src/config/schema.ts'
 import type { PortState, SiteFacts } from '../../src/contract/failover.ts'
 import { probeServer } from '../../src/failover/fence/connection-probes.ts'
-import { resolveSite } from './resolve-site.ts'
+import { resolveNode } from './resolve-site.ts'
 
 /** Probes the database ports of the named sites in parallel. */
 export async function probePorts(group: FailoverGroupConfig, names: string[], signal: AbortSignal): Promise<Record<string, PortState>> {
-  const probes = names.map(async (name) => [name, await probeServer(await resolveSite(group, name, signal))] as const)
+  const probes = names.map(async (name) => [name, await probeServer(await resolveNode(group, name, undefined, signal))] as const)
   return Object.fromEntries(await Promise.all(probes))
 }
 

@@ -18,7 +18,7 @@ import type { RunListing } from '../../src/temporal/runs/describe.ts'
 import { ignoreMissingSchedule, NOTIFY_SCHEDULE_ID } from '../../src/temporal/schedules.ts'
 import { findGroupOfSource } from '../../src/config/sites.ts'
 import { reportProgress } from '../runtime/heartbeat-context.ts'
-import { resolveSite } from './resolve-site.ts'
+import { resolveNode } from './resolve-site.ts'
 
 const OPEN_RUNS_QUERY = `${typesQuery([...SWITCH_WORKFLOWS, 'restore', 'rebuildStandby'])} AND ExecutionStatus = 'Running'`
 /** The phases in which a switch or a restore in place stops the primary. */
@@ -68,7 +68,7 @@ async function observeGroups(config: Config, runs: readonly RunListing[], previo
   const observedAt = new Date().toISOString()
   const observations = Object.entries(config.failoverGroups).map(async ([group, settings]) => {
     const probe = (site: string) =>
-      resolveSite(settings, site).then(probeSite, (error: unknown): SiteProbe => ({ state: 'rejecting', error: messageOf(error) }))
+      resolveNode(settings, site).then(probeSite, (error: unknown): SiteProbe => ({ state: 'rejecting', error: messageOf(error) }))
     const probes = Object.fromEntries(await Promise.all(Object.keys(settings.sites).map(async (site) => [site, await probe(site)])))
     const switches = runs.filter(({ type, subject }) => SWITCH_WORKFLOWS.includes(type) && subject === group)
     const restores = runs.filter(({ isInPlace, subject = '' }) => isInPlace && findGroupOfSource(config, subject)?.[0] === group)

@@ -24,6 +24,7 @@ import { type InstanceRecord, writeInstanceRecord } from '../restore/instance-re
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
+import { usesPatroni } from '../../src/config/nodes.ts'
 
 interface PlanRequest {
   group: string
@@ -65,6 +66,11 @@ export function createRehearsalActivities(services: Services) {
         throw errors.configInvalid(`Cannot rehearse ${name}: it has no physical backups to clone`, {
           object: name,
           next: `set failoverGroups.${name}.source to a postgres-physical source`,
+        })
+      if (usesPatroni(group))
+        throw errors.configInvalid(`Cannot rehearse ${name}: its clones would run without Patroni, so the result would prove nothing`, {
+          object: name,
+          next: `test the real switch with holdfast drill run --scope failover ${name}, and the backups with --scope restore`,
         })
       const from = sites[primary] ? await findPrimarySite(group) : primary
       const direction = { group: name, from, to: getOtherSiteName(group, from) }

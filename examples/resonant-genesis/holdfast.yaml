@@ -9,7 +9,7 @@ repositories: # create each one once, which adds its id: holdfast repository ini
   primary: { type: s3, site: us-east-1, bucket: resonant-backups, region: us-east-1 }
   dr: { type: s3, site: us-west-2, bucket: resonant-backup-dr, region: us-west-2, storageClass: STANDARD_IA }
 
-hosts: # db-east and db-west are in the sites of their failover group
+hosts: # the database nodes are in the sites of their failover group
   api-east: { site: us-east-1 }
   es-east: { site: us-east-1 }
   api-west: { site: us-west-2 }
@@ -50,10 +50,10 @@ sources:
   database: # the cluster, with recovery to any moment of the last 7 days
     driver: postgres-physical
     connection: ${file:/run/secrets/resonant-dsn}
-    host: db-east
+    host: db-east-a
     group: region
     stanza: resonant
-    pgbackrestConfig: /etc/pgbackrest/us-east-1.conf # one file for each region, on both database hosts
+    pgbackrestConfig: /etc/pgbackrest/us-east-1.conf # one file for each region, on every database node
     repository: primary
     replicas: [{ to: dr, pgbackrestConfig: /etc/pgbackrest/us-west-2.conf }]
     schedules:
@@ -197,30 +197,30 @@ failoverGroups:
     source: database
     primary: us-east-1
     sites:
-      us-east-1:
-        host: db-east
-        address: 10.0.1.10
+      us-east-1: # Patroni replaces a lost server or zone; see docs/patroni.md
+        address: 10.0.1.20 # the load balancer of the database
+        nodes:
+          - { host: db-east-a, address: 10.0.1.10 }
+          - { host: db-east-b, address: 10.0.1.11 }
         dataDir: /var/lib/postgresql/15/main
-        configDir: /etc/postgresql/15/main
         osUser: postgres
-        supervisor:
-          start: [sh, -c, "systemctl reset-failed postgresql@15-main; exec systemctl start postgresql@15-main"]
-          stop: [systemctl, stop, postgresql@15-main]
-          mask: [systemctl, mask, postgresql@15-main]
-          unmask: [systemctl, unmask, postgresql@15-main]
-      us-west-2:
-        host: db-west
-        address: 10.0.2.10
+        patroni: &patroni { username: holdfast, password: "${file:/run/secrets/patroni-password}", tls: {} }
+        supervisor: &systemd
+          start: [systemctl, start, patroni]
+          stop: [systemctl, stop, patroni]
+          mask: [systemctl, mask, patroni]
+          unmask: [systemctl, unmask, patroni]
+      us-west-2: # a standby cluster
+        address: 10.0.2.20
+        nodes:
+          - { host: db-west-a, address: 10.0.2.10 }
+          - { host: db-west-b, address: 10.0.2.11 }
         dataDir: /var/lib/postgresql/15/main
-        configDir: /etc/postgresql/15/main
         osUser: postgres
-        supervisor:
-          start: [sh, -c, "systemctl reset-failed postgresql@15-main; exec systemctl start postgresql@15-main"]
-          stop: [systemctl, stop, postgresql@15-main]
-          mask: [systemctl, mask, postgresql@15-main]
-          unmask: [systemctl, unmask, postgresql@15-main]
-    # A region's cloud API is lost with the region, so there is no fence command. If db-east does not answer, an operator attests the
-    # fence, and the worker on db-east stops the old primary as soon as it returns.
+        patroni: *patroni
+        supervisor: *systemd
+    # A region's cloud API is lost with the region, so there is no fence command. If us-east-1 does not answer, an operator attests the
+    # fence, and the workers on its nodes stop the old primary as soon as they return.
     fence: [{ type: stop-instance }]
     traffic:
       - type: route53 # AWS runs this API in us-east-1; see examples/resonant-genesis/README.md
@@ -271,7 +271,7 @@ drills:
   restore-database:
     { scope: restore, source: database, from: random-time, scenario: data-corruption, schedule: { calendar: "monthly 2 06:00" } }
   restore-files: { scope: restore, source: files, scenario: data-corruption, schedule: { calendar: "monthly 2 08:00" } }
-  rehearsal: { scope: rehearsal, group: region, scenario: region-failure, schedule: { calendar: "monthly 3 06:00" } }
+  restore-without-east: { scope: restore, source: database, scenario: region-failure, schedule: { calendar: "monthly 3 06:00" } }
   tabletop: { scope: tabletop, scenario: region-failure, schedule: { calendar: "quarterly 10 15:00" }, notice: 7d, channels: [chat] }
   failover-test:
     { scope: failover, group: region, scenario: planned-switch, stay: 1h, schedule: { calendar: "Mar,Sep 15 15:00" }, notice: 48h }

@@ -13,7 +13,7 @@ mount --rbind /dev "$root/dev"
 mount -t proc proc "$root/proc"
 mount -t sysfs sysfs "$root/sys"
 for folder in /tmp /var/tmp /dev/shm; do mount -t tmpfs -o mode=1777 tmpfs "$root$folder"; done
-for folder in /run /root /usr/local/bin /etc/postgresql /etc/holdfast /etc/pgbackrest /var/lib/postgresql; do
+for folder in /run /root /usr/local/bin /etc/postgresql /etc/holdfast /etc/pgbackrest /etc/patroni /var/lib/postgresql; do
   mkdir -p "$root$folder"
   mount -t tmpfs -o mode=755 tmpfs "$root$folder"
 done

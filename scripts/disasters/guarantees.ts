@@ -44,7 +44,7 @@ export function findMissing(commits: readonly Commit[], ids: string): Commit[] {
 /** Checks all guarantees after a scenario, when `primary` is the only primary. Returns the number of lost and exported commits. */
 export async function checkGuarantees(bed: TestBed, record: ScenarioRecord, primary: SiteName): Promise<number> {
   const commits = await readCommits(bed, record.startedAt)
-  const lost = findMissing(commits, await queryHost(bed.hosts[primary], 'select id from writes'))
+  const lost = findMissing(commits, await queryHost(await bed.findServer(primary), 'select id from writes'))
   const unexported = findMissing(lost, await readExportedRows(bed, record.exports))
   if (unexported.length > 0) throw new Error(`${unexported.length} acknowledged commits are missing and were not exported`)
   checkReportedLoss(lost, record.switches)

@@ -12,11 +12,16 @@ import { run, type RunOptions, type RunResult } from '../../src/process/run.ts'
 import type { Cleanup } from '../quickstart/stack.ts'
 import { findProgram } from '../toolbox/find.ts'
 
-/** The address of each host. The storage servers are hosts of their own, so that one of them can go silent alone. */
+/**
+ * The address of each host. The storage servers are hosts of their own, so that one of them can go silent alone.
+ * Only Patroni clusters use the second database host of a region.
+ */
 export const ADDRESSES = {
   east: '10.0.1.10',
+  'east-2': '10.0.1.11',
   'east-s3': '10.0.1.20',
   west: '10.0.2.10',
+  'west-2': '10.0.2.11',
   'west-s3': '10.0.2.20',
   spare: '10.0.2.30',
   control: '10.0.1.30',

@@ -1,5 +1,5 @@
 /** `npm run disasters`: builds docs/two-regions.md on separate hosts, lets disasters happen, and checks what Holdfast promises. */
-import { rm } from 'node:fs/promises'
+import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
 import { formatSeconds } from '../../src/core/measurement.ts'
@@ -12,7 +12,8 @@ import { createAccessibleTempDir } from '../toolbox/postgres.ts'
 import { DISASTER_PROGRAMS } from '../toolbox/programs.ts'
 import { type MeasurementName, type Measurements, summarize } from './measurements.ts'
 import { runScenario, SCENARIOS } from './scenarios.ts'
-import { readBlock, startTestBed } from './setup.ts'
+import { readBlock, SINGLE_SERVERS, startTestBed } from './setup.ts'
+import { PATRONI_CLUSTERS } from './patroni.ts'
 
 const NAMES = Object.keys(SCENARIOS)
 const USAGE = `npm run disasters [-- SCENARIO …] [--seed N [--count 30]] [--prefix FOLDER] [--keep]
@@ -42,6 +43,7 @@ if (values.help || !Number.isInteger(seed) || !Number.isInteger(count) || positi
 }
 
 const random = createRandom(seed)
+const usesPatroni = (name: string) => name.startsWith('patroni-')
 const choices = positionals.length > 0 ? positionals : NAMES
 // Each kind of disaster is equally likely. Otherwise most scenarios would be cuts of a planned switch.
 const kinds = [...Map.groupBy(choices, (name) => name.replace(/^cut-at-.*/, '')).values()]
@@ -69,17 +71,26 @@ async function runAll(): Promise<undefined> {
     cleanup.add(() => rm(prefix, { recursive: true, force: true }))
     await installHoldfast(prefix)
   }
-  const bed = await startTestBed({ dir, prefix, say }, cleanup)
-  if (positionals.length === 0) {
+  for (const [hasPatroni, names] of Map.groupBy(sequence, usesPatroni)) await runOnNewBed(prefix, hasPatroni, names)
+}
+
+async function runOnNewBed(prefix: string, hasPatroni: boolean, names: string[]): Promise<void> {
+  const hosts = createCleanup()
+  cleanup.add(hosts.end)
+  const bedDir = join(dir, hasPatroni ? 'patroni' : 'servers')
+  await mkdir(bedDir, { mode: 0o755 })
+  const bed = await startTestBed({ dir: bedDir, prefix, layout: hasPatroni ? PATRONI_CLUSTERS : SINGLE_SERVERS, say }, hosts)
+  if (positionals.length === 0 && !hasPatroni) {
     await bed.hosts.control.shell(readBlock('holdfast drill run'))
     say('the drill passed')
   }
-  for (const name of sequence) {
+  for (const name of names) {
     say(`scenario ${passed + 1} of ${sequence.length}: ${name}`)
     const lost = await runScenario(name, { bed, random, measure })
     say(`  passed; ${lost === 0 ? 'no commit was lost' : `${lost} lost commits were reported and exported`}`)
     passed += 1
   }
+  await hosts.end()
 }
 
 const failure = await Promise.race([stopped, runAll().catch(formatErrorChain)])

@@ -8,6 +8,7 @@ const MEASUREMENTS = {
   regionRecovery: ['from a silent region to the first write in west', 300],
   crashFailover: ['from the failover command to that write, with a killed primary'],
   regionFailover: ['from the failover command to that write, with a silent region'],
+  leaderRecovery: ['from a killed Patroni leader to the next write', 300],
   takeoverPage: ['from the loss of east with Temporal to the P1 message'],
   takeoverBackup: ['from that loss to the end of the first backup in west', 180],
   reportedRecovery: ["difference between the reported recovery time and the client's outage", 10],

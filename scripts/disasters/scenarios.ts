@@ -16,6 +16,7 @@ import {
   returnToNormal,
 } from './steps.ts'
 import { loseRegionWithTemporal, rejectFailoverAfterTakeover } from './takeover.ts'
+import { killLeader, restoreCluster, silenceCluster } from './patroni.ts'
 
 /** The activities of a planned switch, in order. */
 const SWITCH_STEPS = [
@@ -44,6 +45,9 @@ export const SCENARIOS: Record<string, (disaster: Disaster) => Promise<void>> = 
   'sites-cut': cutSites,
   'silent-repository': silenceRepository,
   'lost-control': loseControl,
+  'patroni-killed-leader': killLeader,
+  'patroni-restore': restoreCluster,
+  'patroni-silent-region': silenceCluster,
   ...Object.fromEntries(SWITCH_STEPS.map((step) => [`cut-at-${step}`, (disaster: Disaster) => cutPlannedSwitch(disaster, step)])),
 }
 
@@ -56,7 +60,7 @@ export async function runScenario(name: string, context: Omit<Disaster, 'record'
   await scenario(disaster)
   await returnToNormal(disaster)
   const exported = await checkGuarantees(disaster.bed, disaster.record, 'east')
-  if (scenario === silenceRegion && exported === 0) throw new Error('East accepted writes while it was silent, but none was exported')
+  if (name.endsWith('silent-region') && exported === 0) throw new Error('East accepted writes while it was silent, but none was exported')
   return exported
 }
 

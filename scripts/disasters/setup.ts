@@ -11,7 +11,7 @@ import { type Certificate, createCertificate } from '../toolbox/certificate.ts'
 import { findProgram } from '../toolbox/find.ts'
 import { POSTGRES_MAJOR } from '../toolbox/programs.ts'
 import { seaweedCommand } from '../toolbox/seaweedfs.ts'
-import { ADDRESSES, HOST_NAMES, type Host, type Network, startNetwork } from './hosts.ts'
+import { ADDRESSES, HOST_NAMES, type Host, type HostName, type Network, startNetwork } from './hosts.ts'
 
 export const SITES = ['east', 'west'] as const
 export type SiteName = (typeof SITES)[number]
@@ -25,6 +25,23 @@ export interface TestBed extends Network {
   /** The host on which the operators work. */
   operatorHost: 'control' | 'spare'
   say(line: string): void
+  /** Returns the host of a site's server, or of its leader. */
+  findServer(site: SiteName): Promise<Host>
+}
+
+/** The part of the setup that depends on how the sites run PostgreSQL. */
+export interface Layout {
+  /** The hosts of the database servers, by the name that the guide gives each. */
+  machines: Record<string, HostName>
+  /** The guide with the commands that install the workers. */
+  page: string
+  /** Returns the host that has the address of a site. The site's own writer runs there. */
+  getEntry(site: SiteName): HostName
+  findServer(bed: TestBed, site: SiteName): Promise<Host>
+  /** Starts both sites, with the database `shop` and its roles. */
+  startSites(bed: TestBed, certificate: Certificate): Promise<void>
+  /** Returns holdfast.yaml without its keys. */
+  readConfig(): string
 }
 
 export interface TestBedOptions {
@@ -32,6 +49,7 @@ export interface TestBedOptions {
   dir: string
   /** The npm prefix in which Holdfast is installed. */
   prefix: string
+  layout: Layout
   say(line: string): void
 }
 
@@ -61,27 +79,33 @@ export const queryHost = async (host: Host, sql: string): Promise<string> =>
   (await host.shell(`sudo -u postgres psql -XAtq -v ON_ERROR_STOP=1 shop <<'END'\n${sql}\nEND`)).stdout.trim()
 
 /** Starts the hosts, and follows the guide up to the first verified backup. */
-export async function startTestBed({ dir, prefix, say }: TestBedOptions, cleanup: Cleanup): Promise<TestBed> {
+export async function startTestBed({ dir, prefix, layout, say }: TestBedOptions, cleanup: Cleanup): Promise<TestBed> {
   const programs = await Promise.all(['weed', 'temporal', 'age', 'age-keygen', 'zstd'].map(mountProgram))
   const standIns = ['systemctl', 'sudo'].map((name) => `${join(import.meta.dirname, name)}.sh:/usr/local/bin/${name}`)
   const mounts = [`${ROOT}:${ROOT}`, `${prefix}:/opt/holdfast`, `${process.execPath}:/opt/node`, ...standIns, ...programs]
-  const bed: TestBed = { ...(await startNetwork(dir, mounts, cleanup)), dir, operatorHost: 'control', say }
+  const findServer = (site: SiteName) => layout.findServer(bed, site)
+  const bed: TestBed = { ...(await startNetwork(dir, mounts, cleanup)), dir, operatorHost: 'control', say, findServer }
   // Runs before the hosts end.
   cleanup.add(async () => {
-    for (const site of SITES) await bed.hosts[site].shell(`cat /var/log/postgresql/*.log >${quoteShellArg(dir)}/${site}-postgres.log`)
+    for (const name of Object.values(layout.machines))
+      await bed.hosts[name].shell(`cat /var/log/postgresql/*.log >${quoteShellArg(dir)}/${name}-postgres.log`, { accept: [0, 1] })
   })
-  await startSurroundings(bed)
+  const certificate = await startSurroundings(bed, layout)
   say('the hosts, the buckets, DNS and Temporal are running')
-  await followGuide(bed)
+  await followGuide(bed, layout, certificate)
   return bed
 }
 
 const mountProgram = async (name: string) => `${await realpath(findProgram(name))}:/usr/local/bin/${name}`
 
 /** Starts everything that the guide takes for granted. */
-async function startSurroundings(bed: TestBed): Promise<void> {
+async function startSurroundings(bed: TestBed, layout: Layout): Promise<Certificate> {
   const { dir, hosts } = bed
-  const certificate = await createCertificate(dir, ['DNS:s3.east.example.com', 'DNS:s3.west.example.com'])
+  const certificate = await createCertificate(dir, [
+    'DNS:s3.east.example.com',
+    'DNS:s3.west.example.com',
+    ...Object.values(layout.machines).map((name) => `IP:${ADDRESSES[name]}`),
+  ])
   const names = [...Object.entries(NAMES), ...Object.entries(ADDRESSES), ['localhost', '127.0.0.1']]
   const prepare = `rm -f /etc/hosts /etc/resolv.conf /var/log/postgresql/*
     echo '${names.map(([name, address]) => `${address} ${name}`).join('\n')}' >/etc/hosts
@@ -89,7 +113,7 @@ async function startSurroundings(bed: TestBed): Promise<void> {
     cat ${certificate.caFile} >/etc/ssl/certs/ca-certificates.crt`
   await Promise.all(HOST_NAMES.map((name) => hosts[name].shell(prepare)))
 
-  const records = [{ name: 'db', type: 'A', ttl: 30, value: ADDRESSES.east }]
+  const records = [{ name: 'db', type: 'A', ttl: 30, value: ADDRESSES[layout.getEntry('east')] }]
   const key = { name: 'holdfast', algorithm: 'hmac-sha256', secret: /(\S+) >dns-key/.exec(readBlock('>dns-key'))?.[1] ?? '' }
   const named = findProgram('named')
   const namedArgs = await writeNamedConfig(named, { dir, zone: 'example.com', records, address: ADDRESSES.client, port: 53, key })
@@ -101,9 +125,9 @@ async function startSurroundings(bed: TestBed): Promise<void> {
   await hosts.client.startService('pager', nodeScript('disasters/pager.ts', '9000', join(dir, 'pages.jsonl')))
   await Promise.all([
     ...SITES.map((site) => startBucket(bed, site, certificate)),
-    ...SITES.map((site) => createCluster(hosts[site], certificate)),
     ...temporalHosts.map((host) => awaitCommand(host, 'temporal operator namespace describe --namespace default')),
   ])
+  return certificate
 }
 
 async function startBucket({ dir: bedDir, hosts }: TestBed, site: SiteName, certificate: Certificate): Promise<void> {
@@ -129,43 +153,67 @@ export async function awaitCommand(host: Host, command: string, timeoutMs = 180_
   await until(succeeds, { timeoutMs, everyMs: 1_000, label: command })
 }
 
-async function followGuide(bed: TestBed): Promise<void> {
+/** Creates the database `shop` with the writers' table and the roles of the guide. */
+export async function createShop(host: Host, roles = readBlock('create role repl', 'sql', 'failover.md')): Promise<void> {
+  await host.shell('sudo -u postgres createdb shop')
+  await queryHost(host, `create table writes (id bigint primary key, note text);\n${roles}`)
+}
+
+/** The layout of docs/two-regions.md: one server in each region. */
+export const SINGLE_SERVERS: Layout = {
+  machines: { db1: 'east', db2: 'west' },
+  page: 'two-regions.md',
+  getEntry: (site) => site,
+  findServer: async ({ hosts }, site) => hosts[site],
+  async startSites({ hosts: { east, west } }, certificate) {
+    await Promise.all([east, west].map((host) => createCluster(host, certificate)))
+    await createShop(east)
+    await east.shell(readBlock('archive_command'))
+    await west.shell(readBlock('archive_command').replace('own=east other=west', 'own=west other=east'))
+    await east.shell(readBlock('stanza-create'))
+    // The guide's reader types the password.
+    await west.shell(`export PGPASSWORD=one\n${readBlock('pg_basebackup', 'sh', 'failover.md')}`)
+  },
+  readConfig: () => readBlock('failoverGroups', 'yaml'),
+}
+
+async function followGuide(bed: TestBed, layout: Layout, certificate: Certificate): Promise<void> {
   const { dir, hosts, say } = bed
-  const { east, west, control, spare } = hosts
-  const machines = { db1: east, db2: west, control, spare }
-  for (const host of Object.values(machines)) await host.shell(readBlock('cat >/usr/local/bin/holdfast', 'sh', 'failover.md'))
-  await east.shell('sudo -u postgres createdb shop')
-  await queryHost(east, `create table writes (id bigint primary key, note text);\n${readBlock('create role repl', 'sql', 'failover.md')}`)
-  for (const host of [east, west]) await host.shell(readBlock('repo1-type'))
-  await east.shell(readBlock('archive_command'))
-  await west.shell(readBlock('archive_command').replace('own=east other=west', 'own=west other=east'))
-  await east.shell(readBlock('stanza-create'))
-  // The guide's reader types the password.
-  await west.shell(`export PGPASSWORD=one\n${readBlock('pg_basebackup', 'sh', 'failover.md')}`)
+  const { control } = hosts
+  const servers = Object.values(layout.machines)
+  const machines: Record<string, HostName> = { ...layout.machines, control: 'control', spare: 'spare' }
+  for (const name of Object.values(machines)) await hosts[name].shell(readBlock('cat >/usr/local/bin/holdfast', 'sh', 'failover.md'))
+  for (const name of servers) await hosts[name].shell(readBlock('repo1-type'))
+  await layout.startSites(bed, certificate)
 
   await control.shell(readBlock('holdfast init'))
   const configFile = control.path('/etc/holdfast/holdfast.yaml')
   const { encryption, signing } = parse(await readFile(configFile, 'utf8'))
-  await writeFile(configFile, `${readBlock('failoverGroups', 'yaml')}\n${stringify({ encryption, signing })}`)
+  await writeFile(configFile, `${layout.readConfig()}\n${stringify({ encryption, signing })}`)
+  await writeFile(control.path('/etc/holdfast/patroni-password'), 'four\n', { mode: 0o600 })
   await copyFile(join(dir, 'ca.pem'), control.path('/etc/holdfast/ca.pem'))
   await writeFile(control.path('/etc/holdfast/environment'), 'NODE_EXTRA_CA_CERTS=/etc/holdfast/ca.pem\n', { mode: 0o600 })
   await control.shell(readBlock('repository init'))
-  for (const host of [east, west, spare]) await cp(control.path('/etc/holdfast'), host.path('/etc/holdfast'), { recursive: true })
+  for (const name of [...servers, 'spare'] as const)
+    await cp(control.path('/etc/holdfast'), hosts[name].path('/etc/holdfast'), { recursive: true })
 
-  const services = readBlock('service install').matchAll(/^holdfast service install ((\w+).*?) +# on (\w+)$/gm)
-  for (const [, command, name = '', machine] of services)
-    await machines[machine as keyof typeof machines].startService(name, `holdfast ${command}`)
-  await Promise.all(WRITERS.map((name, index) => startWriter(bed, name, index)))
-  for (const name of [...SITES, 'control'] as const) await awaitCommand(hosts[name], `grep -q 'is connected' ${dir}/${name}-worker.log`)
-  say('the servers and the workers are configured as docs/two-regions.md says')
+  const services = readBlock('service install', 'sh', layout.page).matchAll(/^holdfast service install ((\w+).*?) +# on ([\w-]+)$/gm)
+  for (const [, command, name = '', machine = ''] of services)
+    await hosts[machines[machine] as HostName].startService(name, `holdfast ${command}`)
+  await Promise.all(WRITERS.map((name, index) => startWriter(bed, layout, name, index)))
+  for (const name of [...servers, 'control'] as const) await awaitCommand(hosts[name], `grep -q 'is connected' ${dir}/${name}-worker.log`)
+  say(`the servers and the workers are configured as docs/${layout.page} says`)
   await control.shell(readBlock('holdfast apply'))
   say('the first backup is verified, and the group is ready')
 }
 
-function startWriter({ dir, hosts }: TestBed, name: (typeof WRITERS)[number], index: number): Promise<void> {
+function startWriter({ dir, hosts }: TestBed, layout: Layout, name: (typeof WRITERS)[number], index: number): Promise<void> {
   const server =
     name === 'client' ? { dns: `${ADDRESSES.client}:53`, name: 'db.example.com' } : { pooler: { host: '127.0.0.1', port: 5432 } }
   const pace = { clients: 1, pauseMs: 100, retryMs: 500, first: (index + 1) * 1e9 }
   const options = { ...server, ...pace, port: 5432, dbname: 'shop', log: join(dir, `${name}.writes`) }
-  return hosts[name].startService('writer', nodeScript('quickstart/writer.ts', JSON.stringify(options)))
+  return hosts[name === 'client' ? name : layout.getEntry(name)].startService(
+    'writer',
+    nodeScript('quickstart/writer.ts', JSON.stringify(options)),
+  )
 }

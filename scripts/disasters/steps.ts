@@ -15,8 +15,8 @@ export interface Disaster {
   measure(name: MeasurementName, milliseconds: number): void
 }
 
-/** Returns the database host and the bucket of a region. A cut of only these leaves control as if it were in a third place. */
-export const region = (site: SiteName) => [site, `${site}-s3`] as const
+/** Returns the database hosts and the bucket of a region. A cut of only these leaves control as if it were in a third place. */
+export const region = (site: SiteName) => [site, `${site}-2`, `${site}-s3`] as const
 
 /** Waits until a writer has `count` acknowledged commits since the time `since`, and returns the first. A writer commits ten rows a second. */
 export function awaitCommits({ bed }: Disaster, writer: Commit['writer'], since: number, count = 1): Promise<Commit> {
@@ -51,14 +51,14 @@ export async function answerPage(disaster: Disaster, failedAt: number, kind: 'cr
 export async function awaitFenceAfterReturn({ bed, measure }: Disaster): Promise<void> {
   const returnedAt = Date.now()
   await bed.heal()
-  await awaitCommand(bed.hosts.east, '! pgrep -x postgres')
+  for (const host of [bed.hosts.east, bed.hosts['east-2']]) await awaitCommand(host, '! pgrep -x postgres')
   const lastWrite = (await readCommits(bed, returnedAt)).findLast(({ writer }) => writer === 'east')
   measure('fence', (lastWrite?.at ?? returnedAt) - returnedAt)
 }
 
 /** Completes the current WAL segment of a primary, and waits until PostgreSQL counts it as archived. */
 export async function awaitArchiving({ bed }: Disaster, primary: SiteName): Promise<void> {
-  const host = bed.hosts[primary]
+  const host = await bed.findServer(primary)
   const segment = await queryHost(host, 'select pg_walfile_name(pg_switch_wal())')
   const isArchived = async () =>
     (await queryHost(host, `select count(*) from pg_ls_archive_statusdir() where name = '${segment}.ready'`)) === '0'
@@ -94,7 +94,8 @@ export async function recoverOffline(disaster: Disaster, primary: SiteName): Pro
 export async function returnToNormal(disaster: Disaster): Promise<void> {
   const { bed, record } = disaster
   await bed.heal()
-  const isPrimary = async (site: SiteName) => (await queryHost(bed.hosts[site], 'select pg_is_in_recovery()').catch(() => '')) === 'f'
+  const isPrimary = async (site: SiteName) =>
+    (await queryHost(await bed.findServer(site), 'select pg_is_in_recovery()').catch(() => '')) === 'f'
   if (await isPrimary('west')) {
     await until(async () => !(await isPrimary('east')), { timeoutMs: 180_000, everyMs: 1_000, label: 'the fence of east' })
     const { result } = await completeRun<FailbackReport>(bed, 'holdfast failback shop --reason <text>')

@@ -20,7 +20,7 @@ const NO_TEMPORAL = /^@temporalio\//
 /** The folders of `src`, lowest first. Each may import only the folders before it. docs/architecture.md describes them. */
 export const LAYERS = [
   ...['core', 'contract', 'observability', 'concurrency', 'filesystem', 'process', 'network', 'programs'],
-  ...['schema', 'applications', 'repository', 'driver-kit', 'postgres', 'drivers'],
+  ...['schema', 'applications', 'repository', 'driver-kit', 'postgres', 'patroni', 'drivers'],
   ...['config', 'storage', 'table-restore', 'failover'],
   ...['temporal', 'download', 'status', 'notify', 'reports', 'doctor'],
   ...['server', 'service', 'cli'],

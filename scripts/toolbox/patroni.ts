@@ -8,11 +8,11 @@ import { ensurePythonPackages } from './python.ts'
 import { sharedCacheDir } from './releases.ts'
 import { type Server, startServer } from './server.ts'
 
-const VERSION = '4.0.6'
+const VERSION = '4.1.6'
 
 /** Installs Patroni if it is missing, and returns the directory for `PYTHONPATH`. */
 export const ensurePatroni = (): Promise<string> =>
-  ensurePythonPackages(`patroni-${VERSION}`, [`patroni[raft,psycopg2-binary]==${VERSION}`], sharedCacheDir())
+  ensurePythonPackages(`patroni-${VERSION}`, [`patroni[raft,etcd3,psycopg2-binary]==${VERSION}`], sharedCacheDir())
 
 /** Lets Patroni take over the running primary `site`, and resolves once it is the leader. Stopping Patroni also stops the server. */
 export async function startPatroni(site: SiteConfig, dir: string): Promise<Server> {

@@ -68,6 +68,9 @@ const ENGINES_DEBIAN = {
   // The service is tested under a real systemd, in a container.
   'systemd-container': ['systemd-nspawn'],
   mmdebstrap: ['mmdebstrap'],
+  // The configuration store and the load balancer of Patroni clusters.
+  'etcd-server': ['etcd'],
+  haproxy: ['haproxy'],
 } as const
 
 /** Maps Debian packages to the programs that build and run the container image. */
@@ -183,6 +186,8 @@ const SLOW_SUITE_PACKAGES = [
   'prometheus-alertmanager',
   'systemd-container',
   'mmdebstrap',
+  'etcd-server',
+  'haproxy',
 ]
 
 /** The programs that `npm test` needs, apart from a Vault server. */
@@ -201,7 +206,7 @@ export const OPTIONAL: readonly ToolboxProgram[] = [
 /** The programs that `npm run disasters` needs. */
 export const DISASTER_PROGRAMS: readonly ToolboxProgram[] = [
   ...QUICKSTART_PROGRAMS,
-  ...OPTIONAL.filter(({ name }) => ['ip', 'nft', 'curl'].includes(name)),
+  ...[...OPTIONAL, ...ENGINES].filter(({ name }) => ['ip', 'nft', 'curl', 'etcd', 'haproxy'].includes(name)),
 ]
 
 /** The programs that a benchmark installs when it is selected. No test needs them. */

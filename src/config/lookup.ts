@@ -6,6 +6,7 @@ import { ENTRY_RANGE_PATTERN } from '../core/wal-entry-ranges.ts'
 import type { EngineRepository } from '../driver-kit/description.ts'
 import { type Config, type DrillConfig, isPostgres, type PostgresSourceConfig, type SourceConfig } from './schema.ts'
 import { getTraits } from '../drivers/registry.ts'
+import { listGroupServers } from './nodes.ts'
 
 /**
  * Returns the entry with this name from a section of the configuration.
@@ -93,8 +94,8 @@ export function listStanzaCatalogs(config: Pick<Config, 'sources'>, name: string
 
 /** Returns the site of a host: from `hosts`, or else the site of a failover group that runs on it. Undefined if it has none. */
 export function getHostSite({ hosts, failoverGroups }: Pick<Config, 'hosts' | 'failoverGroups'>, host: string): string | undefined {
-  const groupSites = Object.values(failoverGroups).flatMap(({ sites }) => Object.entries(sites))
-  return hosts[host]?.site ?? groupSites.find(([, site]) => site.host === host)?.[0]
+  const servers = Object.values(failoverGroups).flatMap(listGroupServers)
+  return hosts[host]?.site ?? servers.find((server) => server.host === host)?.site
 }
 
 /**

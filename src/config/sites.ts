@@ -1,7 +1,9 @@
 /** Failure domains: the sites that the configuration names, the sources that belong to a failover group, and their hosts. */
 import { getHostSite, getSourceConfig } from './lookup.ts'
-import { type Config, type FailoverGroupConfig, type SiteConfig, usesPgbackrest } from './schema.ts'
+import { type Config, type FailoverGroupConfig, isCluster, usesPgbackrest } from './schema.ts'
 import { getTraits } from '../drivers/registry.ts'
+import type { NodeConfig } from '../schema/nodes.ts'
+import { listGroupServers } from './nodes.ts'
 
 /**
  * Returns the names of the sites that could be lost, in alphabetical order. The sites of a failover group on one machine count only if a
@@ -37,12 +39,18 @@ export const findSourceGroup = (config: Config, source: string): FailoverGroupCo
 export const findGroupOfPhysicalSource = (config: Config, name: string): [string, FailoverGroupConfig] | undefined =>
   usesPgbackrest(getSourceConfig(config, name)) ? findGroupOfSource(config, name) : undefined
 
-/** Returns the sites of the failover group of a pgBackRest source. The host of each can read the pgBackRest repositories. */
-export const listSourceSites = (config: Config, name: string): SiteConfig[] =>
-  Object.values(findGroupOfPhysicalSource(config, name)?.[1].sites ?? {})
+/**
+ * Returns the servers between which a physical source moves: those of its failover group if it uses pgBackRest, or else its own nodes. The
+ * host of each can read the pgBackRest repositories.
+ */
+export function listSourceNodes(config: Config, name: string): NodeConfig[] {
+  const source = getSourceConfig(config, name)
+  const [, group] = findGroupOfPhysicalSource(config, name) ?? []
+  return group ? listGroupServers(group) : (isCluster(source) && source.nodes) || []
+}
 
 /** Lists all hosts that may have files of this source, its configured host first. Empty if any data worker runs its activities. */
 export function listSourceHosts(config: Config, name: string): string[] {
-  const locations = [getSourceConfig(config, name), ...listSourceSites(config, name)]
+  const locations = [getSourceConfig(config, name), ...listSourceNodes(config, name)]
   return [...new Set(locations.flatMap(({ host }) => host ?? []))]
 }

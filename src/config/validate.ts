@@ -218,6 +218,11 @@ function checkDrill(drill: Fields, sections: Fields, report: Report): void {
       ['scenario'],
       'a failover drill needs both sites, so it cannot test the loss of one: use the scope rehearsal, or another scenario',
     )
+  if (
+    drill.scope === 'rehearsal' &&
+    asEntries(asFields(asFields(failoverGroups)[String(drill.group)]).sites).some(([, { patroni }]) => patroni)
+  )
+    report(['scope'], 'a rehearsal cannot clone a Patroni cluster: use the scopes failover and restore')
   if (drill.notice !== undefined) checkNotice(drill, sections, report)
 }
 

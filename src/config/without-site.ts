@@ -3,6 +3,8 @@ import type { SiteOutage } from '../contract/drills.ts'
 import { getHostSite, getSourceConfig, listArchiveRepositories, listEngineRepositories, listReplicaTargets } from './lookup.ts'
 import type { Config, FailoverGroupConfig, SourceConfig } from './schema.ts'
 import { listGroupSources, listSourceHosts } from './sites.ts'
+import type { NodeConfig } from '../schema/nodes.ts'
+import { isCluster } from './sources.ts'
 
 /**
  * Removes the repositories, hosts and servers that are in the lost site or name no site. Each source and WAL archive moves to its first
@@ -14,13 +16,16 @@ export function removeSite(config: Config, { site: lost, host: spareHost }: Site
   const hasRepository = (name: string) => Object.hasOwn(repositories, name)
   const hasHost = (host: string) => survives(getHostSite(config, host))
 
+  const moveNodes = <Node extends NodeConfig>(nodes: Node[], hasMoved: boolean) =>
+    nodes.filter(({ host }) => hasHost(host)).map((node) => (hasMoved ? { ...node, pgbackrestConfig: undefined } : node))
   const moveSource = (source: SourceConfig, name: string): SourceConfig | undefined => {
     const replicas = listReplicaTargets(source).filter(({ to }) => hasRepository(to))
     const replacement = hasRepository(source.repository) ? undefined : replicas.shift()
     const repository = replacement?.to ?? source.repository
     const host = source.host && (listSourceHosts(config, name).find(hasHost) ?? spareHost)
     const pgbackrest = replacement?.pgbackrestConfig && { pgbackrestConfig: replacement.pgbackrestConfig }
-    return hasRepository(repository) ? ({ ...source, ...pgbackrest, repository, replicas, host } as SourceConfig) : undefined
+    const nodes = isCluster(source) && source.nodes && { nodes: moveNodes(source.nodes, replacement !== undefined) }
+    return hasRepository(repository) ? ({ ...source, ...pgbackrest, ...nodes, repository, replicas, host } as SourceConfig) : undefined
   }
   const reduceGroup = (group: FailoverGroupConfig, name: string): FailoverGroupConfig => {
     // A server's pgbackrestConfig leads to the source's own repository, so it is lost with that repository.
@@ -29,7 +34,9 @@ export function removeSite(config: Config, { site: lost, host: spareHost }: Site
     )
     const hasMoved = ownRepositories.some(({ repository }) => !hasRepository(repository))
     const sites = mapEntries(group.sites, (site) =>
-      hasHost(site.host) ? { ...site, ...(hasMoved && { pgbackrestConfig: undefined }) } : undefined,
+      hasHost(site.host)
+        ? { ...site, ...(hasMoved && { pgbackrestConfig: undefined, nodes: site.nodes && moveNodes(site.nodes, true) }) }
+        : undefined,
     )
     return { ...group, sites, primary: Object.keys(group.sites).find((site) => !sites[site]) ?? group.primary }
   }

@@ -36,9 +36,13 @@ export interface FailoverPlan {
   to: string
   fromHost: string
   toHost: string
+  /** The hosts of each site that is a Patroni cluster. `fromHost` and `toHost` are then those of its leader, or of its last leader. */
+  nodes?: Record<string, string[]>
+  /** The hosts of nodes whose workers did not answer. */
+  silentHosts?: string[]
   /** The name of the `postgres-physical` source that archives the WAL of this failover group, if any. */
   source?: string
-  /** True if the worker on the old primary's host answered in time. */
+  /** True if the worker on the old primary's host answered in time, or in a Patroni cluster the workers of all nodes. */
   fromReachable: boolean
   lag: {
     known: boolean
@@ -114,6 +118,8 @@ export interface FenceSummary {
   verified: boolean
   method: 'stop-instance' | 'command' | 'attested'
   clean: boolean
+  /** True for a node of a Patroni cluster that was not its leader. */
+  isReplica?: boolean
   /** End of the old primary's WAL, from its control file. In a planned switchover, the standby must replay up to this position. */
   lsn?: string
   timeline?: number
@@ -320,6 +326,12 @@ export interface SiteFacts {
    */
   settings?: { actual?: SettingValues; recorded?: SettingValues }
   clusterManager?: ClusterManagerFinding
+  /** True for a node of a Patroni cluster that follows another node, or is stopped in recovery. Its `role` is `down`. */
+  isReplica?: boolean
+  /** The reasons why Holdfast cannot switch the site's Patroni cluster. */
+  patroniProblems?: string[]
+  /** For a Patroni cluster: the host that the other facts are from, and the nodes without a worker or without a running server. */
+  cluster?: { host: string; silentHosts: string[]; stoppedHosts: string[] }
   /** The `wal_level` from the control file. If the level is `logical`, the site may have logical replication consumers. */
   walLevel?: string
   /** The `host:port` at which the site's PostgreSQL server accepts connections. Only set if the site's Holdfast worker is unreachable. */

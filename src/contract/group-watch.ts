@@ -31,9 +31,9 @@ export interface SiteHistory {
 export interface SiteProbe extends PromotionRecords, SiteHistory {
   /**
    * `stopped`: the port refuses connections. `hung`: it accepts them and never answers. `rejecting`: the login or the query failed.
-   * `unreachable`: no reply at all.
+   * `unreachable`: no reply at all. `leaderless`: only replicas of a Patroni cluster answer.
    */
-  state: 'primary' | 'standby' | 'read-only' | 'stopped' | 'hung' | 'rejecting' | 'unreachable'
+  state: 'primary' | 'standby' | 'read-only' | 'stopped' | 'hung' | 'rejecting' | 'unreachable' | 'leaderless'
   /** Why the server rejects the probe, or that a standby does not stream. */
   error?: string
   /** On a streaming standby, the age of the last message from its primary. */
@@ -44,6 +44,8 @@ export interface SiteProbe extends PromotionRecords, SiteHistory {
   replayAgeSeconds?: number
   /** True if the latest probe timed out, and the other fields are from the probe before it. */
   isRetrying?: true
+  /** The time since which a Patroni cluster has had no leader. For a minute, the other fields are from the last probe before that. */
+  electingSince?: string
 }
 
 /** A violation of the rule that a group has exactly one primary, or of its lag limit. It has the same fields as a health reason. */

@@ -1,10 +1,11 @@
 /** Finds out which sources belong to other machines, so that `holdfast doctor` does not look for their files and programs here. */
 import { hostname } from 'node:os'
 import type { Config } from '../config/schema.ts'
-import { listSourceHosts } from '../config/sites.ts'
+import { listSourceHosts, listSourceNodes } from '../config/sites.ts'
 import { resolvesToThisMachine } from '../network/local-address.ts'
 import { createConnection } from '../network/temporal-connection.ts'
 import { listWorkerMachines } from '../temporal/task-queues.ts'
+import { listGroupServers } from '../config/nodes.ts'
 
 type HostLocation = 'here' | 'elsewhere' | 'unknown'
 
@@ -14,7 +15,10 @@ export type SourceLocations = Record<string, HostLocation>
 /** Locates the hosts of all sources, by the addresses of failover sites and by the machines on which their workers run. Never throws. */
 export async function locateSources(config: Config): Promise<SourceLocations> {
   const connection = createConnection(config.temporal)
-  const sites = Object.values(config.failoverGroups).flatMap(({ sites }) => Object.values(sites))
+  const sites = [
+    ...Object.values(config.failoverGroups).flatMap(listGroupServers),
+    ...Object.keys(config.sources).flatMap((name) => listSourceNodes(config, name)),
+  ]
   const locateHost = async (host: string): Promise<HostLocation> => {
     const address = sites.find((site) => site.host === host)?.address
     if (address && (await resolvesToThisMachine(address))) return 'here'

@@ -5,13 +5,13 @@ import { listArchiveOwners, listPostgresSources } from '../config/lookup.ts'
 import { type Config, type FailoverGroupConfig, isCluster, type PostgresSourceConfig, usesPgbackrest } from '../config/schema.ts'
 import { applyRestoreLogin } from '../config/restore-credentials.ts'
 import { isDropped } from '../config/server-sources.ts'
-import { findSourceGroup } from '../config/sites.ts'
+import { findSourceGroup, listSourceNodes } from '../config/sites.ts'
 import { isAccessiblePath } from '../filesystem/missing-files.ts'
 import { isLiteralSecret, resolveSecret } from '../schema/secrets.ts'
 import { createSilentContext } from '../core/progress.ts'
 import { formatRestoreLoginHint, RESTORE_ROLE } from '../core/shell.ts'
 import type { HealthCheckResult } from '../core/driver-results.ts'
-import { type Client, type ConnectionParams, formatConnection, parseConnection, queryRow, withClient } from '../postgres/client.ts'
+import { type Client, type ConnectionParams, parseConnection, queryRow, withClient } from '../postgres/client.ts'
 import { resolveParameters } from '../postgres/connection-parameters.ts'
 import { listDatabases, OWN_DATABASE } from '../postgres/list-databases.ts'
 import { adviseOnUnlisted } from '../status/database-reasons.ts'
@@ -34,6 +34,8 @@ import type { DoctorRecorder } from './report.ts'
 import type { SourceLocations } from './source-locations.ts'
 import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from './grants.ts'
 import { checkPostgresTls } from './tls.ts'
+import { listGroupServers, pointToServer, type SiteServer } from '../config/nodes.ts'
+import { getPatroniUrl, type PatroniNode, requireControl } from '../patroni/api.ts'
 
 const PREFLIGHT_MS = 120_000
 
@@ -142,7 +144,7 @@ async function checkDatabaseCoverage(config: Config, recorder: DoctorRecorder, l
     const isUnreachable = recorder.all.some(({ object, name: check, ok }) => object === name && check === 'connection' && !ok)
     if (isUnreachable || isDropped(config, name) || (await isOnlyOnOtherHost(config, name, source, locations))) continue
     // A failover group has no fixed server, and its physical source covers all databases.
-    if (findSourceGroup(config, name)) continue
+    if (findSourceGroup(config, name) || listSourceNodes(config, name).length > 0) continue
     await recorder.guard(name, 'other databases', async () => {
       const connection = await resolveSecret(source.connection)
       const { server, own, databases } = await queryRow<{ server: string; own: string; databases: string[] }>(connection, DATABASES_QUERY)
@@ -192,26 +194,36 @@ export async function checkServers(config: Config, recorder: DoctorRecorder, loc
     })
   for (const [name, source] of listPostgresSources(config)) {
     if (isDropped(config, name) || (await isOnlyOnOtherHost(config, name, source, locations))) continue
+    const { nodes = [], patroni } = isCluster(source) ? source : {}
+    for (const node of nodes) if (patroni) await checkPatroni(`${name} on ${node.address}`, { ...node, patroni }, recorder)
     await recorder.guard(name, 'connection', async () => {
       for (const server of await listSourceServers(config, name, source)) await checkServer(server, recorder)
       // A whole cluster is restored without a superuser, and the sites of a failover group have their own addresses.
-      if (!findSourceGroup(config, name) && (source.restore || !isCluster(source)))
+      if (!findSourceGroup(config, name) && listSourceNodes(config, name).length === 0 && (source.restore || !isCluster(source)))
         await recorder.guard(name, 'restore login', () => checkRestoreLogin(config, name, source, recorder))
     })
   }
   await checkDatabaseCoverage(config, recorder, locations)
   for (const [name, group] of Object.entries(config.failoverGroups)) {
-    for (const site of Object.keys(group.sites)) {
-      await recorder.guard(`${name}/${site}`, 'connection', async () =>
-        checkServer(await resolveSiteServer(config, name, group, site), recorder),
+    for (const server of listGroupServers(group)) {
+      const object = `${name}/${server.patroni ? server.host : server.site}`
+      await recorder.guard(object, 'connection', async () =>
+        checkServer({ ...(await resolveSiteServer(config, name, group, server)), object }, recorder),
       )
+      if (server.patroni) await checkPatroni(object, { ...server, patroni: server.patroni }, recorder)
     }
   }
 }
 
+const checkPatroni = (object: string, node: PatroniNode, recorder: DoctorRecorder) =>
+  recorder.guard(object, 'Patroni', async () => {
+    await requireControl(node)
+    recorder.pass(object, 'Patroni', `${getPatroniUrl(node)} accepts changes from this machine`)
+  })
+
 /** Returns true if a source belongs to another machine, and its connection needs a socket, a loopback address or a secret there. */
 async function isOnlyOnOtherHost(config: Config, name: string, source: PostgresSourceConfig, locations: SourceLocations): Promise<boolean> {
-  if (locations[name] !== 'elsewhere' || findSourceGroup(config, name)) return false
+  if (locations[name] !== 'elsewhere' || findSourceGroup(config, name) || listSourceNodes(config, name).length > 0) return false
   const params = await resolveSecret(source.connection)
     .then(parseConnection)
     .catch((): ConnectionParams => ({}))
@@ -232,15 +244,13 @@ async function checkRestoreLogin({ access }: Config, name: string, source: Postg
 
 /** Returns the server of a source, or one server per site if the source belongs to a failover group. */
 async function listSourceServers(config: Config, name: string, source: PostgresSourceConfig): Promise<ServerTarget[]> {
-  const params = parseConnection(await resolveSecret(source.connection))
+  const connection = await resolveSecret(source.connection)
   const failoverGroup = findSourceGroup(config, name)
-  const endpoints = failoverGroup
-    ? Object.values(failoverGroup.sites).map(({ address, port }) => ({ host: address, port: String(port), hostaddr: undefined }))
-    : [{}]
+  const servers = failoverGroup ? listGroupServers(failoverGroup) : listSourceNodes(config, name)
   const physical = isCluster(source)
-  return endpoints.map((endpoint) => ({
-    object: 'host' in endpoint ? `${name} on ${endpoint.host}` : name,
-    connection: formatConnection(params, endpoint),
+  return (servers.length > 0 ? servers : [undefined]).map((server) => ({
+    object: server ? `${name} on ${server.address}` : name,
+    connection: server ? pointToServer(connection, server) : connection,
     binDir: source.binDir,
     sameVersion: physical,
     roles: async (client, recorder) => {
@@ -252,9 +262,13 @@ async function listSourceServers(config: Config, name: string, source: PostgresS
   }))
 }
 
-async function resolveSiteServer(config: Config, groupName: string, group: FailoverGroupConfig, name: string): Promise<ServerTarget> {
+async function resolveSiteServer(
+  config: Config,
+  groupName: string,
+  group: FailoverGroupConfig,
+  { site: name, ...siteConfig }: SiteServer & { site: string },
+): Promise<Omit<ServerTarget, 'object'>> {
   const { password, replicationPassword: _, ...database } = group.database
-  const siteConfig = group.sites[name] as FailoverGroupConfig['sites'][string]
   const binDir = await resolveSiteBinDir(siteConfig)
   const site: Site = {
     ...siteConfig,
@@ -263,7 +277,6 @@ async function resolveSiteServer(config: Config, groupName: string, group: Failo
     database: { ...database, ...(password && { password: await resolveSecret(password) }) },
   }
   return {
-    object: `${groupName}/${name}`,
     connection: siteConnectionString(site),
     binDir: siteConfig.binDir,
     sameVersion: true,

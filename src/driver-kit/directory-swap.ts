@@ -21,7 +21,7 @@ import { syncFileSystem } from './scratch-dir.ts'
 export interface SwapTarget {
   path: string
   /** Idempotent commands that stop and start the service that uses the directory. If absent, the service must already be stopped. */
-  service?: { stop: readonly string[]; start: readonly string[]; cwd?: string }
+  service?: { stop: readonly string[]; start: readonly string[]; cwd?: string; user?: string }
   /** The path prefix of this restore's staging directories. The prefix must place them in the same parent as the live directory. */
   stagingPrefix: string
   removeStagingDir(dir: string): Promise<void>
@@ -278,7 +278,7 @@ async function stopService(target: SwapTarget, signal: AbortSignal | undefined):
   const { path, service } = target
   if (!service) return requireUnused(target)
   const pidFile = await target.findHiddenPidFile?.()
-  await runServiceCommand(service.stop, service.cwd, signal)
+  await runServiceCommand(service.stop, service, signal)
   const isStopped = async () => (await target.findUsers(path)).length === 0 && !(pidFile && (await pathExists(pidFile)))
   try {
     await until(isStopped, { timeoutMs: target.stopTimeoutMs, label: `the program that uses ${path} to exit`, signal })
@@ -291,7 +291,7 @@ async function stopService(target: SwapTarget, signal: AbortSignal | undefined):
 /** Runs the service's start command, if configured. Returns the error message if the command fails. Throws only after an abort. */
 export async function tryStartService({ service }: Pick<SwapTarget, 'service'>, signal?: AbortSignal): Promise<string | undefined> {
   try {
-    if (service) await runServiceCommand(service.start, service.cwd, signal)
+    if (service) await runServiceCommand(service.start, service, signal)
     return undefined
   } catch (error) {
     if (signal?.aborted) throw error
@@ -301,8 +301,12 @@ export async function tryStartService({ service }: Pick<SwapTarget, 'service'>, 
 
 const SERVICE_COMMAND_TIMEOUT_MS = 300_000
 
-async function runServiceCommand([program = '', ...args]: readonly string[], cwd?: string, signal?: AbortSignal): Promise<void> {
-  await run({ program, args, cwd }, { timeoutMs: SERVICE_COMMAND_TIMEOUT_MS, signal })
+async function runServiceCommand(
+  [program = '', ...args]: readonly string[],
+  { cwd, user }: { cwd?: string; user?: string },
+  signal?: AbortSignal,
+): Promise<void> {
+  await run({ program, args, cwd, user }, { timeoutMs: SERVICE_COMMAND_TIMEOUT_MS, signal })
 }
 
 const readInode = (path: string): Promise<string | undefined> => lstat(path).then(({ ino }) => String(ino), ifMissing(undefined))

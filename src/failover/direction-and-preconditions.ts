@@ -49,6 +49,11 @@ export function decideFailover({ group, mode, home, sites, facts }: FailoverPlan
   if (!to) throw notReady('the failover group has only one site', 'correct failoverGroups in holdfast.yaml')
   if (mode === 'failback' && from === home) throw notReady(`${home} is already the primary`, 'nothing: there is no failback to do')
   const checks = [...checkTargetSite(mode, to, facts[to]), ...checkOldPrimaryDown(from, facts[from])]
+  if (mode === 'planned' || mode === 'unplanned')
+    checks.push(
+      ...checkPatroni(group, from, facts[from], { isOld: true, mode }),
+      ...checkPatroni(group, to, facts[to], { isOld: false, mode }),
+    )
   if (manager)
     checks.unshift({
       id: 'cluster-manager',
@@ -85,6 +90,27 @@ function checkOldPrimaryDown(from: string, old: SiteFacts | undefined): PlanChec
   if (old?.listenAddress === undefined) return []
   const detail = `the server of ${from} answers at ${old.listenAddress}; only the worker on its host is down. Start that worker: you may not need a failover`
   return [{ id: 'old-primary-down', name: 'old primary is down', ok: false, blocking: false, detail }]
+}
+
+/** Checks that Holdfast controls every node of a Patroni cluster. A switch needs all nodes of the old primary, but only the new leader. */
+function checkPatroni(
+  group: string,
+  site: string,
+  facts: SiteFacts | undefined,
+  switched: { isOld: boolean; mode: FailoverMode },
+): PlanChecks {
+  const { isOld, mode } = switched
+  if (!facts?.cluster || (isOld && mode === 'unplanned')) return []
+  const { patroniProblems = [], cluster } = facts
+  const start = isOld ? 'start its Patroni' : `holdfast standby rebuild ${group}`
+  const problems = [
+    ...patroniProblems,
+    ...cluster.silentHosts.map((host) => `the worker on ${host} does not answer: start it, or remove a lost node from nodes`),
+    ...cluster.stoppedHosts.map((host) => `the server of ${host} is stopped: ${start}`),
+  ]
+  const blocking = patroniProblems.length > 0 || (isOld && cluster.silentHosts.length > 0)
+  const detail = problems.join('; ') || `${cluster.host} leads, and Holdfast controls every node`
+  return [{ id: 'patroni', name: `Patroni of ${site}`, ok: problems.length === 0, blocking, detail }]
 }
 
 function checkStandby(to: string, target: SiteFacts | undefined): PlanChecks {

@@ -8,6 +8,7 @@ import { queryRow, queryValue } from '../postgres/client.ts'
 import { until } from '../concurrency/wait.ts'
 import { ifMissing } from '../filesystem/missing-files.ts'
 import { querySite, type Site, withSite } from './site.ts'
+import { addPermanentSlot, isPatroni } from './patroni/cluster.ts'
 
 /** Replication lag of a standby. Unknown lag is never reported as zero. */
 export interface ReplicationLag {
@@ -156,6 +157,7 @@ export async function removeObsoleteSlots(dataDir: string, groupSlot: string): P
  */
 export async function ensureSlot(primary: Site): Promise<void> {
   const name = primary.database.slot
+  if (isPatroni(primary)) await addPermanentSlot(primary)
   const found = (await listSlots(primary)).find((slot) => slot.name === name)
   if (found && found.kind !== 'physical') {
     throw errors.sourceUnfit(`Cannot use the slot ${name} on site ${primary.name}: it is ${found.kind}, not physical`, {
@@ -173,7 +175,12 @@ export async function ensureSlot(primary: Site): Promise<void> {
   // A slot that is lost, or was created without reserving WAL, retains nothing. Drop and recreate it.
   const existing = 'from pg_replication_slots where slot_name = $1'
   if (found) await querySite(primary, `select pg_drop_replication_slot($1) ${existing}`, name)
-  await querySite(primary, `select pg_create_physical_replication_slot($1, true) where not exists (select ${existing})`, name)
+  await querySite(primary, `select pg_create_physical_replication_slot($1, true) where not exists (select ${existing})`, name).catch(
+    async (error: unknown) => {
+      // Patroni may have created it at the same moment.
+      if (!(await listSlots(primary)).some((slot) => slot.name === name && slot.restartLsn)) throw error
+    },
+  )
 }
 
 /** Waits until the group's replication slot is inactive. A slot can remain active for a while after its WAL receiver was killed. */

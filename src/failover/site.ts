@@ -1,7 +1,8 @@
 /** Connects to one site of a failover group and inspects its processes, role and WAL position. Read-only. */
+import type { SiteServer } from '../config/nodes.ts'
 import type { FailoverGroupConfig, SiteConfig } from '../config/schema.ts'
 import { errors, messageOf } from '../core/errors.ts'
-import { type Client, formatConnection, queryRow, queryRows, withClient } from '../postgres/client.ts'
+import { type Client, formatConnection, queryRow, queryRows, queryValue, withClient } from '../postgres/client.ts'
 import { resolvePostgresUser, sandboxPostgres } from '../postgres/isolated-instance.ts'
 import { findBinDir, readDataDirVersion, type WithPrograms } from '../postgres/programs.ts'
 import { psqlEnvironment } from '../postgres/session-settings.ts'
@@ -13,9 +14,14 @@ import { isStartBlocked, readSiteControlData, type SiteControlData } from './con
 import { readEpoch } from './epoch.ts'
 import { readPromotionRecords } from './promotion-records.ts'
 
-/** A configured site with its name, the group's database settings with resolved secrets, and a cancellation signal. */
-export interface Site extends WithPrograms<SiteConfig> {
+/**
+ * A configured site with its name, the group's database settings with resolved secrets, and a cancellation signal. For a Patroni cluster,
+ * it has the host, the address and the paths of one node.
+ */
+export interface Site extends WithPrograms<SiteServer> {
   name: string
+  /** All nodes, if the site is a Patroni cluster. */
+  cluster?: SiteServer[]
   database: FailoverGroupConfig['database']
   signal?: AbortSignal
   /** Set only in a rehearsal, whose restored data is untrusted. `peer` is the other server, and `toolsDir` a directory for programs. */
@@ -31,6 +37,27 @@ export async function resolveSiteBinDir({ binDir, dataDir }: Pick<SiteConfig, 'b
   const version = (await readDataDirVersion(dataDir)) ?? (await readDataDirVersion(`${dataDir}.before-rewind`))
   const fitting = findBinDir({ version, server: version !== undefined })
   return fitting.catch(() => `/usr/lib/postgresql/${version ?? 15}/bin`)
+}
+
+/** Returns the site as each of its nodes, or only the site itself if it is a single server. */
+export const listNodes = <S extends Site>(site: S): S[] =>
+  site.cluster?.map((node) => ({ ...site, ...node, binDir: site.binDir })) ?? [site]
+
+/** Returns the `host` and `port` parameters with which libpq tries every node of a site. */
+export function formatNodeAddresses(site: Site): { host: string; port: string } {
+  const nodes = listNodes(site)
+  const hasOnePort = nodes.every(({ port }) => port === site.port)
+  return { host: nodes.map(({ address }) => address).join(), port: hasOnePort ? String(site.port) : nodes.map(({ port }) => port).join() }
+}
+
+/** Returns the node that accepts writes or streams from the other site. Returns `site` itself if there is none. Never throws. */
+export async function findLeader<S extends Site>(site: S): Promise<S> {
+  if (!site.cluster) return site
+  const requireLeader = async (node: S) => {
+    const { role } = await withSite(node, (client) => readNodeRole(client, site.database.slot))
+    return role === 'replica' ? Promise.reject(new Error(role)) : node
+  }
+  return Promise.any(listNodes(site).map(requireLeader)).catch(() => site)
 }
 
 export interface SiteState {
@@ -150,3 +177,15 @@ interface SitePosition {
 
 /** Reads the role, WAL position and timeline in one statement. A standby that is not streaming may report an outdated timeline. */
 export const readPosition = (client: Client): Promise<SitePosition> => queryRow(client, POSITION_SQL)
+
+/**
+ * Reads the role and the timeline of a server.
+ *
+ * @param slot - For a node of a cluster, the group's slot. A node in recovery is the `standby` of the other site if it is configured to
+ *   stream through that slot, and otherwise a `replica` of its own leader.
+ */
+export async function readNodeRole(client: Client, slot: string | undefined) {
+  const { standby, timeline } = await readPosition(client)
+  const isReplica = standby && slot !== undefined && (await queryValue(client, 'show primary_slot_name')) !== slot
+  return { role: isReplica ? 'replica' : standby ? 'standby' : 'primary', timeline } as const
+}

@@ -28,9 +28,9 @@ export interface HttpRequest {
   ca?: string
   /**
    * If set, the request uses its own connection instead of the pool, so the host name is resolved again. `lookup` replaces the DNS
-   * resolver.
+   * resolver. `cert` and `key` are a client certificate and its private key, in PEM format.
    */
-  newConnection?: { lookup?: LookupFunction }
+  newConnection?: { lookup?: LookupFunction; cert?: string; key?: string }
   followRedirects?: boolean
   /** The name of the server in error messages. Defaults to the origin of the URL, because the rest of the URL may be secret. */
   peer?: string

@@ -1,7 +1,7 @@
 /** Names WAL files, reads timeline histories, and collects the segments of a timeline from pg_wal and the archive into one directory. */
 import { mkdir, open, readdir, readFile, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
-import { parseHistory, segmentName, segmentNumberAt } from '../core/wal-lsns.ts'
+import { parseHistory, parseLsn, segmentName, segmentNumberAt } from '../core/wal-lsns.ts'
 import { ifMissing } from '../filesystem/missing-files.ts'
 
 /** Fetches a segment from the archive to the path `into`. Resolves to false if the archive does not have it. */
@@ -52,9 +52,12 @@ export async function holdsSegment(path: string, start: bigint): Promise<boolean
  * fetches the segment from the archive if that file is missing or holds an older segment. Returns false if the segment is not found.
  */
 export async function linkSegment(source: WalSegmentSource, position: bigint, segmentBytes: number, folder: string): Promise<boolean> {
-  const name = segmentNameAt(source.timeline, position, segmentBytes)
+  // A segment that ends before the timeline began has the name of an ancestor, but is linked under the timeline's own name.
+  const end = segmentStart(position, segmentBytes) + BigInt(segmentBytes)
+  const ancestor = parseHistory(await readHistoryFile(source.walDir, source.timeline)).find(({ lsn }) => parseLsn(lsn) >= end)
+  const name = segmentNameAt(ancestor?.timeline ?? source.timeline, position, segmentBytes)
   const local = join(source.walDir, name)
-  const target = join(folder, name)
+  const target = join(folder, segmentNameAt(source.timeline, position, segmentBytes))
   if (await holdsSegment(local, segmentStart(position, segmentBytes))) {
     await symlink(local, target)
     return true

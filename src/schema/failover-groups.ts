@@ -4,21 +4,45 @@ import { planStepsSchema } from './plan-steps.ts'
 import { trafficSchema } from './traffic.ts'
 import { address, binDir, command, duration, name, osUser, programConfig, secret, serverPath, taskHost } from './values.ts'
 import { withKind } from './setting-kinds.ts'
+import { checkNodes, nodeSchema, patroniSchema } from './nodes.ts'
 
-const site = z.strictObject({
-  host: taskHost,
-  address: z.string().describe('address for clients and the other site; DNS points to it'),
+const supervisor = z.strictObject({ start: command, stop: command, mask: command, unmask: command })
+
+const siteFields = z.strictObject({
+  host: taskHost.optional().describe('host of the server; requires a worker with the role host:<name>. Not needed with nodes'),
+  address: z
+    .string()
+    .describe('address for clients and the other site; DNS points to it. With nodes, that of the load balancer or virtual IP'),
   port: z.number().int().default(5432),
   dataDir: serverPath.describe('data directory of PostgreSQL on that host'),
   binDir,
   osUser,
   configDir: serverPath.optional().describe('folder of postgresql.conf, if that is outside the data directory'),
   pgbackrestConfig: programConfig.optional().describe('pgBackRest configuration of this site, if it differs from that of the source'),
-  supervisor: z
-    .strictObject({ start: command, stop: command, mask: command, unmask: command })
-    .describe('commands that control the server, like systemctl. mask must prevent any start of the server'),
+  supervisor: supervisor.describe('commands that control the server, or its Patroni, like systemctl. mask must prevent any start'),
+  nodes: z
+    .array(nodeSchema.extend({ supervisor: supervisor.optional().describe('commands that control Patroni, if they differ on this node') }))
+    .min(1)
+    .optional()
+    .describe('every member, if the site is a Patroni cluster'),
+  patroni: patroniSchema
+    .extend({
+      ctl: command.default(['patronictl', '-c', '/etc/patroni/config.yml']).describe('patronictl with its options, for a stopped Patroni'),
+    })
+    .optional()
+    .describe('makes the site a Patroni cluster, which is a standby cluster while the other site is the primary'),
 })
-/** One site of a failover group: a PostgreSQL server and the commands that control it. */
+
+const site = siteFields
+  .superRefine((settings, context) => {
+    checkNodes(settings, context)
+    const { host, nodes, patroni } = settings
+    if (!host && !nodes) context.addIssue({ code: 'custom', path: ['host'], message: 'is missing: name the host, or list nodes' })
+    if (nodes && !patroni)
+      context.addIssue({ code: 'custom', path: ['nodes'], message: 'a site with nodes needs patroni; write {} for the defaults' })
+  })
+  .transform((settings) => ({ ...settings, host: settings.host ?? settings.nodes?.[0]?.host ?? '' }))
+/** One site of a failover group: a PostgreSQL server or a Patroni cluster, and the commands that control it. */
 export type SiteConfig = z.infer<typeof site>
 
 const fence = z.discriminatedUnion('type', [

@@ -7,7 +7,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import type { Client } from '@temporalio/client'
 import { getSourceConfig, listArchiveRepositories, listManifestRepositories, listSourceArchives } from '../config/lookup.ts'
 import { type Config, type SourceConfig, usesPgbackrest } from '../config/schema.ts'
-import { findSourceGroup, listSiteNames } from '../config/sites.ts'
+import { findSourceGroup, listSiteNames, listSourceHosts, listSourceNodes } from '../config/sites.ts'
 import { CONTROL_QUEUE, hostQueue } from '../contract/queues-and-roles.ts'
 import type { WalInspection, WalInspections, WindowQuery } from '../contract/recovery-windows.ts'
 import { errors, messageOf } from '../core/errors.ts'
@@ -110,7 +110,7 @@ async function askHosts({ config: { temporal }, client }: CollectorOptions, quer
 export function probeSourceHosts(options: CollectorOptions): void {
   for (const [source, settings] of Object.entries(options.config.sources))
     if (usesPgbackrest(settings) && !findSourceGroup(options.config, source))
-      void askHosts(options, { source, repositories: [] }, [settings.host])
+      void askHosts(options, { source, repositories: [] }, listSourceHosts(options.config, source))
 }
 
 /**
@@ -182,9 +182,8 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
   const cache = new Map<string, { key: string; expiresAt: number; found: WalInspections }>()
 
   const readFromHosts = async (source: string, repositories: string[], { isOffline }: InspectionRequest): Promise<WalInspections> => {
-    const hosts = Object.values(findSourceGroup(config, source)?.sites ?? [getSourceConfig(config, source)]).flatMap(
-      ({ host }) => host ?? [],
-    )
+    const nodes = listSourceNodes(config, source)
+    const hosts = (nodes.length > 0 ? nodes : [getSourceConfig(config, source)]).flatMap(({ host }) => host ?? [])
     const answer = isOffline ? {} : await askHosts(options, { source, repositories }, hosts)
     if (Object.keys(answer).length > 0) return answer
     return inspectPgbackrest({ source, repositories }, (repository) => readLocally(options, source, repository, hosts))

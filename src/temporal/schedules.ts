@@ -16,6 +16,7 @@ import { takenOverError } from '../core/takeovers.ts'
 import { readOwnership } from './notices.ts'
 import { clockChangeSpec, describeMovedRun } from './daylight-saving.ts'
 import { getTraits } from '../drivers/registry.ts'
+import { ignoreMissingWorkflow } from './group-watch.ts'
 
 /** A Temporal schedule that the configuration requires. */
 export interface DesiredSchedule {
@@ -267,13 +268,18 @@ export async function createSchedule(client: Client, config: Config, schedule: D
   const { id: scheduleId, server } = schedule
   const { definition } = buildDefinition(schedule, identifyInstallation(config))
   const memo = server && { memo: { [SERVER_MEMO_KEY]: server, [CREATED_MEMO_KEY]: new Date().toISOString() } }
+  // A check for incidents outlives its deleted schedule by up to an hour, and would open threads that the new schedule never closes.
+  const query = `TemporalScheduledById = '${NOTIFY_SCHEDULE_ID}' AND ExecutionStatus = 'Running'`
+  const orphans = scheduleId === NOTIFY_SCHEDULE_ID ? await Array.fromAsync(client.workflow.list({ query })) : []
   try {
     await client.schedule.create({ scheduleId, ...definition, ...memo })
-    return true
   } catch (error) {
     if (error instanceof Error && error.name === 'ScheduleAlreadyRunning') return false
     throw error
   }
+  for (const { workflowId, runId } of orphans)
+    await client.workflow.getHandle(workflowId, runId).terminate('its schedule was replaced').catch(ignoreMissingWorkflow)
+  return true
 }
 
 function refuseForeignSchedule(schedule: ScheduleDescription, config: Config): void {

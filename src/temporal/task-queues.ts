@@ -3,6 +3,8 @@ import type { Client } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
 import { CONTROL_QUEUE, DATA_QUEUE, hostQueue, isDataWorker } from '../contract/queues-and-roles.ts'
 import { formatList } from '../core/format.ts'
+import { listGroupServers } from '../config/nodes.ts'
+import { isCluster } from '../config/sources.ts'
 
 /** A task queue that the configuration requires. */
 interface RequiredQueue {
@@ -38,7 +40,9 @@ export function listRequiredQueues({ sources, failoverGroups }: Config): Require
   const all = Object.values(sources)
   const hosts = [
     ...all.flatMap(({ host }) => host ?? []),
-    ...Object.values(failoverGroups).flatMap(({ sites }) => Object.values(sites).map(({ host }) => host)),
+    ...[...all.filter(isCluster).flatMap(({ nodes }) => nodes ?? []), ...Object.values(failoverGroups).flatMap(listGroupServers)].map(
+      ({ host }) => host,
+    ),
   ]
   return [
     { queue: CONTROL_QUEUE, roles: 'control' },

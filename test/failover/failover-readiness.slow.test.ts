@@ -156,7 +156,7 @@ describe('settings that a standby must match', () => {
     await west.place.supervise('stop')
     await expectRefusal('planned')
 
-    await inActivity(() => host.raiseStandbySettings({ ...on('west'), primary: 'east' }))
+    await inActivity(() => host.raiseStandbySettings({ ...on('west'), primary: 'east', epoch: 1 }))
     await west.place.supervise('start')
     await awaitStreaming(east.place)
   })

@@ -73,7 +73,7 @@ const SCHEDULES: Record<string, [string, string, string][]> = {
     ['site/set', 'daily 05:00', 'backupSet scheduled'],
     ['restore-database/drill', 'monthly 2 06:00', 'drill'],
     ['restore-files/drill', 'monthly 2 08:00', 'drill'],
-    ['rehearsal/drill', 'monthly 3 06:00', 'drill'],
+    ['restore-without-east/drill', 'monthly 3 06:00', 'drill'],
     ['tabletop/drill', 'quarterly 10 15:00', 'drill'],
     ['failover-test/drill', 'Mar,Sep 15 15:00', 'drill'],
     ['full-dr-drill/drill', 'Jun 15 15:00', 'drill'],

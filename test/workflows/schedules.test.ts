@@ -9,7 +9,7 @@ import { WORKFLOWS } from '../../src/contract/inputs.ts'
 import { until } from '../../src/concurrency/wait.ts'
 import { inspectSchedules } from '../../src/status/schedule-health.ts'
 import { connectClient } from '../../src/network/temporal-connection.ts'
-import { planSchedules, reconcileSchedules } from '../../src/temporal/schedules.ts'
+import { NOTIFY_SCHEDULE_ID, planSchedules, reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 
 const base = `
@@ -367,4 +367,19 @@ describe('connectClient', () => {
       delete process.env.TEMPORAL_API_KEY
     }
   })
+})
+
+it('ends the check for incidents that a deleted schedule has left running, when it creates that schedule again', async () => {
+  const notifying = config('', 'notifications: { channels: { chat: { type: webhook, url: "https://example.com/hook" } } }')
+  await registerSearchAttributes(client)
+  await reconcileSchedules(client, notifying)
+  const schedule = client.schedule.getHandle(NOTIFY_SCHEDULE_ID)
+  await schedule.trigger()
+  const findRun = async () =>
+    (await Array.fromAsync(client.workflow.list({ query: "WorkflowType = 'notify' AND ExecutionStatus = 'Running'" })))[0]
+  const { workflowId } = await until(findRun, { timeoutMs: 60_000, label: 'a check for incidents' })
+  await schedule.delete()
+
+  await reconcileSchedules(client, notifying)
+  expect((await client.workflow.getHandle(workflowId).describe()).status.name).toBe('TERMINATED')
 })

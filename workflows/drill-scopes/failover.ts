@@ -130,7 +130,7 @@ function recordFailure(run: Run, findings: DrillFindings, error: unknown): void 
 }
 
 /** Probes both sites to find out whether the group is in the state in which the drill found it. */
-async function checkReturn(group: string, sites: Record<string, string>, primary: string, standby: string) {
+async function checkReturn(group: string, sites: Record<string, string | string[]>, primary: string, standby: string) {
   const facts = await probeAllSites(group, sites)
   if (facts[standby]?.role === 'primary')
     return { ok: false, detail: `${standby} is still the primary of ${group}. To return: holdfast failback ${group} --reason <text>` }

@@ -5,6 +5,7 @@ import type { Attestation } from '../../src/contract/updates-and-signals.ts'
 import { control, controlWith, siteWorker } from '../lib/activity-options.ts'
 import { isActivityTimeout, rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
 import type { RetryOptions, SwitchJob } from './step-runner.ts'
+import { listSiteHosts, runOnHosts, unfenceHosts } from './patroni-nodes.ts'
 
 const STEP_NAME = 'fenceOldPrimary'
 /** The age after which a fence is probed again, even if the run has not waited for people. Temporal or a worker may have been down. */
@@ -31,6 +32,7 @@ export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary>
   const attempts: FenceAttempts = {}
   run.onRollback('unfence', () => rollBackFence(job, attempts), 'FENCE_UNVERIFIED')
   let canAutoRetry = true
+  if (job.isOldHostLost) await fenceAnsweringNodes(job, attempts)
   while (true) {
     await operator.gate()
     run.setStep(STEP_NAME, 'running', job.plan.from)
@@ -131,7 +133,8 @@ async function fenceLostHost(job: SwitchJob): Promise<FenceSummary | undefined> 
  */
 async function finishFence(job: SwitchJob, problem: string): Promise<FenceSummary> {
   const { group, from, fromHost } = job.plan
-  if ((await siteWorker(fromHost).inspect({ group, site: from }, from)).role !== 'primary') return fenceOnHost(job)
+  const facts = await runOnHosts(listSiteHosts(job.plan, from, fromHost), (host) => siteWorker(host).inspect({ group, site: from }, from))
+  if (facts.every(({ role }) => role !== 'primary')) return fenceOnHost(job)
   throw workflowFailure('NOT_READY', `${from} serves clients, and a retry would stop it. The fence had failed with ${problem}`, {
     details: { needsOperator: true },
   })
@@ -186,9 +189,42 @@ async function probeOldPrimary({ group, from, fromHost, to, toHost }: FailoverPl
  * Stops the old primary and blocks further writes (fencing), through the Holdfast worker on its host. Only that worker can shut the server
  * down cleanly.
  */
-function fenceOnHost({ plan: { group, from, fromHost, epoch }, mode }: SwitchJob): Promise<FenceSummary> {
-  const worker = siteWorker(fromHost, { scheduleToStartTimeout: WORKER_TIMEOUT })
+function fenceOnHost(job: SwitchJob): Promise<FenceSummary> {
+  return job.plan.nodes?.[job.plan.from] ? fenceAllNodes(job) : fenceServer(job, job.plan.fromHost)
+}
+
+function fenceServer({ plan: { group, from, epoch }, mode }: SwitchJob, host: string): Promise<FenceSummary> {
+  const worker = siteWorker(host, { scheduleToStartTimeout: WORKER_TIMEOUT })
   return worker.fenceOldPrimary({ group, site: from, epoch, mode }, `${from}, epoch ${epoch}`)
+}
+
+/** Fences every node of a Patroni cluster. Returns the result of its last leader, which becomes `plan.fromHost`: it may have changed. */
+async function fenceAllNodes(job: SwitchJob): Promise<FenceSummary> {
+  const { plan, mode } = job
+  const fences = await runOnHosts(listSiteHosts(plan, plan.from, plan.fromHost), async (host) => ({
+    host,
+    ...(await fenceServer(job, host)),
+  }))
+  const leaders = fences.filter(({ isReplica }) => !isReplica).sort((a, b) => (b.timeline ?? 0) - (a.timeline ?? 0))
+  if (mode === 'planned' && leaders.length === 0)
+    throw workflowFailure('FENCE_UNVERIFIED', `${plan.from} is fenced, but had no leader, so the end of its WAL is unknown`, {
+      next: 'holdfast run continue-unplanned <run> --reason <text>',
+    })
+  const { host, ...fence } = (leaders[0] ?? fences[0]) as (typeof fences)[number]
+  plan.fromHost = host
+  return fence
+}
+
+/** Fences the nodes of a partly lost cluster that still answer, because Patroni could promote them. The probes find any that fails. */
+async function fenceAnsweringNodes(job: SwitchJob, attempts: FenceAttempts): Promise<void> {
+  const { nodes, from, silentHosts = [] } = job.plan
+  const hosts = nodes?.[from]?.filter((host) => !silentHosts.includes(host)) ?? []
+  if (hosts.length === 0) return
+  await job.operator.gate()
+  attempts.onHost = true
+  await job.run
+    .step(['fence', hosts.join(', ')], () => runOnHosts(hosts, (host) => fenceServer(job, host)))
+    .catch(tolerate(() => undefined))
 }
 
 /**
@@ -230,8 +266,8 @@ async function rollBackFence({ run, plan }: SwitchJob, attempts: FenceAttempts):
   const failures: unknown[] = []
   const collect = (error: unknown) => failures.push(error)
   if (attempts.byCommand) await controlWith({ scheduleToCloseTimeout: '1m' }).releaseFence({ group, site: from }).catch(collect)
-  if (attempts.onHost)
-    await siteWorker(fromHost, { scheduleToStartTimeout: WORKER_TIMEOUT }).unfence({ group, site: from, epoch }).catch(collect)
+  const hosts = listSiteHosts(plan, from, fromHost).sort((a, b) => Number(isSilent(plan, a)) - Number(isSilent(plan, b)))
+  if (attempts.onHost) await unfenceHosts(hosts, { group, site: from, epoch }).catch(collect)
   if (failures.length === 0) return
 
   // A fence that never took effect needs no undo.
@@ -247,6 +283,8 @@ async function rollBackFence({ run, plan }: SwitchJob, attempts: FenceAttempts):
     next: isActivityTimeout(error) ? failover : `${next}; or ${failover}`,
   })
 }
+
+const isSilent = ({ silentHosts = [] }: FailoverPlan, host: string): boolean => silentHosts.includes(host)
 
 /** Probes the old primary from the control worker and from the standby's host, because either may be cut off from it. */
 async function isAcceptingWrites({ group, from, toHost }: FailoverPlan): Promise<boolean> {

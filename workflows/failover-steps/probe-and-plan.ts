@@ -10,6 +10,7 @@ import type { Run } from '../lib/run-state.ts'
 import type { OperatorControl } from './operator-actions.ts'
 import { addStepChecks } from './plan-steps.ts'
 import type { SwitchRequest } from './step-runner.ts'
+import { mergeNodeFacts } from './patroni-nodes.ts'
 
 /** Activity options for probing a site. A failed probe is retried once, because a crashed worker may already have been replaced. */
 const PROBE_OPTIONS = {
@@ -39,11 +40,18 @@ const UNREACHABLE_SITE: SiteFacts = {
 
 type SiteHosts = SwitchRequest['sites']
 
-/** Probes one site through its worker. If the worker does not respond in time, the result has `reachable: false`. */
-export const probeSite = (group: string, site: string, host: string, probesPeer?: boolean): Promise<SiteFacts> =>
-  siteWorker(host, PROBE_OPTIONS)
-    .inspect({ group, site, probesPeer }, site)
-    .catch(tolerate(({ message }) => ({ ...UNREACHABLE_SITE, reason: message })))
+/**
+ * Probes one site through its worker, or a Patroni cluster through the workers of all nodes. If the worker does not respond in time, the
+ * result has `reachable: false`.
+ */
+export function probeSite(group: string, site: string, hosts: SiteHosts[string], probesPeer?: boolean): Promise<SiteFacts> {
+  const probe = (host: string): Promise<SiteFacts> =>
+    siteWorker(host, PROBE_OPTIONS)
+      .inspect({ group, site, probesPeer }, site)
+      .catch(tolerate(({ message }) => ({ ...UNREACHABLE_SITE, reason: message })))
+  if (typeof hosts === 'string') return probe(hosts)
+  return Promise.all(hosts.map(async (host): Promise<[string, SiteFacts]> => [host, await probe(host)])).then(mergeNodeFacts)
+}
 
 /**
  * Probes all sites in parallel. A site that does not respond in time is returned with `reachable: false`.
@@ -80,9 +88,12 @@ async function probeForFailover(group: string, sites: SiteHosts) {
     await condition(() => listPending().every((site) => hasStandby() && ports[site] === 'no answer'))
     if (listPending().length > 0) await condition(() => listPending().length === 0, SILENT_SITE_GRACE_MS)
     if (round < MAX_PROBE_ROUNDS && !hasStandby()) continue
-    return { ports, facts: Object.fromEntries(Object.keys(sites).map((site) => [site, facts[site] ?? UNREACHABLE_SITE])) }
+    return { ports, facts: Object.fromEntries(Object.keys(sites).map((site) => [site, facts[site] ?? toSilentSite(sites[site])])) }
   }
 }
+
+const toSilentSite = (hosts: SiteHosts[string] | undefined): SiteFacts =>
+  Array.isArray(hosts) ? mergeNodeFacts(hosts.map((host) => [host, UNREACHABLE_SITE])) : UNREACHABLE_SITE
 
 /** Probes both sites of a failover group, and returns the plan for the operation that `mode` selects. */
 export async function probeAndPlan(

@@ -8,6 +8,7 @@ import { rootFailure, workflowFailure } from '../lib/failure.ts'
 import { awaitDnsExpiry, awaitStreaming, recordEvidence } from './rejoin.ts'
 import { EXPENSIVE_STEP, type GroupJob } from './step-runner.ts'
 import { formatWarning } from '../../src/core/warnings.ts'
+import { joinOtherNodes } from './patroni-nodes.ts'
 
 /**
  * Returns the activities that rebuild a site on `host`. An activity may copy a whole data directory, and a worker can need a minute to
@@ -51,6 +52,7 @@ export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) 
 
   // Deletes the old data as soon as the site streams. If a later step ended the run first, the leftover would block the next rebuild.
   const kept = isComplete ? await removeOldData(job) : rebuilt?.kept
+  await joinOtherNodes(job, { site, primary }, toHost)
   return { method: getMethod(), methodReason, lostWrites: lost, keptDataDir: kept }
 }
 

@@ -9,6 +9,7 @@ import { runChild } from '../lib/define-workflow.ts'
 import { rootFailure, workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
 import { probeAllSites, probeAndPlan } from './probe-and-plan.ts'
+import { runOnHosts, unfenceHosts } from './patroni-nodes.ts'
 
 /**
  * The state of the standby while a restore overwrites its primary: untouched (`serving`), being stopped (`fencing`), stopped while the
@@ -30,24 +31,26 @@ type StandbyStage = 'serving' | 'fencing' | 'fenced' | 'committed'
 export async function prepareStandbyForRestore(run: Run, group: string, host: string | undefined) {
   const { sites } = await control.describeGroup({ group })
   const facts = await probeAllSites(group, sites)
-  const [primary = '', site = ''] = Object.keys(sites).sort((name) => (sites[name] === host ? -1 : 1))
-  requireSafeToFence({ group, primary, site, host: sites[site] ?? '' }, facts)
+  const [primary = '', site = ''] = Object.keys(sites).sort((name) => ([sites[name]].flat().includes(host) ? -1 : 1))
+  const { host: leader, silentHosts = [] } = facts[site]?.cluster ?? {}
+  const hosts = [...new Set([leader ?? [], sites[site] ?? ''].flat())]
+  requireSafeToFence({ group, primary, site, host: silentHosts[0] ?? hosts[0] ?? '' }, facts)
   const discardOldData = facts[primary]?.role === 'primary' && (await probeAndPlan(group, sites, 'rebuild')).checks.every(({ ok }) => ok)
   const epoch = 1 + Math.max(...Object.values(facts).map((siteFacts) => siteFacts.epoch))
-  const worker = siteWorker(sites[site] ?? '', { startToCloseTimeout: '10m' })
+  const on = (name = '') => siteWorker(name, { startToCloseTimeout: '10m' })
   let stage: StandbyStage = 'serving'
   run.onRollback(['fence', site], async () => {
     // A site that was down or fenced before is not started, because it may be a former primary.
     if (facts[site]?.role !== 'standby' || stage === 'serving' || stage === 'committed') return
-    if (stage === 'fenced') await requireNotDiverged(worker.checkDivergence({ group, site, primary }), { group, primary, site })
-    await worker.unfence({ group, site, epoch: epoch + 1 })
+    if (stage === 'fenced') await requireNotDiverged(on(hosts[0]).checkDivergence({ group, site, primary }), { group, primary, site })
+    await unfenceHosts(hosts, { group, site, epoch: epoch + 1 })
   })
   return {
     /** Fences the standby. Call this method right before the restore replaces the primary's data. */
     async fence(): Promise<void> {
       run.phase('fence')
       stage = 'fencing'
-      await worker.fenceStandby({ group, site, epoch }, `${site}, epoch ${epoch}`)
+      await runOnHosts(hosts, (name) => on(name).fenceStandby({ group, site, epoch }, `${site}, epoch ${epoch}`))
       stage = 'fenced'
     },
 
@@ -109,7 +112,7 @@ function requireSafeToFence({ group, primary, site, host }: GroupSites & { host:
       `both ${primary} and ${site} accept writes`,
       `see which one is the primary, and how to stop the other one: holdfast standby check ${group}`,
     )
-  if (!other?.reachable)
+  if (!other?.reachable || other.cluster?.silentHosts.length)
     throw refuse(
       `Cannot fence ${site}: its host does not answer: ${other?.reason ?? 'no worker'}`,
       `start a worker there: holdfast worker --roles host:${host}; if that host is permanently lost, remove ${group} from failoverGroups, and set dataDir and service of the source: docs/total-loss.md`,

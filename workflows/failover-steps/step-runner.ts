@@ -19,7 +19,7 @@ export interface GroupJob {
 export interface SwitchRequest {
   group: string
   /** The host of each site, by site name. */
-  sites: Record<string, string>
+  sites: Record<string, string | string[]>
   mode: 'planned' | 'unplanned'
   acceptLoss: boolean
   skipSteps?: string[]

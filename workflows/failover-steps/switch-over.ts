@@ -14,6 +14,7 @@ import { PlanSteps } from './plan-steps.ts'
 import { markUnprotected } from './protect-primary.ts'
 import { beginRejoin, liftSynchronous, recordEvidence } from './rejoin.ts'
 import type { SwitchJob } from './step-runner.ts'
+import { joinOtherNodes, recordPromotionOnNodes } from './patroni-nodes.ts'
 
 /**
  * Executes an approved failover plan: fences (stops) the old primary, waits for its WAL, and promotes the standby. A failure or
@@ -135,9 +136,11 @@ async function completeSwitchOver(
   clock.mark('firstWrite')
 
   const recoveryTime = clock.measure(testWrite !== undefined)
+  await recordPromotionOnNodes(plan)
   const drain = streamed ? await archiveRemainingWal(job, streamed, rejoined) : await archiveInheritedWal(job, drained)
   if (mode === 'planned') rejoined ??= await beginRejoin(job)()
   if (rejoined?.isStreaming) await recordEvidence(plan, from, plan.fromHost)
+  if (rejoined?.isStreaming) await joinOtherNodes(job, { site: from, primary: to }, plan.fromHost)
   const loss = describeDataLoss(plan, fence, drain, promote)
   return {
     group,

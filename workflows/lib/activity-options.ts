@@ -16,6 +16,7 @@ import type { CopyBackActivities } from '../../activities/restore/copy-back.ts'
 import type { InstanceActivities } from '../../activities/restore/instances.ts'
 import type { KeptDatabaseActivities } from '../../activities/restore/kept-databases.ts'
 import type { MigrateActivities } from '../../activities/restore/migrate.ts'
+import type { PatroniActivities } from '../../activities/restore/patroni.ts'
 import type { PitrActivities } from '../../activities/restore/point-in-time.ts'
 import type { RestoreActivities } from '../../activities/restore/restore.ts'
 import type { RetentionActivities } from '../../activities/retention/prune-and-hold-points.ts'
@@ -45,6 +46,7 @@ type DataActivities = ApplicationActivities &
   KeptDatabaseActivities &
   KeyActivities &
   MigrateActivities &
+  PatroniActivities &
   PitrActivities &
   RehearsalActivities &
   ReplicationActivities &

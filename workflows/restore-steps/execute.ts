@@ -20,6 +20,7 @@ import {
   stageData,
   type StagingArea,
 } from './stage-and-commit.ts'
+import { preparePatroniForRestore } from './patroni.ts'
 
 /** Runs a restore. Returns its report and its recovery point. The warnings and notes are in `run`. */
 export function executeRestore(run: Run, request: RestoreRequest) {
@@ -40,12 +41,13 @@ export function executeRestore(run: Run, request: RestoreRequest) {
 }
 
 async function runSteps(job: RestoreJob) {
-  const { run, request, host, group } = job
+  const { run, request, host, group, patroniHosts } = job
   const { source, destination, credentials } = request
 
   // The state that earlier steps leave for later ones.
   let area: StagingArea = { host, restarts: 0 }
   let standby: Awaited<ReturnType<typeof prepareStandbyForRestore>> | undefined
+  let patroni: Awaited<ReturnType<typeof preparePatroniForRestore>> | undefined
   let restartApplications: (() => Promise<void>) | undefined
   let safetyBackup: string | undefined
   let allowPreemption: (() => string | undefined) | undefined
@@ -60,6 +62,7 @@ async function runSteps(job: RestoreJob) {
       if (group !== undefined) standby = await prepareStandbyForRestore(run, group, host)
       // Applications stop before the safety backup, so that it contains their last writes.
       if (dependents) restartApplications = await stopApplications(run, dependents)
+      if (patroniHosts) patroni = await preparePatroniForRestore(job, patroniHosts)
       if (request.safetyBackup && !isMissing) safetyBackup = await takeSafetyBackup(job, id)
     },
 
@@ -68,6 +71,7 @@ async function runSteps(job: RestoreJob) {
     async commit(point, staged) {
       await requireNoGreaterLoss(job, point, area)
       await standby?.fence()
+      await patroni?.pause()
       // A cancelled commit could leave the data replaced, but the server only half set up.
       allowPreemption = deferPreemption()
       return commitData(job, point, area, staged).catch((error: unknown) => {
@@ -80,6 +84,7 @@ async function runSteps(job: RestoreJob) {
 
     async resumeSource({ postChecks = [] }) {
       standby?.markCommitted()
+      await patroni?.returnLeader()
       await restartApplications?.()
       for (const name of postChecks)
         await runStepAfterCommit(run, ['named', name], () => dataWorker(host, 'restore').runPostCheck({ source, credentials, name }, name))
@@ -90,6 +95,7 @@ async function runSteps(job: RestoreJob) {
           'failover-group',
           `the ${preemptedBy} began during the commit, which was finished: check that the current primary has the restored data`,
         )
+      await patroni?.resume()
       await standby?.rebuild(request.requestedBy ?? '')
     },
 

@@ -1,10 +1,11 @@
 /** Implements the commands for failover groups: `failover`, `failback`, `plan` and `standby`. */
 import type { OptionValues } from 'commander'
 import { getConfigEntry } from '../../config/lookup.ts'
-import { EXIT } from '../../core/errors.ts'
+import { errors, EXIT } from '../../core/errors.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { byOption, type CommandContext, DETACH_OPTION, REASON_OPTION, SCENARIO_OPTION, loadCommandConfig } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
+import { usesPatroni } from '../../config/nodes.ts'
 
 /** Registers `failover`, `failback`, `plan`, `standby check` and `standby rebuild`. */
 export function addFailoverCommands(program: CliCommand): void {
@@ -63,11 +64,18 @@ async function printPlan({ options, output }: CommandContext, { group: name, to:
   const { renderPlan, renderRunbook } = await import('../../failover/runbook/render.ts')
   const config = await loadCommandConfig({ options })
   const group = getConfigEntry('failover group', config.failoverGroups, name)
+  const hasCommands = !usesPatroni(group)
+  if (runbook && !hasCommands)
+    throw errors.inputInvalid(`Cannot print the commands for ${name}: they are for single servers, and would work against Patroni`, {
+      object: name,
+      next: 'to switch without Holdfast, follow docs/patroni.md#without-holdfast',
+    })
   const getOtherSite = (one: string) => Object.keys(group.sites).find((other) => other !== one) ?? ''
   const to: string = site ?? getOtherSite(group.primary)
   getConfigEntry('site', group.sites, to)
   const from = getOtherSite(to)
   const procedures = (['planned', 'unplanned'] as const).map((mode) => buildProcedure({ config, group, from, to, mode }))
+  if (!hasCommands) for (const { steps, rollback } of procedures) for (const step of [...steps, ...rollback]) step.commands = []
   const plan = { group: name, from, to, procedures }
   output.result(plan, runbook ? renderRunbook(plan).split('\n') : renderPlan(plan))
 }

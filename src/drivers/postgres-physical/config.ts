@@ -5,6 +5,7 @@ import { command, duration, name, programConfig, serverPath, taskHost } from '..
 import { postgresSourceFields, getPostgresTraits } from '../../postgres/config.ts'
 import { describeDriver, listArchives } from '../../driver-kit/description.ts'
 import { listPgbackrestRepositories } from './pgbackrest/repositories.ts'
+import { checkNodes, nodeSchema, patroniSchema } from '../../schema/nodes.ts'
 
 const clusterFields = {
   driver: z.literal('postgres-physical'),
@@ -13,6 +14,13 @@ const clusterFields = {
     .regex(/^\/.*[^/]$/, 'write the full path, like /var/lib/postgresql/15/main')
     .optional()
     .describe('data directory on the database host. Needed to restore in place'),
+  configDir: serverPath.optional().describe('folder of postgresql.conf, if Patroni keeps it outside the data directory'),
+  nodes: z
+    .array(nodeSchema)
+    .min(1)
+    .optional()
+    .describe('every server of a cluster whose leader can change. Backups then follow the leader, with the login of connection'),
+  patroni: patroniSchema.optional().describe('access to the Patroni of the nodes, for a restore in place; write {} for the defaults'),
   service: z
     .strictObject({
       stop: command.describe('stops the server; does nothing if it is not running'),
@@ -30,12 +38,22 @@ const clusterFields = {
     .describe('take a short SHARE lock at each backup, so that a verification can compare the contents of tables'),
 }
 
+type Location = Parameters<typeof checkNodes>[0] & { engine: string; group?: string; service?: unknown }
+
+function checkLocation(source: Location, context: z.RefinementCtx): void {
+  checkNodes(source, context)
+  const refuse = (key: string, message: string) => context.addIssue({ code: 'custom', path: [key], message })
+  if (source.engine === 'pgbackrest' && !source.host && !source.nodes) refuse('host', 'is missing: name the database host, or list nodes')
+  if (source.nodes && source.group) refuse('nodes', 'list the nodes under the sites of the failover group instead')
+  if (source.patroni && source.service) refuse('service', 'remove it: Holdfast pauses Patroni, and uses pg_ctl')
+}
+
 /** Schema of a source whose backups and WAL are in a pgBackRest repository. */
 export const pgbackrestSource = z.strictObject({
   ...clusterFields,
   engine: z.literal('pgbackrest').default('pgbackrest'),
   schedules: buildSchedulesSchema('full', 'incremental', 'differential', 'walSwitch'),
-  host: taskHost,
+  host: taskHost.optional().describe('the database host; requires a worker with the role host:<name>. Not needed with nodes'),
   stanza: name.describe('name of the pgBackRest stanza'),
   pgbackrestConfig: programConfig.describe('path of the pgBackRest configuration file on the database host'),
   pitrWindow: duration.default('7d').describe('point-in-time recovery window, like 7d; older WAL is deleted'),
@@ -65,7 +83,10 @@ export const basebackupSource = z.strictObject({
 export type BasebackupConfig = z.infer<typeof basebackupSource>
 
 /** Schema of a source with `driver: postgres-physical`. */
-export const physicalSource = z.discriminatedUnion('engine', [pgbackrestSource, basebackupSource])
+export const physicalSource = z
+  .discriminatedUnion('engine', [pgbackrestSource, basebackupSource])
+  .superRefine(checkLocation)
+  .overwrite((source) => (source.nodes && !source.host ? { ...source, host: source.nodes[0]?.host } : source))
 /** Parsed configuration of a postgres-physical source. */
 export type PhysicalSourceConfig = z.infer<typeof physicalSource>
 

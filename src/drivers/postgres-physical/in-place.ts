@@ -39,6 +39,7 @@ import { type BranchPoint, describeBranch, getLastReplayedSegment, isBranchAt, r
 import type { PhysicalSourceConfig } from './config.ts'
 import type { PhysicalEngine, WalArchive } from './engine.ts'
 import {
+  addPgCtlService,
   findLiveBinDir,
   getLiveCluster,
   isInOtherContainer,
@@ -61,6 +62,7 @@ import { describeSiteFiles, hasCluster, keepSiteFiles, removeHoldingDirs, requir
 import { describeHeldSubscriptions, disableSubscriptions, inspectSubscriptions, listSubscriptions } from './subscriptions.ts'
 import { diagnoseStart, requireStartable } from './trial-start.ts'
 import { verify } from './verify.ts'
+import { listMemberSlots } from '../../patroni/api.ts'
 
 type InPlaceJob = RestoreJob<PhysicalSourceConfig>
 
@@ -82,11 +84,11 @@ interface StagedCluster extends StagedDirectory {
 export const createInPlace = (engine: PhysicalEngine): InPlace<PhysicalSourceConfig, StagedCluster> => ({
   restoreOptions: ['time', 'endOfLog'],
   identify,
-  check: (job) => check(engine, job),
+  check: async (job) => check(engine, await addPgCtlService(job)),
   diff: estimateLoss,
-  stage: (job) => stage(engine, job),
-  commit: (job, staged) => commit(engine, job, staged),
-  rollback: (job) => rollBackSwap(toSwapTarget(getLiveCluster(job), job.manifest.id)),
+  stage: async (job) => stage(engine, await addPgCtlService(job)),
+  commit: async (job, staged) => commit(engine, await addPgCtlService(job), staged),
+  rollback: async (job) => rollBackSwap(toSwapTarget(getLiveCluster(await addPgCtlService(job)), job.manifest.id)),
 })
 
 async function identify(job: Job<PhysicalSourceConfig>): Promise<LiveTarget> {
@@ -95,7 +97,10 @@ async function identify(job: Job<PhysicalSourceConfig>): Promise<LiveTarget> {
   if (fingerprint.endsWith(':absent'))
     return { fingerprint, name: 'the empty location of the cluster', condition: 'this is the restore destination' }
   const routineEffects = ['it loses all writes after the recovery target']
-  const effects = await describeReplicationEffects(cluster.dataDir, job.connection)
+  const replicas = (cluster.patroniNodes ?? []).filter(({ host }) => host !== cluster.host).map(({ host }) => host)
+  if (replicas.length > 0)
+    routineEffects.push(`Patroni is paused, and ${replicas.join(' and ')} must copy all data again before it resumes`)
+  const effects = await describeReplicationEffects(cluster.dataDir, job)
   return { fingerprint, name: `the cluster in ${cluster.dataDir}`, condition: 'this is the cluster to replace', routineEffects, effects }
 }
 
@@ -106,7 +111,8 @@ async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Prom
   // This rejects a directory that cannot be replaced, before the checks below misread it.
   await readClusterFingerprint(cluster)
   await requireReplaceableServer(cluster)
-  if (await pathExists(join(dataDir, 'standby.signal')))
+  // A Patroni node has this file until it is elected, and `requireReplaceableServer` has found no other leader.
+  if (!cluster.patroniNodes && (await pathExists(join(dataDir, 'standby.signal'))))
     throw errors.sourceUnfit(`Cannot restore ${dataDir} in place: it is a standby, and follows its primary`, {
       object: dataDir,
       next: 'restore the primary in place, then rebuild this standby',
@@ -201,7 +207,7 @@ async function commit(
       keepSiteFiles: (path: string) => keepSiteFiles(dataDir, path, cluster.osUser),
     }
     // Staging can take hours, so the server is checked again before it is stopped.
-    const requireConfirmed = () => job.requireConfirmed().then(() => requireReplaceableServer(cluster))
+    const requireConfirmed = () => job.requireConfirmed().then(() => requireReplaceableServer(cluster, { isPaused: true }))
     const keptAs = await swapDirectory(swap, staged, { ...job, signal, requireConfirmed })
     const diagnose = () => diagnoseStart({ cluster, target: staged.target, signal }, keptAs)
     return {
@@ -237,10 +243,11 @@ async function commit(
     !started &&
       `once the server accepts writes: rm -r ${quoteShellArg(stagingDir)}, and remove the recovery settings from ${dataDir}/postgresql.auto.conf`,
     started && 'unconfirmed' in started && "when the source's connection works again, run: holdfast doctor",
-    'replication slots are not backed up, and old standbys cannot follow: create the slots, and clone each standby again that is not reported as streaming',
+    !cluster.patroniNodes &&
+      'replication slots are not backed up, and old standbys cannot follow: create the slots, and clone each standby again that is not reported as streaming',
     ...describeEmptyTables(job.manifest.omissions),
     ...(engine.describeRestore?.(job.manifest) ?? []),
-    ...(await describeReplicationEffects(keptAs, job.connection)),
+    ...(await describeReplicationEffects(keptAs, job)),
     subscriptionNote,
   ].filter((note) => typeof note === 'string')
   const dataTime = started && 'lsn' in started && job.options.endOfLog && (await readLastReplayedCommit(job.connection))
@@ -324,12 +331,13 @@ async function checkRecoveredServer(job: InPlaceJob, archive: WalArchive, starte
 
 /**
  * Lifts `synchronous_standby_names`, because the old standbys cannot follow the restored server and every commit would hang. Returns a
- * warning, except in a failover group, where the rebuild of the standby restores the setting.
+ * warning, except in a failover group, where the rebuild of the standby restores the setting. Patroni manages it by itself,
+ * and postgresql.auto.conf would override Patroni for good.
  */
 async function liftStandbyNames(job: InPlaceJob): Promise<Warning[]> {
   const { dataDir, osUser } = getLiveCluster(job)
   const names = await queryValue(job.connection, 'show synchronous_standby_names')
-  if (names === '') return []
+  if (names === '' || job.config.patroni) return []
   await editConfigFile(join(dataDir, 'postgresql.auto.conf'), osUser, (text) => addLiftLines(text, names))
   await reloadConfigFiles(dataDir)
   if (job.config.group !== undefined) return []
@@ -341,8 +349,11 @@ async function liftStandbyNames(job: InPlaceJob): Promise<Warning[]> {
  * Describes the replication slots and subscriptions that a restore in place affects. Slots are read from the files of the replaced cluster,
  * which may be stopped or damaged. Subscriptions can be listed only if the server is running.
  */
-async function describeReplicationEffects(replaced: string | undefined, connection: string): Promise<string[]> {
-  const slots = replaced === undefined ? [] : await readdir(join(replaced, 'pg_replslot')).catch(() => [])
+async function describeReplicationEffects(replaced: string | undefined, job: Job<PhysicalSourceConfig>): Promise<string[]> {
+  const { connection } = job
+  const found = replaced === undefined ? [] : await readdir(join(replaced, 'pg_replslot')).catch(() => [])
+  const ofMembers = await listMemberSlots(getLiveCluster(job).patroniNodes ?? [])
+  const slots = found.filter((slot) => !ofMembers.includes(slot))
   const subscriptions = await listSubscriptions(connection).then(
     (names) => names.length > 0 && `the subscriptions ${names.join(', ')}`,
     () => 'subscriptions, if the cluster has any,',

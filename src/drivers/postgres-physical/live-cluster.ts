@@ -7,7 +7,7 @@ import { dirname, join } from 'node:path'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { queryRow, queryValue, withClient } from '../../postgres/client.ts'
-import { destroyInstance, stopInstance } from '../../postgres/isolated-instance.ts'
+import { destroyInstance, resolvePostgresUser, stopInstance } from '../../postgres/isolated-instance.ts'
 import { findBinDir, readDataDirVersion } from '../../postgres/programs.ts'
 import { isServerIn } from '../../postgres/server-identity.ts'
 import { processesIn } from '../../process/find-processes.ts'
@@ -20,11 +20,16 @@ import { type ControlFileFields, readControlData } from './recovery-settings.ts'
 import { REPLAY_TIMEOUT_MS } from './replay.ts'
 import { removeHoldingDirs } from './site-layout.ts'
 import { type StartFailure, TRIAL_SUFFIX } from './trial-start.ts'
+import type { Manifest } from '../../core/records.ts'
+import type { PatroniNode } from '../../patroni/api.ts'
+import { buildPgCtlCommands } from '../../patroni/pg-ctl.ts'
 
-export interface LiveCluster extends Pick<PhysicalSourceConfig, 'binDir' | 'osUser'>, Pick<SwapTarget, 'service'> {
+export interface LiveCluster extends Pick<PhysicalSourceConfig, 'binDir' | 'osUser' | 'configDir'>, Pick<SwapTarget, 'service'> {
   host: string
   dataDir: string
   connection: string
+  /** The members of the Patroni cluster that the server belongs to, if Holdfast may control it. */
+  patroniNodes?: PatroniNode[]
 }
 
 /**
@@ -32,8 +37,19 @@ export interface LiveCluster extends Pick<PhysicalSourceConfig, 'binDir' | 'osUs
  * access to other directories.
  */
 export function getLiveCluster({ config, connection }: Pick<SourceContext<PhysicalSourceConfig>, 'config' | 'connection'>): LiveCluster {
-  const { host = '', dataDir = '', service, binDir, osUser } = config
-  return { host, dataDir, service: service && { ...service, cwd: '/' }, binDir, osUser, connection }
+  const { host = '', dataDir = '', service, binDir, osUser, configDir, nodes, patroni } = config
+  const patroniNodes = patroni && nodes?.map((node) => ({ ...node, patroni }))
+  const user = patroni && resolvePostgresUser(osUser)
+  return { host, dataDir, service: service && { ...service, cwd: '/', user }, binDir, osUser, configDir, connection, patroniNodes }
+}
+
+/** Gives the job of a Patroni node the commands that stop and start its server while Patroni is paused. Returns other jobs unchanged. */
+export async function addPgCtlService<J extends { config: PhysicalSourceConfig; manifest: Manifest }>(job: J): Promise<J> {
+  const { config, manifest } = job
+  if (!config.patroni) return job
+  const binDir = config.binDir ?? (await findBinDir({ version: manifest.versions['postgresql'], server: true }))
+  const service = buildPgCtlCommands({ binDir, dataDir: config.dataDir ?? '', configDir: config.configDir })
+  return { ...job, config: { ...config, service } }
 }
 
 /** Returns the parameters for swapping the live data directory with the restored directory of recovery point `id`. */

@@ -1,5 +1,6 @@
 /** Checks that Holdfast may stop and replace the server in a data directory: it is the source's server, and no other program controls it. */
-import { errors } from '../../core/errors.ts'
+import { join } from 'node:path'
+import { errors, hasErrorCode } from '../../core/errors.ts'
 import { resolvesToThisMachine } from '../../network/local-address.ts'
 import { queryRows } from '../../postgres/client.ts'
 import { detectClusterManager } from '../../postgres/cluster-managers.ts'
@@ -8,28 +9,73 @@ import { parseConnection } from '../../postgres/conninfo.ts'
 import { identifyServer } from '../../postgres/server-identity.ts'
 import { processesIn } from '../../process/find-processes.ts'
 import type { LiveCluster } from './live-cluster.ts'
+import { pathExists } from '../../filesystem/missing-files.ts'
+import { callPatroni, checkMembersListed, readMember, requireControl } from '../../patroni/api.ts'
 
 /**
  * Requires that a restore in place may replace the cluster. Changes nothing.
  *
- * @throws SOURCE_UNFIT if a cluster manager controls the server, or has left its files.
+ * @param options - With `isPaused`, a Patroni cluster must already be paused.
+ * @throws SOURCE_UNFIT if a cluster manager that Holdfast cannot control manages the server, or has left its files.
  * @throws WRONG_HOST if the data directory is not that of the source's server.
  */
-export async function requireReplaceableServer(cluster: LiveCluster): Promise<void> {
-  const { dataDir, connection, service } = cluster
-  const server = await identifyServer(connection, dataDir)
+export async function requireReplaceableServer(cluster: LiveCluster, { isPaused = false } = {}): Promise<void> {
+  const server = await identifyServer(cluster.connection, cluster.dataDir)
+  await (cluster.patroniNodes ? requireControlledPatroni(cluster, isPaused) : requireNoManager(cluster, server !== undefined))
+  await requireLocalServer(cluster, { server })
+}
 
-  // A paused manager counts too: when it resumes, it may rewind the restored server, or promote a replica that has the old data.
-  const query = server && ((sql: string) => queryRows<{ name: string }>(connection, sql))
+/** A paused manager counts too: when it resumes, it may rewind the restored server, or promote a replica that has the old data. */
+async function requireNoManager({ dataDir, connection, service }: LiveCluster, isRunning: boolean): Promise<void> {
+  const query = isRunning ? (sql: string) => queryRows<{ name: string }>(connection, sql) : undefined
   const manager = await detectClusterManager({ dataDir, commands: service && [service.stop, service.start], query })
-  if (manager) {
-    const { name, evidence, cleanup } = manager
-    throw errors.sourceUnfit(`Cannot restore ${dataDir} in place: ${name} manages the server (${evidence}), and could undo the restore`, {
-      object: dataDir,
-      next: `restore to a new instance, or restore by hand (docs/drivers/postgres-physical.md#restore-under-a-cluster-manager). If ${name} is no longer used: ${['stop and disable it', ...cleanup].join(', ')}, and start the restore again`,
+  if (!manager) return
+  const { name, evidence, cleanup } = manager
+  const way =
+    name === 'Patroni'
+      ? 'set nodes and patroni of the source (docs/patroni.md), or restore to a new instance'
+      : 'restore to a new instance, or restore by hand (docs/drivers/postgres-physical.md#restore-under-a-cluster-manager)'
+  throw errors.sourceUnfit(`Cannot restore ${dataDir} in place: ${name} manages the server (${evidence}), and could undo the restore`, {
+    object: dataDir,
+    next: `${way}. If ${name} is no longer used: ${['stop and disable it', ...cleanup].join(', ')}, and start the restore again`,
+  })
+}
+
+/** Every member must be known and reachable, because one that keeps the old data can become the leader later. */
+async function requireControlledPatroni(
+  { host, dataDir, configDir, patroniNodes = [] }: LiveCluster,
+  mustBePaused: boolean,
+): Promise<void> {
+  const refuse = (reason: string, next: string) =>
+    errors.sourceUnfit(`Cannot restore ${dataDir} in place: ${reason}`, { object: dataDir, next })
+  for (const node of patroniNodes) {
+    await requireControl(node).catch((error: unknown) => {
+      if (!hasErrorCode(error, 'SOURCE_UNREACHABLE')) throw error
+      throw refuse(error.message, `start it. If ${node.host} is lost, remove it from nodes, and empty its data directory before it returns`)
     })
+    if (mustBePaused && !(await readMember(node)).pause) throw refuse(`the Patroni of ${node.host} was resumed`, 'start the restore again')
+    if (node.host !== host && (await callPatroni(node, 'GET', '/leader')).ok)
+      throw refuse(
+        `${node.host} is the leader`,
+        `start the restore again. If ${node.host} is a standby leader, restore its primary instead`,
+      )
   }
 
+  const unlisted = patroniNodes[0] && (await checkMembersListed(patroniNodes[0], patroniNodes))
+  if (unlisted) throw refuse(unlisted, 'list every member under nodes, and run a worker on each')
+  if (!configDir && (await pathExists(join(dataDir, 'global'))) && !(await pathExists(join(dataDir, 'postgresql.conf'))))
+    throw refuse('it has no postgresql.conf', "set configDir to Patroni's postgresql.config_dir")
+}
+
+/**
+ * Requires that the source's server runs in the data directory on this machine, or that nothing contradicts it.
+ *
+ * @param known - The result of `identifyServer`, if the caller has it.
+ * @throws WRONG_HOST otherwise.
+ */
+export async function requireLocalServer(cluster: LiveCluster, known?: { server: { isLocal: boolean } | undefined }): Promise<void> {
+  const { dataDir, connection } = cluster
+  const server = known ? known.server : await identifyServer(connection, dataDir)
   const next = `run the worker with the role host:${cluster.host} only on the machine of the source's server, or correct connection and dataDir`
   if (server && !server.isLocal)
     throw errors.wrongHost(`Cannot restore ${dataDir} in place: the source's server runs in another directory or on another machine`, {

@@ -22,7 +22,9 @@ export function findSiteArchive(config: Config, group: FailoverGroupConfig, site
 /** Returns one check for each command, or none unless the source has several repositories. Throws if the site does not answer. */
 export async function checkWalCommands(site: Site, archive: StanzaRepositories | undefined): Promise<HealthCheckResult[]> {
   if (!archive || archive.configFiles.length < 2) return []
-  const sql = "select name, current_setting(name) as value from unnest(array['archive_command', 'restore_command']) as name"
-  const rows = await querySite<{ name: 'archive_command' | 'restore_command'; value: string }>(site, sql)
+  // Patroni sets restore_command only on a node that is in recovery.
+  const sql = `select name, current_setting(name) as value from unnest(array['archive_command', 'restore_command']) as name
+    where name = 'archive_command' or not $1 or pg_is_in_recovery()`
+  const rows = await querySite<{ name: 'archive_command' | 'restore_command'; value: string }>(site, sql, site.patroni !== undefined)
   return rows.map(({ name, value }) => ({ name: `${name} of ${site.name}`, ...checkWalCommand(name, value, archive) }))
 }

@@ -13,7 +13,7 @@ import { blockedControlFile, controlFile, isStartBlocked, readSiteControlData, t
 import { raiseEpoch, runUnderEpoch } from '../epoch.ts'
 import { removePromotionIntents } from '../promotion-records.ts'
 import { buildScratchSupervisorCommand } from '../rehearsal/supervisor.ts'
-import { listSitePids, type Site } from '../site.ts'
+import { listSitePids, type Site, siteUser } from '../site.ts'
 import { ALL_EXIT_CODES } from './command-fence.ts'
 import { type ConnectionProbes, openConnectionProbes, probePort } from './connection-probes.ts'
 import { disconnectReplicationClients } from './replication-clients.ts'
@@ -27,6 +27,9 @@ import {
   type SiteStopResult,
   stopSite,
 } from './stop-server.ts'
+import { run } from '../../process/run.ts'
+import { isPatroni, isPatroniListening, type PatroniSite, pauseForFence } from '../patroni/cluster.ts'
+import { becomesTrue } from '../../concurrency/wait.ts'
 
 export interface FenceOptions extends SiteStopOptions {
   /** The standby that will be promoted. If set, all other replication clients are disconnected before the stop. */
@@ -86,7 +89,7 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
   )
   await step(
     'mask',
-    () => runSupervisorCommand(site, epoch, 'mask'),
+    () => (isPatroni(site) ? stopPatroni(site, epoch) : runSupervisorCommand(site, epoch, 'mask').then(() => {})),
     () => 'the service is masked',
   )
   const segment = (await readPidFile(site))?.segment
@@ -154,6 +157,15 @@ export async function runSupervisorCommand(site: Site, epoch: number, verb: 'sta
   return runUnderEpoch(site, epoch, command, { accept, timeoutMs: 180_000, leavesServer: verb === 'start' })
 }
 
+/** Masks and stops the Patroni of a node. A paused Patroni leaves its server running, which the fence then stops like any other. */
+async function stopPatroni(node: PatroniSite, epoch: number): Promise<void> {
+  await pauseForFence(node)
+  for (const verb of ['mask', 'stop'] as const) await runSupervisorCommand(node, epoch, verb)
+  const isStopped = async () => !(await isPatroniListening(node))
+  if (!(await becomesTrue(isStopped, { timeoutMs: 30_000, label: 'Patroni to stop', signal: node.signal })))
+    throw fenceUnverifiedError(node, `the Patroni of ${node.host} still answers after supervisor.stop`)
+}
+
 /**
  * Throws FENCE_UNVERIFIED if any part of the server is still alive. Otherwise removes the PID file and shared memory that a killed server
  * left behind.
@@ -192,10 +204,7 @@ async function blockStartAndRecheck(site: Site, { epoch, mode }: FenceOptions, s
  * command, and expects it to fail. If the worker dies before it masks the service again, the renamed file still prevents a start.
  */
 async function verifyStartFails(site: Site, epoch: number): Promise<{ exitCode: number; message: string }> {
-  await runSupervisorCommand(site, epoch, 'unmask')
-  const { exitCode, stdout, stderr } = await runSupervisorCommand(site, epoch, 'start', ALL_EXIT_CODES).finally(() =>
-    runSupervisorCommand(site, epoch, 'mask'),
-  )
+  const { exitCode, stdout, stderr } = await (site.patroni ? tryStartServer(site) : tryStartService(site, epoch))
   const message = (stderr.trim() || stdout.trim()).split('\n').slice(-4).join(' ')
   const pids = await listSitePids(site)
   const answer = await probePort(site)
@@ -208,6 +217,18 @@ async function verifyStartFails(site: Site, epoch: number): Promise<{ exitCode: 
   }
   if (!(await isStartBlocked(site))) throw fenceUnverifiedError(site, 'its control file was restored')
   return { exitCode, message }
+}
+
+async function tryStartService(site: Site, epoch: number) {
+  await runSupervisorCommand(site, epoch, 'unmask')
+  return runSupervisorCommand(site, epoch, 'start', ALL_EXIT_CODES).finally(() => runSupervisorCommand(site, epoch, 'mask'))
+}
+
+/** Starts the server's program as Patroni would. Patroni's service starts even if its server cannot, so it would prove nothing. */
+function tryStartServer(site: Site) {
+  const args = ['-D', site.dataDir, `--config-file=${join(site.configDir ?? site.dataDir, 'postgresql.conf')}`]
+  const command = { program: join(site.binDir, 'postgres'), args, cwd: '/', user: siteUser(site) }
+  return run(command, { accept: ALL_EXIT_CODES, timeoutMs: 30_000, signal: site.signal })
 }
 
 function fenceUnverifiedError(site: Site, reason: string): HoldfastError {

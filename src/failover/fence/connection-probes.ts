@@ -3,7 +3,7 @@ import { connect, type Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { PortState, SiteFacts } from '../../contract/failover.ts'
 import { type Client, closeSession, connect as openSession, queryColumn } from '../../postgres/client.ts'
-import { querySite, type Site, siteConnectionString } from '../site.ts'
+import { listNodes, querySite, type Site, siteConnectionString } from '../site.ts'
 
 /**
  * Two test connections that are opened before a PostgreSQL server is stopped. If either stays alive, the server has not fully stopped.
@@ -135,8 +135,16 @@ export async function probePort(site: Site, timeoutMs = 3_000): Promise<'refused
   }
 }
 
-/** Tells a server that answers from a closed port and from a silent host. Takes two seconds if the host is silent. */
+/**
+ * Tells a server that answers from a closed port and from a silent host. Takes two seconds if the host is silent.
+ * A cluster counts as refusing only if all its nodes do.
+ */
 export async function probeServer(site: Site): Promise<PortState> {
+  const states = await Promise.all(listNodes(site).map(probeNode))
+  return (['answers', 'no answer'] as const).find((state) => states.includes(state)) ?? 'refused'
+}
+
+async function probeNode(site: Site): Promise<PortState> {
   const port = await probePort(site, CONNECT_TIMEOUT_MS)
   if (port === 'open') return (await isListening(site)) ? 'answers' : 'refused'
   return port === 'refused' ? port : 'no answer'
@@ -160,7 +168,9 @@ export async function probePrimary(primary: Site, standby: Site): Promise<SiteFa
  * @returns A list with one message if the old primary answers or still sends WAL, and otherwise an empty list.
  */
 export async function findSignsOfLife(old: Site, standby: Site, { brief = false } = {}): Promise<string[]> {
-  if (await isListening(old)) return [`its server answers at ${old.address}:${old.port}`]
+  const nodes = await Promise.all(listNodes(old).map(async (node) => ((await isListening(node)) ? [node] : [])))
+  const [alive] = nodes.flat()
+  if (alive) return [`its server answers at ${alive.address}:${alive.port}`]
   const receives = await isStillReceiving(standby, brief ? BRIEF_WATCH_MS : Number.POSITIVE_INFINITY)
   return receives ? [`${standby.name} still receives its WAL`] : []
 }

@@ -8,7 +8,9 @@ import type { ReadinessCheck } from '../../contract/failover.ts'
 import { type Client, queryRows } from '../../postgres/client.ts'
 import { processExists, sendSignal } from '../../process/procfs.ts'
 import { becomesTrue } from '../../concurrency/wait.ts'
-import { listSitePids, querySite, type Site, withSite } from '../site.ts'
+import { isPatroni } from '../patroni/cluster.ts'
+import { listMemberSlots } from '../../patroni/api.ts'
+import { listNodes, listSitePids, querySite, type Site, withSite } from '../site.ts'
 import { requestShutdown } from './stop-server.ts'
 
 /** A client of the replication protocol. `pid` identifies its WAL sender on the primary. */
@@ -30,7 +32,9 @@ const DISCONNECT_TIMEOUT_MS = 2_000
 
 /** Returns a note that names the primary's other replication clients and says what a switch does to them. Empty if there are none. */
 export async function checkReplicationClients(primary: Site, standby: Site): Promise<ReadinessCheck[]> {
-  const clients = await withSite(primary, (session) => listOtherClients(session, standby))
+  const ofMembers = isPatroni(primary) ? await listMemberSlots(listNodes(primary)) : []
+  const all = await withSite(primary, (session) => listOtherClients(session, standby))
+  const clients = all.filter(({ slot }) => !ofMembers.includes(slot ?? ''))
   if (clients.length === 0) return []
   const detail =
     `the switch disconnects ${clients.map(describeClient).join(', ')} from ${primary.name}. ` +

@@ -6,10 +6,12 @@ import { pathExists } from '../../filesystem/missing-files.ts'
 import { raiseEpoch } from '../epoch.ts'
 import { runSupervisorCommand, unblockStart } from '../fence/block-restart.ts'
 import { awaitNoProcesses, killSiteProcesses } from '../fence/stop-server.ts'
-import { inspectSite, listSitePids, querySite, type Site, type SiteState } from '../site.ts'
+import { findLeader, inspectSite, listSitePids, querySite, readNodeRole, type Site, type SiteState, withSite } from '../site.ts'
 import { isPromoted } from './promote.ts'
 import { listPromotionIntents, removePromotionIntents } from '../promotion-records.ts'
 import { resumeRestoreCommand } from './stalled-restore-command.ts'
+import { isPatroni, resumeAfterFence } from '../patroni/cluster.ts'
+import { readClusterConfig } from '../../patroni/api.ts'
 
 interface RevokeResult {
   epoch: number
@@ -28,6 +30,8 @@ interface RevokeResult {
  */
 export async function revokePromotion(site: Site, to: number, { patienceMs }: { patienceMs?: number } = {}): Promise<RevokeResult> {
   const { killed } = await raiseEpoch(site, to, { patienceMs })
+  // Patroni promotes a node as soon as its configuration allows it, so there is no pending request to discard.
+  if (isPatroni(site)) return { epoch: to, killed, restarted: false, promoted: !(await readClusterConfig(site)).standby_cluster }
   await resumeRestoreCommand(site)
   if (await isPromoted(site)) return { epoch: to, killed, restarted: false, promoted: true }
   const pending = killed.length > 0 || (await isPromotionPending(site))
@@ -56,9 +60,10 @@ async function restart(site: Site, epoch: number): Promise<void> {
  * avoid two primaries, call `revokePromotion` on the standby first.
  *
  * @param epoch - The fencing token. It must be higher than the token that the failover used.
+ * @param options - With `awaitsLeader`, also waits until Patroni has elected a node of the site.
  * @throws EPOCH_STALE if a newer workflow run has taken over the site.
  */
-export async function unfenceSite(site: Site, epoch: number): Promise<SiteState> {
+export async function unfenceSite(site: Site, epoch: number, { awaitsLeader = false } = {}): Promise<SiteState> {
   await raiseEpoch(site, epoch)
   const before = await inspectSite(site)
   if (before.role === 'down') {
@@ -66,13 +71,19 @@ export async function unfenceSite(site: Site, epoch: number): Promise<SiteState>
     if ((await listSitePids(site)).length > 0) await killSiteProcesses(site, epoch)
     await unblockStart(site, epoch)
   }
+  if (isPatroni(site)) await resumeAfterFence(site, epoch)
   await runSupervisorCommand(site, epoch, 'unmask')
   await runSupervisorCommand(site, epoch, 'start')
   return until(
     async () => {
       const state = await inspectSite(site)
-      return state.role !== 'down' && state
+      return state.role !== 'down' && (!awaitsLeader || (await hasLeader(site))) && state
     },
     { timeoutMs: 120_000, everyMs: 100, label: `site ${site.name} to answer`, signal: site.signal },
   )
+}
+
+async function hasLeader(site: Site): Promise<boolean> {
+  const found = await withSite(await findLeader(site), (client) => readNodeRole(client, site.database.slot)).catch(() => undefined)
+  return found !== undefined && found.role !== 'replica'
 }

@@ -13,11 +13,12 @@ import { parseHistory, parseLsn } from '../../core/wal-lsns.ts'
 import { until } from '../../concurrency/wait.ts'
 import { pathExists } from '../../filesystem/missing-files.ts'
 import { writeCanary } from '../checks/canary.ts'
-import { raiseEpoch, readEpochFolderFile, runUnderEpoch, writeEpochFolderFile } from '../epoch.ts'
+import { assertEpoch, raiseEpoch, readEpochFolderFile, runUnderEpoch, writeEpochFolderFile } from '../epoch.ts'
 import { removePromotionIntents, writePendingFence } from '../promotion-records.ts'
-import { listSitePids, querySite, readPosition, type Site, sitePsqlEnvironment, withSite } from '../site.ts'
+import { findLeader, listSitePids, querySite, readPosition, type Site, sitePsqlEnvironment, withSite } from '../site.ts'
 import { historyFileName } from '../../postgres/wal-files.ts'
 import { bypassStalledRestoreCommand, resumeRestoreCommand } from './stalled-restore-command.ts'
+import { isPatroni, promoteCluster } from '../patroni/cluster.ts'
 
 interface PromoteOptions {
   epoch: number
@@ -86,10 +87,7 @@ export async function promoteStandby(site: Site, options: PromoteOptions): Promi
     intent = { fromTimeline: before.timeline, replayedLsn }
     await writeEpochFolderFile(site, intentFileName(epoch), JSON.stringify(intent))
     if (options.pendingFence) await writePendingFence(site, { epoch, method: options.pendingFence })
-    await bypassStalledRestoreCommand(site, epoch, async (watched) => {
-      await sendPromotion(watched, epoch, timeoutMs)
-      await awaitEndOfRecovery(watched, timeoutMs)
-    })
+    await requestPromotion(site, epoch, timeoutMs)
   }
   const after = await awaitEndOfRecovery(site, timeoutMs)
   const isArchiveSkipped = await resumeRestoreCommand(site)
@@ -138,6 +136,31 @@ function awaitEndOfRecovery(site: Site, timeoutMs: number) {
     return !position.standby && position
   }
   return until(readIfPromoted, { timeoutMs, label: `site ${site.name} to leave recovery`, signal: site.signal })
+}
+
+async function requestPromotion(site: Site, epoch: number, timeoutMs: number): Promise<void> {
+  if (!isPatroni(site))
+    return bypassStalledRestoreCommand(site, epoch, async (watched) => {
+      await sendPromotion(watched, epoch, timeoutMs)
+      await awaitEndOfRecovery(watched, timeoutMs)
+    })
+
+  // Only this node was seen to replay the old primary's WAL.
+  const { host } = await findLeader(site)
+  if (host !== site.host)
+    throw standbyUnhealthyError(
+      site,
+      `is led by ${host} now`,
+      `make ${site.host} its leader again (patronictl switchover), and retry the step`,
+    )
+  await assertEpoch(site, epoch)
+  await promoteCluster(site)
+}
+
+/** Records a promotion on another node of the promoted cluster, so that the old primary still learns of it after a switchover. */
+export async function recordPromotion(node: Site, epoch: number): Promise<void> {
+  await raiseEpoch(node, epoch)
+  await writeEpochFolderFile(node, intentFileName(epoch), '')
 }
 
 /** Requests the promotion, and holds the epoch lock until recovery has ended or `timeoutMs` has passed. */

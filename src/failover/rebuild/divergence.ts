@@ -1,6 +1,7 @@
 /** Finds the WAL position at which the two sites of a failover group diverged. */
 import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
+import { isDeepStrictEqual } from 'node:util'
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { parseHistory, parseLsn, parseSegmentTimeline } from '../../core/wal-lsns.ts'
 import { type Client, queryValue } from '../../postgres/client.ts'
@@ -26,24 +27,28 @@ export async function findDivergence(old: Site, primary: Site): Promise<Divergen
     const { timeline: current, standby, lsn: end } = await readPosition(client)
     if (standby) throw errors.notReady(`site ${primary.name} is a standby, not the primary`, { object: primary.name })
     await requireSameSystem(client, old, primary)
-    if (current === timeline)
+    // Timeline 1 has no history file.
+    const history = current === 1 ? '' : await queryValue(client, 'select pg_read_file($1)', join('pg_wal', historyFileName(current)))
+    const ownHistory = await readHistoryFile(join(record ? paths.kept : old.dataDir, 'pg_wal'), timeline)
+
+    // Either site may have started timelines of its own, even with the same numbers, so the first difference of the histories counts.
+    const own = parseHistory(ownHistory)
+    const primaries = parseHistory(history)
+    const index = own.findIndex((fork, at) => !isDeepStrictEqual(fork, primaries[at]))
+    const ownFork = own[index]
+    if (!ownFork && current === timeline)
       throw errors.notReady(`sites ${old.name} and ${primary.name} are both on timeline ${current}: neither was promoted`, {
         object: primary.name,
       })
-    // Timeline 1 has no history file.
-    const history = current === 1 ? '' : await queryValue(client, 'select pg_read_file($1)', join('pg_wal', historyFileName(current)))
-    const branchLsn = findBranchLsn(history, timeline)
-    if (branchLsn) return { timeline, lsn: branchLsn }
-
-    // The site may have been promoted by hand while the primary kept running. Its timeline then branches off the primary's history.
-    const parent = parseHistory(await readHistoryFile(join(record ? paths.kept : old.dataDir, 'pg_wal'), timeline)).at(-1)
-    const endOfTimeline = (id: number) => (id === current ? end : findBranchLsn(history, id)) ?? '0/0'
-    if (!parent || parseLsn(endOfTimeline(parent.timeline)) < parseLsn(parent.lsn))
+    const common = ownFork?.timeline ?? timeline
+    const leftAt = common === current ? end : findBranchLsn(history, common)
+    const lsn = ownFork && leftAt && parseLsn(ownFork.lsn) <= parseLsn(leftAt) ? ownFork.lsn : leftAt
+    if (!lsn || (ownFork && common === current && lsn !== ownFork.lsn))
       throw errors.targetAmbiguous(
         `Cannot compare the sites: timeline ${timeline} of ${old.name} is not an ancestor of timeline ${current} of ${primary.name}`,
         { object: old.name, next: `clone ${old.name} from the primary: its timeline is unrelated` },
       )
-    return { timeline, lsn: parent.lsn }
+    return { timeline, lsn }
   })
 }
 

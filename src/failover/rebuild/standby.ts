@@ -19,13 +19,24 @@ import { raiseEpoch } from '../epoch.ts'
 import { runSupervisorCommand, unblockStart } from '../fence/block-restart.ts'
 import { removePromotionIntents } from '../promotion-records.ts'
 import { ensureSlot, removeObsoleteSlots } from '../lag-and-slots.ts'
-import { listSitePids, querySite, readPosition, type Site, toSiteCommand, withSite } from '../site.ts'
+import {
+  findLeader,
+  formatNodeAddresses,
+  listNodes,
+  listSitePids,
+  querySite,
+  readPosition,
+  type Site,
+  toSiteCommand,
+  withSite,
+} from '../site.ts'
 import { listOwnNames, readSynchronousState } from '../synchronous/state.ts'
 import { historyFileName } from '../../postgres/wal-files.ts'
 import { closeToClients } from './close-to-clients.ts'
 import { findDivergence, hasDiverged } from './divergence.ts'
 import { findUnexportedCopy, standbySignalPath } from './old-data-dir.ts'
 import { getRebuildPaths } from './progress-file.ts'
+import { demoteCluster, isPatroni } from '../patroni/cluster.ts'
 
 /** Unmasks and starts a site that is already configured as a standby, after raising the settings that are too low. Idempotent. */
 export async function startStandby(site: Site, primary: Site, epoch: number): Promise<void> {
@@ -42,9 +53,14 @@ export async function startStandby(site: Site, primary: Site, epoch: number): Pr
   // Remove the intents of earlier promotions, so that a later abort does not mistake them for a pending promotion.
   await removePromotionIntents(site, epoch)
   // These run concurrently, because the commits of a synchronous primary wait for this start.
-  await Promise.all([raiseStandbySettings(site, primary), supervise('unmask')])
+  const preparing = prepareStandbyStart(site, primary, epoch)
+  await Promise.all([preparing, (site.patroni ? preparing : Promise.resolve()).then(() => supervise('unmask'))])
   await supervise('start')
 }
+
+/** Lets a stopped site follow `primary` at its next start. Patroni raises the settings by itself, but would promote its node. */
+export const prepareStandbyStart = (site: Site, primary: Site, epoch: number): Promise<void> =>
+  isPatroni(site) ? demoteCluster(site, primary, epoch) : raiseStandbySettings(site, primary)
 
 /**
  * Classifies a site's data directory before a rebuild. `nothing`: it has no data. `standby`: it is a standby on the primary's timeline.
@@ -96,7 +112,8 @@ export async function rejoinAsStandby({ site, primary, epoch, isClosed }: Rejoin
   await raiseEpoch(site, epoch)
   let notClosed: string | undefined
   if ((await listSitePids(site)).length === 0) {
-    const closing = isClosed ? closeToClients(site, primary, epoch).then(() => undefined, messageOf) : undefined
+    // Patroni rewrites pg_hba.conf, and the load balancer of a standby cluster has no server to send clients to.
+    const closing = isClosed && !site.patroni ? closeToClients(site, primary, epoch).then(() => undefined, messageOf) : undefined
     if (!(await isStandby(site.dataDir))) await requireCleanStopBeforeDivergence(site, primary)
     notClosed = await closing
     await configureStandby(site, primary, site.dataDir, site.dataDir)
@@ -166,6 +183,7 @@ const readAutoConf = async (dir: string) => removeLiftLines(await readFile(join(
 /** Builds postgresql.auto.conf for a site that has lost its own. Of the primary's settings in `dir`, only the synchronous ones are kept. */
 async function buildAutoConf(site: Site, dir: string): Promise<string> {
   const inherited = (await readAutoConf(dir)).split('\n').filter((line) => /^\s*synchronous_/.test(line))
+  if (site.patroni) return ''
   return formatSettings({ listen_addresses: site.address, port: String(site.port) }) + inherited.join('\n')
 }
 
@@ -182,9 +200,9 @@ async function buildConninfo(site: Site, primary: Site, autoConf: string, passfi
     if (name !== 'password' && value.startsWith('/') && !(await isAccessiblePath(value))) delete kept[name]
   const { replicationUser: user, dbname, sslmode } = primary.database
   return formatConnection(kept, {
-    host: primary.address,
+    ...formatNodeAddresses(primary),
+    ...(primary.cluster && { target_session_attrs: 'read-write' }),
     hostaddr: undefined,
-    port: String(primary.port),
     // The group's default must not weaken the site's own mode.
     sslmode: sslmode === 'prefer' ? (kept['sslmode'] ?? sslmode) : sslmode,
     user,
@@ -220,7 +238,13 @@ async function writePassfile(site: Site, primary: Site): Promise<string | undefi
   if (!replicationPassword) return undefined
   const { passfile } = getRebuildPaths(site.dataDir)
   const field = (text: string) => text.replace(/[\\:]/g, '\\$&')
-  await writeDurably(passfile, `${field(primary.address)}:${primary.port}:*:${field(replicationUser)}:${field(replicationPassword)}\n`)
+  const login = `${field(replicationUser)}:${field(replicationPassword)}`
+  await writeDurably(
+    passfile,
+    listNodes(primary)
+      .map(({ address, port }) => `${field(address)}:${port}:*:${login}\n`)
+      .join(''),
+  )
   await giveToPostgres(passfile, site.osUser)
   return passfile
 }
@@ -275,7 +299,7 @@ export async function awaitStreaming(primary: Site, standby: Site, { timeoutMs, 
   const isStreaming = () => checkStreaming(primary, standby)
   await awaitCondition(isStreaming, `site ${standby.name} does not stream from ${primary.name} through slot ${slot}`)
   const written = await writeCanary(primary, { epoch, note: `site ${standby.name} streams` })
-  const hasArrived = async () => (await hasCanary(standby, written)) || 'it has not arrived yet'
+  const hasArrived = async () => (await hasCanary(await findLeader(standby), written)) || 'it has not arrived yet'
   await awaitCondition(hasArrived, `a row that was written on ${primary.name} at ${written.at} does not arrive on ${standby.name}`)
   return { streaming: true as const, slot, canaryAt: written.at, seconds: secondsSince(startedAt) }
 }

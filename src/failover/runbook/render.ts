@@ -20,7 +20,9 @@ export function renderPlan(plan: GroupPlan): string[] {
     ...plan.procedures.flatMap((procedure) => [formatHeading(plan, procedure), ...procedure.steps.map(formatStep), '']),
     `A run also archives the remaining WAL of ${plan.from}, and overlaps the wait for DNS and the start of the standby with other steps.`,
     `To check the steps without acting: holdfast standby check ${plan.group}`,
-    `To export the commands: holdfast plan ${plan.group} --to ${plan.to} --runbook >runbook.md`,
+    plan.procedures[0]?.steps.some(({ commands }) => commands.length > 0)
+      ? `To export the commands: holdfast plan ${plan.group} --to ${plan.to} --runbook >runbook.md`
+      : 'For the commands, see docs/patroni.md#without-holdfast',
   ]
 }
 

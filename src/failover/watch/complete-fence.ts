@@ -16,6 +16,7 @@ import { standbySignalPath } from '../rebuild/old-data-dir.ts'
 import { hasCluster } from '../rebuild/standby.ts'
 import { listSitePids, type Site } from '../site.ts'
 import { probeSite } from './probe.ts'
+import { isInStandbyCluster } from '../patroni/cluster.ts'
 
 /** Short, because a shutdown waits for the archive and for the former standby, and both may be unreachable. */
 const STOP_TIMEOUT_MS = 5_000
@@ -52,7 +53,7 @@ export async function fenceIfReplaced(site: Site, context: FenceContext): Promis
   const journal = openFenceRecord(site)
   let record = await journal.read()
 
-  const cause = await findFenceCause(site, context, record)
+  const cause = await (site.patroni ? findNodeFenceCause : findFenceCause)(site, context, record)
   if (cause) {
     // Saved before the stop, because a later attempt can no longer tell whether the server accepted writes.
     const wasWritable = record?.epoch === cause.epoch ? record.wasWritable : await isWritable(site)
@@ -69,6 +70,8 @@ export async function fenceIfReplaced(site: Site, context: FenceContext): Promis
   if (!record?.fencedAt || record.reportedTo === controlPlane) return
   const { reportedTo, ...fence } = record
   if (reportedTo !== undefined && !(await isStartBlocked(site))) return
+  // Each node fences itself, and the site counts as fenced once all have.
+  if (site.cluster && (await probeSite(site)).state !== 'stopped') return
   await context.report(fence)
   await journal.write({ ...fence, reportedTo: controlPlane })
 }
@@ -104,6 +107,23 @@ async function findFenceCause(site: Site, context: FenceContext, last: FenceReco
   // The evidence can take many seconds, in which a restore or a promotion may have changed the site.
   if (!(await canBePrimary(site)) || (await readLatestTimeline(site)) !== history.timeline) return undefined
   return { epoch: isResuming ? Math.max(last.epoch, epoch) : epoch + 1, method: other?.timeline ? 'timeline' : 'record', fork }
+}
+
+/**
+ * Like `findFenceCause`, for any node of a Patroni cluster, because Patroni can promote a replica at any time. Timelines are no evidence
+ * here, so only a promotion by Holdfast counts that this cluster has not taken part in.
+ */
+async function findNodeFenceCause(node: Site, context: FenceContext, last: FenceRecord | undefined): Promise<FenceCause | undefined> {
+  if (!(await hasCluster(node)) || (await isInStandbyCluster(node))) return undefined
+  const epoch = await readEpoch(node)
+  if (last && !last.fencedAt && last.epoch >= epoch) return { epoch: last.epoch, method: last.method }
+
+  const { state, promotedEpoch = 0, pendingFence, systemId } = (await context.probeOtherSite()) ?? {}
+  if (state !== 'primary' || promotedEpoch <= epoch || systemId !== (await readSiteControlData(node)).systemId) return undefined
+
+  // A node that was added after its own site's promotion has no epoch yet.
+  if (((await probeSite(node)).promotedEpoch ?? 0) >= promotedEpoch) return undefined
+  return { epoch: promotedEpoch, method: pendingFence?.method ?? 'attested' }
 }
 
 async function canBePrimary(site: Site): Promise<boolean> {

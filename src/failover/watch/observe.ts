@@ -7,6 +7,8 @@ import { observeLag } from './lag.ts'
 
 /** How long a group may have no primary before an alarm. A restart of the server usually takes less. */
 const NO_PRIMARY_MS = 30_000
+/** How long a Patroni cluster may have no leader. With its default settings, it replaces a lost leader within 40 seconds. */
+const ELECTION_MS = 60_000
 /** An idle primary sends a message at least every 30 seconds, with PostgreSQL's default timeouts. */
 const MAX_STREAM_SILENCE_MS = 35_000
 
@@ -26,7 +28,7 @@ export interface ProbeRound {
 
 const isTimeout = ({ state }: SiteProbe): boolean => state === 'hung' || state === 'unreachable'
 const isCutOff = ({ state }: SiteProbe): boolean => state === 'rejecting' || state === 'unreachable'
-const mayAcceptWrites = ({ state }: SiteProbe): boolean => !['standby', 'read-only', 'stopped'].includes(state)
+const mayAcceptWrites = ({ state }: SiteProbe): boolean => !['standby', 'read-only', 'stopped', 'leaderless'].includes(state)
 
 /** Returns the names of the sites that are in the given state. */
 export const listSitesInState = (sites: Record<string, SiteProbe>, state: SiteProbe['state']): string[] =>
@@ -47,7 +49,9 @@ export function observeGroup(round: ProbeRound, previous?: GroupObservation): Gr
   const hadTwo = previous?.alarms.some(({ code }) => code === 'twoPrimaries') && Object.values(probes).every(mayAcceptWrites)
   const observation = {
     observedAt,
-    sites: Object.fromEntries(Object.entries(probes).map(([name, probe]) => [name, ignoreFirstTimeout(probe, previous?.sites[name])])),
+    sites: Object.fromEntries(
+      Object.entries(probes).map(([name, probe]) => [name, ignoreBriefChange(probe, previous?.sites[name], observedAt)]),
+    ),
     lastPrimaryAt: primaries > 0 ? observedAt : previous?.lastPrimaryAt,
     noPrimarySince: primaries === 0 ? outageStart : undefined,
     twoPrimariesSince: primaries > 1 || hadTwo ? (previous?.twoPrimariesSince ?? observedAt) : undefined,
@@ -55,6 +59,14 @@ export function observeGroup(round: ProbeRound, previous?: GroupObservation): Gr
   }
   const { laggingSince, alarm } = observeLag({ ...observation, group: round.group, maxLag: round.config.maxLag }, previous)
   return { ...observation, laggingSince, alarms: [...listAlarms(round, observation), ...(alarm ? [alarm] : [])] }
+}
+
+/** Keeps the previous state of a site during an election, which is Patroni's routine work. */
+function ignoreBriefChange(probe: SiteProbe, previous: SiteProbe | undefined, observedAt: string): SiteProbe {
+  if (probe.state !== 'leaderless' || !previous || !['primary', 'standby'].includes(previous.state))
+    return ignoreFirstTimeout(probe, previous)
+  const { electingSince = observedAt } = previous
+  return Date.parse(observedAt) - Date.parse(electingSince) < ELECTION_MS ? { ...previous, walLsn: undefined, electingSince } : probe
 }
 
 /** A single timeout may come from a stall of the probing process. */
@@ -81,7 +93,8 @@ function* listAlarms(round: ProbeRound, observation: Omit<GroupObservation, 'ala
     yield { code: 'twoPrimaries', text: `${group} has two primaries`, detail: `${describeDns(round)}. ${advice}`, command }
   }
   const outageMs = Date.parse(observedAt) - Date.parse(noPrimarySince)
-  if (outageMs >= NO_PRIMARY_MS) yield describeOutage(round, noPrimarySince, outageMs)
+  const isElecting = Object.values(observation.sites).some(({ state, electingSince }) => state === 'primary' && electingSince)
+  if (outageMs >= NO_PRIMARY_MS && !isElecting) yield describeOutage(round, noPrimarySince, outageMs)
   if (unfencedSite !== undefined)
     yield {
       code: 'fenceUnverified',

@@ -8,7 +8,7 @@ import { historyFileName } from '../../postgres/wal-files.ts'
 import { epochFolder } from '../epoch.ts'
 import { probePort } from '../fence/connection-probes.ts'
 import { parsePromotionRecords } from '../promotion-records.ts'
-import { querySite, readPosition, type Site, siteConnectionString } from '../site.ts'
+import { listNodes, querySite, readNodeRole, readPosition, type Site, siteConnectionString } from '../site.ts'
 
 /** The time from the start of one probe to the start of the next. */
 export const PROBE_INTERVAL_MS = 5_000
@@ -36,6 +36,27 @@ type StateRow = Record<'isReadOnly' | 'isReceiving' | 'canList' | 'canRead', boo
  * shutdown, and would not show whether the server still accepts connections.
  */
 export async function probeSite(site: Site): Promise<SiteProbe> {
+  if (!site.cluster) return probeServer(site)
+  const probes = await Promise.all(listNodes(site).map(probeServer))
+  const [best] = probes.toSorted((a, b) => STATES_BY_RANK.indexOf(a.state) - STATES_BY_RANK.indexOf(b.state))
+  const promotedEpoch = Math.max(...probes.map((probe) => probe.promotedEpoch ?? 0)) || undefined
+  // Patroni starts a timeline with each election, so a later timeline is no evidence that a site replaced the other.
+  return { ...(best as SiteProbe), forks: undefined, promotedEpoch }
+}
+
+/** A cluster has the first of these states that any of its nodes has. */
+const STATES_BY_RANK: SiteProbe['state'][] = [
+  'primary',
+  'read-only',
+  'standby',
+  'leaderless',
+  'hung',
+  'rejecting',
+  'unreachable',
+  'stopped',
+]
+
+async function probeServer(site: Site): Promise<SiteProbe> {
   const signal = AbortSignal.timeout(SESSION_TIMEOUT_MS)
   try {
     return await withClient(siteConnectionString(site), { signal, applicationName: 'holdfast-watch' }, (client) => readState(client, site))
@@ -51,12 +72,15 @@ async function readState(client: Client, site: Site): Promise<SiteProbe> {
   const { standby, timeline, lsn } = await readPosition(client)
   const row = await queryRow<StateRow>(client, STATE_SQL)
   const walLsn = lsn ?? undefined
+  // The privilege is checked first, because a denied call would add an error to the server log with each probe.
+  const readRecords = async () =>
+    parsePromotionRecords(row.canList ? await queryColumn(client, 'select pg_ls_dir($1, true, false)', epochFolder(site)) : [])
+  if (site.cluster && (await readNodeRole(client, site.database.slot)).role === 'replica')
+    return { state: 'leaderless', promotedEpoch: (await readRecords()).promotedEpoch }
   if (standby) {
     const ages = { silentMs: row.silentMs ?? undefined, replayAgeSeconds: row.replayAgeSeconds ?? undefined }
     return { state: 'standby', walLsn, ...ages, error: row.isReceiving ? undefined : 'not streaming' }
   }
-  // The privilege is checked first, because a denied call would add an error to the server log with each probe.
-  const files = row.canList ? await queryColumn(client, 'select pg_ls_dir($1, true, false)', epochFolder(site)) : []
   const forks = row.canRead ? await readForks(client, timeline) : undefined
   return {
     state: row.isReadOnly ? 'read-only' : 'primary',
@@ -64,7 +88,7 @@ async function readState(client: Client, site: Site): Promise<SiteProbe> {
     timeline,
     systemId: row.systemId,
     forks,
-    ...parsePromotionRecords(files),
+    ...(await readRecords()),
   }
 }
 

@@ -193,7 +193,7 @@ describe('a server that Holdfast may not replace', () => {
     const site = { host: 'db1', address: '127.0.0.1', port: source.cluster.port, dataDir, binDir: POSTGRES_BIN } as SiteConfig
     const patroni = await startPatroni(site, join(source.root, 'patroni'))
     try {
-      await expect(open().preview(manifest, { time })).rejects.toMatchObject(refusal('Patroni', '#restore-under-a-cluster-manager'))
+      await expect(open().preview(manifest, { time })).rejects.toMatchObject(refusal('Patroni', 'docs/patroni.md'))
     } finally {
       await patroni.stop()
     }

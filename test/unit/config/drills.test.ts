@@ -8,6 +8,11 @@ import { parseConfig } from '../../../src/config/load.ts'
 import type { DrillConfig } from '../../../src/config/schema.ts'
 
 const EXAMPLE = parse(readFileSync(new URL('../../../examples/resonant-genesis/holdfast.yaml', import.meta.url), 'utf8'))
+// A rehearsal needs sites that are single servers.
+const { sites } = EXAMPLE.failoverGroups.region
+for (const [name, { nodes, patroni: _, ...site }] of Object.entries<{ nodes: object[]; patroni: object }>(sites))
+  sites[name] = { ...site, ...nodes[0] }
+EXAMPLE.drills.rehearsal = { scope: 'rehearsal', group: 'region', scenario: 'region-failure', schedule: { calendar: 'monthly 3 06:00' } }
 
 /** Loads the example with one value replaced. `path` has dots between its keys. */
 function loadWith(path: string, value: unknown) {

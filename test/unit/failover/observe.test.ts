@@ -171,3 +171,14 @@ test('a lag alarm degrades the status, is sent without a further delay, and ends
     plan(observe([14, AHEAD, standby]), state).state.threads.some(({ id, endedAt }) => id === 'lag/shop' && endedAt)
   expect([SILENT, CAUGHT_UP].map(isResolved)).toEqual([false, true])
 })
+
+test('gives Patroni a minute to elect a leader, and shows the site as before in that time', () => {
+  const leaderless: SiteProbe = { state: 'leaderless' }
+  expect(observe([1, PRIMARY, STANDBY], [12, leaderless, STANDBY])).toMatchObject({ alarms: [], sites: { east: { state: 'primary' } } })
+  expect(observe([1, PRIMARY, STANDBY], [12, PRIMARY, leaderless])).toMatchObject({ alarms: [], sites: { west: { state: 'standby' } } })
+  expect(observe([1, PRIMARY, STANDBY], [13, leaderless, STANDBY]).alarms).toMatchObject([
+    { code: 'noPrimary', command: "holdfast failover shop --accept-loss --reason 'east is leaderless'" },
+  ])
+  // A region that is lost during an election gets no more time.
+  expect(listCodes([1, PRIMARY, STANDBY], [3, leaderless, STANDBY], [4, { state: 'stopped' }, STANDBY])).toEqual(['noPrimary'])
+})

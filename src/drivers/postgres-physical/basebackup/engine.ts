@@ -52,8 +52,8 @@ export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
   },
   describeRestore: (manifest) => (listBackupArchives(manifest).length > 1 ? [MAPS_REMOVED_NOTE] : []),
   // The recovering server gets its WAL from the worker, so it needs `service` and cannot be started by hand later.
-  explainNoInPlace: ({ dataDir, service, group }) =>
-    dataDir === undefined || service === undefined || group !== undefined
+  explainNoInPlace: ({ dataDir, service, patroni, group }) =>
+    dataDir === undefined || !(service || patroni) || group !== undefined
       ? 'restore to a new instance; or set host, dataDir and service of the source, like service.stop: [systemctl, stop, postgresql@17-main]'
       : undefined,
   pointInTime: {

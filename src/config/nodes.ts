@@ -1,0 +1,33 @@
+/** Lists the servers on which a source or a site of a failover group can run. */
+import type { NodeConfig } from '../schema/nodes.ts'
+import type { FailoverGroupConfig, SiteConfig } from './schema.ts'
+import { formatConnection, parseConnection } from '../postgres/conninfo.ts'
+
+/** The settings of a site as they apply to one of its servers. `address` is the server's own. */
+export type SiteServer = Omit<SiteConfig, 'nodes'> & Pick<NodeConfig, 'patroniUrl'>
+
+/** Returns the nodes of a site that is a Patroni cluster, or else the site itself. */
+export function listSiteServers({ nodes, ...site }: SiteConfig): [SiteServer, ...SiteServer[]] {
+  const [first = site, ...others] = (nodes ?? []).map((node) => ({
+    ...site,
+    ...node,
+    // These are always present, so that one node's value cannot remain when another node is spread over it.
+    pgbackrestConfig: node.pgbackrestConfig ?? site.pgbackrestConfig,
+    patroniUrl: node.patroniUrl,
+  }))
+  return [first, ...others]
+}
+
+/** Returns the servers of both sites, each with the name of its site. */
+export const listGroupServers = ({ sites }: Pick<FailoverGroupConfig, 'sites'>): (SiteServer & { site: string })[] =>
+  Object.entries(sites).flatMap(([site, settings]) => listSiteServers(settings).map((server) => ({ ...server, site })))
+
+/** Returns true if a site of the group is a Patroni cluster. */
+export const usesPatroni = ({ sites }: Pick<FailoverGroupConfig, 'sites'>): boolean => Object.values(sites).some(({ patroni }) => patroni)
+
+/** Returns a connection string that leads to `server`, with the login of `connection`. */
+export function pointToServer(connection: string, { address, port }: Pick<NodeConfig, 'address' | 'port'>): string {
+  const params = parseConnection(connection)
+  const change = { host: address, hostaddr: undefined, target_session_attrs: undefined }
+  return formatConnection(params, { ...change, port: port === undefined ? params['port']?.split(',')[0] : String(port) })
+}

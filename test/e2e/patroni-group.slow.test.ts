@@ -1,0 +1,192 @@
+/** Tests a failover group whose two sites are real Patroni clusters. */
+import type { WorkflowHandle } from '@temporalio/client'
+import { afterAll, beforeAll, expect, test } from 'vitest'
+import { awaitUnattendedResult } from '../../scripts/quickstart/session.ts'
+import { createCleanup } from '../../scripts/quickstart/stack.ts'
+import { OS_USER } from '../../scripts/toolbox/postgres.ts'
+import type { BackupResult } from '../../src/contract/results.ts'
+import type { FailbackReport, FailoverPlan, FailoverReport, StandbyReport } from '../../src/contract/failover.ts'
+import { isStartBlocked } from '../../src/failover/control-data.ts'
+import { changeClusterConfig } from '../../src/patroni/api.ts'
+import { processesIn, signalAll } from '../../src/process/find-processes.ts'
+import { readGroupObservations } from '../../src/temporal/group-watch.ts'
+import { startGroupWatch } from '../../workers/group-watch.ts'
+import { answer, holdfast, refusal } from '../support/cli.ts'
+import {
+  buildSource,
+  createPatroniBed,
+  type PatroniBed,
+  POLL,
+  SLOT,
+  startCluster,
+  startHoldfast,
+  switchLeader,
+  type TestNode,
+} from '../support/patroni.ts'
+
+const LONG = { timeout: 600_000 }
+const REQUEST = { group: 'shop', reason: 'a test', requestedBy: 'ana' }
+
+const cleanup = createCleanup()
+let bed: PatroniBed
+let east: [TestNode, TestNode]
+let west: [TestNode, TestNode]
+let app: Awaited<ReturnType<typeof startHoldfast>>
+
+beforeAll(async () => {
+  bed = await createPatroniBed(cleanup)
+  east = await startCluster(bed, 'east')
+  await east[0].query('create table writes (id int primary key); insert into writes values (1)')
+  west = await startCluster(bed, 'west', east)
+  const toSite = (nodes: [TestNode, TestNode]) => ({
+    address: nodes[0].address,
+    port: bed.port,
+    dataDir: nodes[0].dataDir,
+    ...(OS_USER && { osUser: OS_USER }),
+    supervisor: nodes[0].supervisor,
+    nodes: nodes.map(({ config, supervisor }) => ({ ...config, supervisor })),
+    patroni: { ...bed.patroni, ctl: nodes[0].ctl },
+  })
+  const shop = {
+    source: 'shop',
+    primary: 'east',
+    database: { user: 'postgres', replicationUser: 'repl', replicationPassword: 'repl-secret', slot: SLOT },
+    sites: { east: toSite(east), west: toSite(west) },
+    fence: [{ type: 'stop-instance' }],
+    approvals: { count: 0 },
+  }
+  const sources = { shop: { ...buildSource(bed, east[0]), group: 'shop', host: east[0].host } }
+  app = await startHoldfast(bed, { sources, failoverGroups: { shop } }, [...east, ...west])
+}, LONG.timeout)
+afterAll(() => cleanup.end())
+
+const cli = (...args: string[]) => ['--config', app.configFile, ...args]
+const runUnattended = async <T>(type: string, input: object = {}) =>
+  awaitUnattendedResult<T>(await app.start(type, { ...REQUEST, ...input }))
+const listFailedChecks = async () =>
+  (await app.run<FailoverPlan>('evaluateReadiness', { group: 'shop' })).checks.flatMap(({ ok, isAdvice, name, detail }) =>
+    ok && !isAdvice ? [] : `${name}: ${detail}`,
+  )
+
+/** Returns the leader of a cluster, and then its replica. */
+async function sortNodes([first, second]: [TestNode, TestNode]): Promise<[TestNode, TestNode]> {
+  await expect.poll(async () => (await first.answers('/leader')) || second.answers('/leader'), POLL).toBe(true)
+  return (await first.answers('/leader')) ? [first, second] : [second, first]
+}
+
+/** Commits a row in the primary site, and waits until all four nodes have exactly the rows `ids`. */
+async function expectEverywhere(primary: [TestNode, TestNode], ids: number[]): Promise<void> {
+  await (await sortNodes(primary))[0].query(`insert into writes values (${ids.at(-1)})`)
+  for (const node of [...east, ...west])
+    await expect.poll(async () => (await node.query('select id from writes order by id')).map(({ id }) => id), POLL).toEqual(ids)
+}
+
+const awaitOperator = (handle: WorkflowHandle) =>
+  expect.poll(async () => (await answer<{ awaiting?: object }>(cli('run', 'show', handle.workflowId))).awaiting, POLL).toBeDefined()
+
+test('the group is ready, and a switchover inside either site raises no alarm', LONG, async () => {
+  expect(await app.run<BackupResult>('backup', { source: 'shop', kind: 'full' })).toMatchObject({ outcome: 'success' })
+  expect(await listFailedChecks()).toEqual([])
+
+  const stopWatch = startGroupWatch(app.config, { control: true, hosts: [] })
+  const readStates = async () => {
+    const { sites = {}, alarms = [] } = (await readGroupObservations(app.client))?.['shop'] ?? {}
+    return [sites['east']?.state, sites['west']?.state, ...alarms.map(({ text }) => text)].join()
+  }
+  await expect.poll(readStates, POLL).toBe('primary,standby')
+  const seen = new Set<string>()
+  const timer = setInterval(() => void readStates().then((states) => seen.add(states)), 500)
+  await switchLeader(east[0], east[1])
+  await switchLeader(west[0], west[1], { isStandby: true })
+  await expectEverywhere(east, [1, 2]).finally(() => clearInterval(timer))
+  await stopWatch()
+  expect([...seen]).toEqual(['primary,standby'])
+  expect(await listFailedChecks()).toEqual([])
+  process.stderr.write((await holdfast(cli('doctor'))).stdout)
+})
+
+test('a paused Patroni and a slot that is not permanent make the group not ready', LONG, async () => {
+  await changeClusterConfig(west[0].api, { pause: true })
+  await changeClusterConfig(east[0].api, { pause: true, slots: null })
+  const problems = (await listFailedChecks()).join('\n')
+  await changeClusterConfig(west[0].api, { pause: null })
+  await changeClusterConfig(east[0].api, { pause: null, slots: { [SLOT]: { type: 'physical' } } })
+  expect(problems).toContain('Patroni is paused in west')
+  expect(problems).toContain(`Patroni would drop the slot ${SLOT}`)
+  expect((await refusal(cli('plan', 'shop', '--runbook'))).message).toContain('Patroni')
+})
+
+test('a planned switch and a failback lose nothing, and leave every node streaming', LONG, async () => {
+  const report = await runUnattended<FailoverReport>('failover', { mode: 'planned' })
+  process.stderr.write(JSON.stringify(report.phases))
+  expect(report).toMatchObject({ outcome: 'success', to: 'west', loss: { isZero: true }, isStandbyStreaming: true })
+  await expectEverywhere(west, [1, 2, 3])
+  expect(await listFailedChecks()).toEqual([])
+
+  expect(await runUnattended<FailbackReport>('failback')).toMatchObject({ outcome: 'success', to: 'east', streaming: true })
+  await expectEverywhere(east, [1, 2, 3, 4])
+})
+
+test('a lost site whose Patroni returns by itself is fenced, and its writes on both timelines are exported', LONG, async () => {
+  // West stops receiving, and east commits a row that only it has. Nothing of east reaches the archive from here on.
+  const [leader] = await sortNodes(east)
+  await expect.poll(async () => (await sortNodes(east))[1].answers('/synchronous'), POLL).toBe(true)
+  const [{ pid } = {}] = await leader.query(`select active_pid as pid from pg_replication_slots where slot_name = '${SLOT}'`)
+  for (const node of east) await node.cutFromArchive(true)
+  process.kill(Number(pid), 'SIGSTOP')
+  await leader.query('insert into writes values (100)')
+  for (const node of east) {
+    await app.stopWorker(node)
+    await node.supervise('kill')
+  }
+  for (const node of east) signalAll(await processesIn(node.dataDir), 'SIGKILL')
+
+  const handle = await app.start('failover', { ...REQUEST, acceptLoss: true })
+  await awaitOperator(handle)
+  await answer(cli('run', 'attest-fenced', handle.workflowId, '--second', 'bo', '--reason', 'no power', '--by', 'ana'))
+  expect(await handle.result()).toMatchObject({ to: 'west', fenceVerified: false, protection: { backup: expect.any(String) } })
+
+  // East elects a leader before its workers are back, with the same timeline number as west.
+  for (const node of east) await node.supervise('start')
+  const write = async () =>
+    (await sortNodes(east))[0].query('insert into writes values (101) on conflict do nothing').then(Boolean, () => false)
+  await expect.poll(write, POLL).toBe(true)
+  for (const node of east) await app.startWorker(node)
+  const stopWatch = startGroupWatch(app.config, { control: false, hosts: [...east, ...west].map(({ host }) => host) })
+  for (const node of east) await expect.poll(() => isStartBlocked(node), POLL).toBe(true)
+  await stopWatch()
+  for (const node of west) expect(await isStartBlocked(node)).toBe(false)
+
+  for (const node of east) await node.cutFromArchive(false)
+  const report = await runUnattended<FailbackReport>('failback')
+  process.stderr.write(JSON.stringify(report))
+  expect(report).toMatchObject({
+    to: 'east',
+    streaming: true,
+    lostWrites: { known: true, tables: [{ name: expect.stringContaining('writes'), rows: 2 }] },
+  })
+  await expectEverywhere(east, [1, 2, 3, 4, 5])
+})
+
+test('a restore in place rebuilds the replica and the whole standby cluster', LONG, async () => {
+  const { id } = await app.run<BackupResult>('backup', { source: 'shop', kind: 'incremental' })
+  await expectEverywhere(east, [1, 2, 3, 4, 5, 6])
+  const [leader] = await sortNodes(east)
+  const [{ system } = {}] = await leader.query('select system_identifier::text as system from pg_control_system()')
+  const input = {
+    source: 'shop',
+    recoveryPoint: id,
+    target: 'in-place',
+    confirm: `${leader.host}:${leader.dataDir}:${system}`,
+    safetyBackup: false,
+  }
+  expect(await app.run('restore', input)).toMatchObject({ outcome: 'success' })
+  await expectEverywhere(east, [1, 2, 3, 4, 5, 7])
+})
+
+test('a standby rebuild starts a stopped node without touching the others', LONG, async () => {
+  await (await sortNodes(west))[1].supervise('stop')
+  expect((await listFailedChecks()).join()).toContain('is stopped: holdfast standby rebuild shop')
+  expect(await runUnattended<StandbyReport>('rebuildStandby')).toMatchObject({ outcome: 'success', method: 'none' })
+  await expectEverywhere(east, [1, 2, 3, 4, 5, 7, 8])
+})

@@ -1,0 +1,117 @@
+/** Tests backups and restores in place of a source that names the nodes of a real Patroni cluster. */
+import { afterAll, beforeAll, expect, test } from 'vitest'
+import { createCleanup } from '../../scripts/quickstart/stack.ts'
+import type { BackupResult } from '../../src/contract/results.ts'
+import type { Warning } from '../../src/core/warnings.ts'
+import { requireReplaceableServer } from '../../src/drivers/postgres-physical/replaceable-server.ts'
+import { type PatroniNode, readMember } from '../../src/patroni/api.ts'
+import { answer, holdfast } from '../support/cli.ts'
+import {
+  buildSource,
+  createPatroniBed,
+  type PatroniBed,
+  POLL,
+  startCluster,
+  startHoldfast,
+  switchLeader,
+  type TestNode,
+} from '../support/patroni.ts'
+
+const LONG = { timeout: 600_000 }
+
+const cleanup = createCleanup()
+let bed: PatroniBed
+let leader: TestNode
+let replica: TestNode
+let app: Awaited<ReturnType<typeof startHoldfast>>
+
+beforeAll(async () => {
+  bed = await createPatroniBed(cleanup)
+  ;[leader, replica] = await startCluster(bed, 'east')
+  await leader.query('create table writes (id int primary key); insert into writes values (1)')
+  const shop = { ...buildSource(bed, leader), nodes: [leader.config, replica.config], patroni: bed.patroni }
+  app = await startHoldfast(bed, { sources: { shop } }, [leader, replica])
+}, LONG.timeout)
+afterAll(() => cleanup.end())
+
+const backUp = (kind: string) => app.run<BackupResult>('backup', { source: 'shop', kind, verify: 'full' })
+const listIds = async (node: TestNode) => (await node.query('select id from writes order by id')).map(({ id }) => id)
+const readTime = async () => ((await leader.query('select clock_timestamp() as now'))[0] as { now: Date }).now.toISOString()
+const readFingerprint = async () =>
+  `${leader.host}:${leader.dataDir}:${(await leader.query('select system_identifier::text as id from pg_control_system()'))[0]?.['id']}`
+
+async function switchOver(): Promise<void> {
+  await switchLeader(leader, replica)
+  ;[leader, replica] = [replica, leader]
+}
+
+test('backups, the WAL switch, doctor and the status follow a switchover', LONG, async () => {
+  expect(await backUp('full')).toMatchObject({ outcome: 'success', verification: { ok: true } })
+  await switchOver()
+  await leader.query('insert into writes values (2)')
+  expect(await backUp('incremental')).toMatchObject({ outcome: 'success', warnings: [], verification: { ok: true } })
+  expect(await app.run('walSwitch', { source: 'shop' })).toMatchObject({ segment: expect.stringMatching(/^00000002/) })
+
+  const { stdout } = await holdfast(['--config', app.configFile, 'doctor'])
+  process.stderr.write(stdout)
+  const status = await holdfast(['--config', app.configFile, 'status'])
+  process.stderr.write(status.stdout)
+})
+
+test('a backup that a switchover interrupts is taken on the new leader', LONG, async () => {
+  // The backup has chosen its host, and waits for that worker.
+  await app.stopWorker(leader)
+  const handle = await app.start('backup', { source: 'shop', kind: 'differential' })
+  const pendingActivity = async () => (await handle.describe()).raw.pendingActivities?.[0]?.activityType?.name
+  await expect.poll(pendingActivity, POLL).toBe('preflight')
+  await switchOver()
+  await app.startWorker(replica)
+  expect(await handle.result()).toMatchObject({ outcome: 'success', notes: [expect.stringContaining(`to ${leader.host}`)] })
+})
+
+test('a restore in place is refused unless Holdfast controls every member', async () => {
+  const cluster = { host: leader.host, dataDir: leader.dataDir, connection: `host=${leader.address} port=${bed.port} user=postgres` }
+  const check = (...patroniNodes: PatroniNode[]) => requireReplaceableServer({ ...cluster, patroniNodes })
+  await check(leader.api, replica.api)
+  await expect(check(leader.api)).rejects.toThrow(`not listed under nodes: ${replica.host}`)
+  await expect(check(leader.api, { ...replica.api, patroni: { ...bed.patroni, password: 'wrong' } })).rejects.toThrow('HTTP 401')
+  await expect(check(leader.api, { ...replica.api, patroni: { ...bed.patroni, tls: {} } })).rejects.toThrow('certificate')
+})
+
+test('a restore that fails at its start rolls back, and resumes Patroni', LONG, async () => {
+  // Patroni passes this setting on the command line, so only a start with pg_ctl fails.
+  await leader.query("alter system set listen_addresses = '192.0.2.1'")
+  const handle = await app.start('restore', { source: 'shop', target: 'in-place', confirm: await readFingerprint(), safetyBackup: false })
+  await expect(handle.result()).rejects.toThrow()
+  await expect.poll(() => leader.answers('/primary').then((ok) => ok || replica.answers('/primary')), POLL).toBe(true)
+  if (await replica.answers('/primary')) [leader, replica] = [replica, leader]
+  await expect.poll(() => replica.answers('/synchronous'), POLL).toBe(true)
+  for (const node of [leader, replica]) {
+    await node.query('alter system reset listen_addresses')
+    expect((await readMember(node.api)).pause).toBeUndefined()
+    expect(await listIds(node)).toEqual([1, 2])
+  }
+})
+
+test('after a restore in place, every node has exactly the commits up to the target, also after a switchover', LONG, async () => {
+  await leader.query('insert into writes values (3)')
+  const time = await readTime()
+  await leader.query('insert into writes values (4)')
+  await app.run('walSwitch', { source: 'shop' })
+
+  const args = ['--config', app.configFile, 'restore', 'shop', '--in-place', '--time', time, '--confirm', await readFingerprint()]
+  const report = await answer<{ warnings?: Warning[]; notes: string[] }>(args)
+  process.stderr.write(JSON.stringify(report, null, 1))
+  expect(report.warnings).toBeUndefined()
+  expect(await replica.answers('/synchronous')).toBe(true)
+  for (const node of [leader, replica]) {
+    expect((await readMember(node.api)).pause).toBeUndefined()
+    expect(await listIds(node)).toEqual([1, 2, 3])
+    expect(await node.readAutoConf()).not.toMatch(/synchronous_standby_names|recovery_target/)
+  }
+
+  await leader.query('insert into writes values (5)')
+  await switchOver()
+  expect(await listIds(leader)).toEqual([1, 2, 3, 5])
+  expect(await backUp('incremental')).toMatchObject({ verification: { ok: true } })
+})
