@@ -9,7 +9,12 @@ import { listUnarchivedWal, readArchiveCommand } from '../../src/failover/archiv
 import { archiveReadyFiles } from '../../src/failover/promote/drain.ts'
 import { fenceSite } from '../../src/failover/fence/block-restart.ts'
 import { findDivergence, tryFindDivergence, hasDiverged } from '../../src/failover/rebuild/divergence.ts'
-import { removeOldDataIfExported, findUnexportedCopy, type DivergencePoint } from '../../src/failover/rebuild/old-data-dir.ts'
+import {
+  removeOldDataIfExported,
+  findUnexportedCopy,
+  isDivergenceKnown,
+  type DivergencePoint,
+} from '../../src/failover/rebuild/old-data-dir.ts'
 import { exportLostWrites, type LostWritesReport } from '../../src/failover/lost-writes/export.ts'
 import { getRebuildPaths } from '../../src/failover/rebuild/progress-file.ts'
 import { reclone } from '../../src/failover/rebuild/reclone.ts'
@@ -93,7 +98,7 @@ const REBUILD_STEPS = {
     const archive = createWalCommands(services.config, group, site)
     const fork = await findExportStart(site, await getSite(primary))
     if (!fork) return { known: true, ...EMPTY_EXPORT }
-    const warning = await archivePendingWal(site, archive)
+    const warning = await archivePendingWal(site, archive, fork)
     const sink = await createLostWritesSink(job, fork.lsn)
     const lost = toLostWrites(await exportLostWrites({ old: site, fork, sink, archiveGet: archive?.get, onProgress }))
     return warning === undefined ? lost : { ...lost, warnings: [...(lost.warnings ?? []), ...toWarnings('wal-missing', warning)] }
@@ -179,11 +184,11 @@ async function findExportStart(site: Site, primary: Site): Promise<DivergencePoi
  * Archives a stopped site's unarchived WAL segments before a rebuild deletes them. A host that was unreachable during the failover may have
  * such segments. Returns a warning if archiving fails.
  */
-async function archivePendingWal(site: Site, archive: SiteWalCommands | undefined): Promise<string | undefined> {
+async function archivePendingWal(site: Site, archive: SiteWalCommands | undefined, fork: DivergencePoint): Promise<string | undefined> {
   if ((await listSitePids(site)).length > 0) return undefined
   const push = archive?.push ?? (await readArchiveCommand(site).catch(() => undefined))
   if (!push) return undefined
-  return archiveReadyFiles(site, push).then(
+  return archiveReadyFiles(site, push, isDivergenceKnown(fork) ? fork : undefined).then(
     () => undefined,
     (error: unknown) => `Cannot archive the last WAL of ${site.name}: ${messageOf(error)}`,
   )

@@ -40,8 +40,8 @@ export const PATRONI_CLUSTERS: Layout = {
       for (const node of listNodes(site)) {
         const variables = `own=${site} other=${site === 'east' ? 'west' : 'east'} name=${toMemberName(node)} address=${ADDRESSES[node]} etcd=${ADDRESSES[`${site}-s3`]}`
         await bed.hosts[node].shell(`install -o postgres -m 600 ${certFile} ${keyFile} /etc/patroni
-          printf '#!/bin/sh\\nPYTHONPATH=${python} exec /usr/bin/python3 %s "$@"\\n' '-m patroni' >/usr/local/bin/patroni
-          printf '#!/bin/sh\\nPYTHONPATH=${python} exec /usr/bin/python3 %s "$@"\\n' ${python}/bin/patronictl >/usr/local/bin/patronictl
+          printf '#!/bin/sh\\nPYTHONPATH=${python} exec /usr/bin/python3 -S %s "$@"\\n' '-m patroni' >/usr/local/bin/patroni
+          printf '#!/bin/sh\\nPYTHONPATH=${python} exec /usr/bin/python3 -S %s "$@"\\n' ${python}/bin/patronictl >/usr/local/bin/patronictl
           chmod +x /usr/local/bin/patroni*
           ${readGuide('/etc/patroni/config.yml <<END')
             .replace(/^own=.*/, variables)

@@ -2,10 +2,10 @@
 # A stand-in for systemctl and the units postgresql@VERSION-main and patroni, because the test hosts do not boot systemd.
 cluster=${2#postgresql@} masked=/etc/postgresql/masked
 control() { env -i PATH="$PATH" pg_ctlcluster --skip-systemctl-redirect "$@" </dev/null; }
-has_patroni() { pgrep -f 'python3 -m patroni ' >/dev/null; }
+has_patroni() { pgrep -f 'python3 -S -m patroni ' >/dev/null; }
 case $1-$2 in
   # Like Patroni's own unit, this signals only Patroni, and not its server.
-  stop-patroni) pkill -f 'python3 -m patroni '; while has_patroni; do sleep 0.1; done; exit 0 ;;
+  stop-patroni) pkill -f 'python3 -S -m patroni '; while has_patroni; do sleep 0.1; done; exit 0 ;;
   start-patroni)
     [ ! -e $masked ] || { echo "Unit $2.service is masked." >&2 && exit 1; }
     cd / && has_patroni || setsid -f env -i PATH="$PATH" setpriv --reuid postgres --regid postgres --init-groups \

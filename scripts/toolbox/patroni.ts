@@ -38,8 +38,8 @@ export async function startPatroni(site: SiteConfig, dir: string): Promise<Serve
   await writeFile(file, JSON.stringify(config))
   return startServer({
     what: `Patroni on ${api}`,
-    // The system's Python, because the user `postgres` may not be able to run the one on PATH.
-    command: { program: '/usr/bin/python3', args: ['-m', 'patroni', file], env: { PYTHONPATH: installed }, cwd: dir, user: OS_USER },
+    // The system's Python, because the user `postgres` may not be able to run the one on PATH. -S hides its own packages.
+    command: { program: '/usr/bin/python3', args: ['-S', '-m', 'patroni', file], env: { PYTHONPATH: installed }, cwd: dir, user: OS_USER },
     logFile: join(dir, 'patroni.log'),
     isReady: () =>
       fetch(`http://${api}/leader`).then(

@@ -23,6 +23,7 @@ import {
   switchLeader,
   type TestNode,
 } from '../support/patroni.ts'
+import { until } from '../../src/concurrency/wait.ts'
 
 const LONG = { timeout: 600_000 }
 const REQUEST = { group: 'shop', reason: 'a test', requestedBy: 'ana' }
@@ -74,15 +75,21 @@ async function sortNodes([first, second]: [TestNode, TestNode]): Promise<[TestNo
   return (await first.answers('/leader')) ? [first, second] : [second, first]
 }
 
+const ids = [1]
+let lastId = 1
+
 /** Commits a row in the primary site, and waits until all four nodes have exactly the rows `ids`. */
-async function expectEverywhere(primary: [TestNode, TestNode], ids: number[]): Promise<void> {
-  await (await sortNodes(primary))[0].query(`insert into writes values (${ids.at(-1)})`)
-  for (const node of [...east, ...west])
-    await expect.poll(async () => (await node.query('select id from writes order by id')).map(({ id }) => id), POLL).toEqual(ids)
+async function commitEverywhere(primary: [TestNode, TestNode]): Promise<void> {
+  ids.push(++lastId)
+  await (await sortNodes(primary))[0].query(`insert into writes values (${lastId})`)
+  const listIds = async (node: TestNode) => (await node.query('select id from writes order by id')).map(({ id }) => id)
+  for (const node of [...east, ...west]) await expect.poll(() => listIds(node), POLL).toEqual(ids)
 }
 
-const awaitOperator = (handle: WorkflowHandle) =>
-  expect.poll(async () => (await answer<{ awaiting?: object }>(cli('run', 'show', handle.workflowId))).awaiting, POLL).toBeDefined()
+async function awaitOperator(handle: WorkflowHandle): Promise<void> {
+  const isWaiting = async () => (await answer<{ awaiting?: object }>(cli('run', 'show', handle.workflowId))).awaiting !== undefined
+  await Promise.race([until(isWaiting, { timeoutMs: POLL.timeout, everyMs: 500, label: 'a parked step' }), handle.result()])
+}
 
 test('the group is ready, and a switchover inside either site raises no alarm', LONG, async () => {
   expect(await app.run<BackupResult>('backup', { source: 'shop', kind: 'full' })).toMatchObject({ outcome: 'success' })
@@ -98,11 +105,11 @@ test('the group is ready, and a switchover inside either site raises no alarm', 
   const timer = setInterval(() => void readStates().then((states) => seen.add(states)), 500)
   await switchLeader(east[0], east[1])
   await switchLeader(west[0], west[1], { isStandby: true })
-  await expectEverywhere(east, [1, 2]).finally(() => clearInterval(timer))
+  await commitEverywhere(east).finally(() => clearInterval(timer))
   await stopWatch()
   expect([...seen]).toEqual(['primary,standby'])
   expect(await listFailedChecks()).toEqual([])
-  process.stderr.write((await holdfast(cli('doctor'))).stdout)
+  expect((await holdfast(cli('doctor'))).stdout).not.toMatch(/WARN servers shop\//)
 })
 
 test('a paused Patroni and a slot that is not permanent make the group not ready', LONG, async () => {
@@ -118,13 +125,12 @@ test('a paused Patroni and a slot that is not permanent make the group not ready
 
 test('a planned switch and a failback lose nothing, and leave every node streaming', LONG, async () => {
   const report = await runUnattended<FailoverReport>('failover', { mode: 'planned' })
-  process.stderr.write(JSON.stringify(report.phases))
   expect(report).toMatchObject({ outcome: 'success', to: 'west', loss: { isZero: true }, isStandbyStreaming: true })
-  await expectEverywhere(west, [1, 2, 3])
+  await commitEverywhere(west)
   expect(await listFailedChecks()).toEqual([])
 
   expect(await runUnattended<FailbackReport>('failback')).toMatchObject({ outcome: 'success', to: 'east', streaming: true })
-  await expectEverywhere(east, [1, 2, 3, 4])
+  await commitEverywhere(east)
 })
 
 test('a lost site whose Patroni returns by itself is fenced, and its writes on both timelines are exported', LONG, async () => {
@@ -141,7 +147,7 @@ test('a lost site whose Patroni returns by itself is fenced, and its writes on b
   }
   for (const node of east) signalAll(await processesIn(node.dataDir), 'SIGKILL')
 
-  const handle = await app.start('failover', { ...REQUEST, acceptLoss: true })
+  const handle = await app.start('failover', { ...REQUEST, mode: 'unplanned', acceptLoss: true })
   await awaitOperator(handle)
   await answer(cli('run', 'attest-fenced', handle.workflowId, '--second', 'bo', '--reason', 'no power', '--by', 'ana'))
   expect(await handle.result()).toMatchObject({ to: 'west', fenceVerified: false, protection: { backup: expect.any(String) } })
@@ -165,12 +171,12 @@ test('a lost site whose Patroni returns by itself is fenced, and its writes on b
     streaming: true,
     lostWrites: { known: true, tables: [{ name: expect.stringContaining('writes'), rows: 2 }] },
   })
-  await expectEverywhere(east, [1, 2, 3, 4, 5])
+  await commitEverywhere(east)
 })
 
 test('a restore in place rebuilds the replica and the whole standby cluster', LONG, async () => {
   const { id } = await app.run<BackupResult>('backup', { source: 'shop', kind: 'incremental' })
-  await expectEverywhere(east, [1, 2, 3, 4, 5, 6])
+  await commitEverywhere(east)
   const [leader] = await sortNodes(east)
   const [{ system } = {}] = await leader.query('select system_identifier::text as system from pg_control_system()')
   const input = {
@@ -181,12 +187,13 @@ test('a restore in place rebuilds the replica and the whole standby cluster', LO
     safetyBackup: false,
   }
   expect(await app.run('restore', input)).toMatchObject({ outcome: 'success' })
-  await expectEverywhere(east, [1, 2, 3, 4, 5, 7])
+  ids.pop()
+  await commitEverywhere(east)
 })
 
 test('a standby rebuild starts a stopped node without touching the others', LONG, async () => {
   await (await sortNodes(west))[1].supervise('stop')
   expect((await listFailedChecks()).join()).toContain('is stopped: holdfast standby rebuild shop')
   expect(await runUnattended<StandbyReport>('rebuildStandby')).toMatchObject({ outcome: 'success', method: 'none' })
-  await expectEverywhere(east, [1, 2, 3, 4, 5, 7, 8])
+  await commitEverywhere(east)
 })

@@ -1,4 +1,6 @@
 /** Tests backups and restores in place of a source that names the nodes of a real Patroni cluster. */
+import { readFile, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { createCleanup } from '../../scripts/quickstart/stack.ts'
 import type { BackupResult } from '../../src/contract/results.ts'
@@ -16,6 +18,7 @@ import {
   switchLeader,
   type TestNode,
 } from '../support/patroni.ts'
+import type { Overview } from '../../src/status/health.ts'
 
 const LONG = { timeout: 600_000 }
 
@@ -29,7 +32,7 @@ beforeAll(async () => {
   bed = await createPatroniBed(cleanup)
   ;[leader, replica] = await startCluster(bed, 'east')
   await leader.query('create table writes (id int primary key); insert into writes values (1)')
-  const shop = { ...buildSource(bed, leader), nodes: [leader.config, replica.config], patroni: bed.patroni }
+  const shop = { ...buildSource(bed, leader), nodes: [leader.config, replica.config], patroni: bed.patroni, trialStart: false }
   app = await startHoldfast(bed, { sources: { shop } }, [leader, replica])
 }, LONG.timeout)
 afterAll(() => cleanup.end())
@@ -52,10 +55,11 @@ test('backups, the WAL switch, doctor and the status follow a switchover', LONG,
   expect(await backUp('incremental')).toMatchObject({ outcome: 'success', warnings: [], verification: { ok: true } })
   expect(await app.run('walSwitch', { source: 'shop' })).toMatchObject({ segment: expect.stringMatching(/^00000002/) })
 
-  const { stdout } = await holdfast(['--config', app.configFile, 'doctor'])
-  process.stderr.write(stdout)
-  const status = await holdfast(['--config', app.configFile, 'status'])
-  process.stderr.write(status.stdout)
+  const { stdout } = await holdfast(['--config', app.configFile, 'doctor', '--all'])
+  for (const { address } of [leader, replica]) expect(stdout).toMatch(new RegExp(`ok .*shop on ${address}: Patroni`))
+  expect(stdout).not.toMatch(/WARN (servers|sources shop: (preflight|primary|stanza))/)
+  const { sources } = JSON.parse((await holdfast(['--config', app.configFile, '--json', 'status'])).stdout) as Overview
+  expect(sources[0]).toMatchObject({ points: 2 })
 })
 
 test('a backup that a switchover interrupts is taken on the new leader', LONG, async () => {
@@ -66,7 +70,10 @@ test('a backup that a switchover interrupts is taken on the new leader', LONG, a
   await expect.poll(pendingActivity, POLL).toBe('preflight')
   await switchOver()
   await app.startWorker(replica)
-  expect(await handle.result()).toMatchObject({ outcome: 'success', notes: [expect.stringContaining(`to ${leader.host}`)] })
+  expect(await handle.result()).toMatchObject({
+    outcome: 'success',
+    notes: expect.arrayContaining([expect.stringContaining(`to ${leader.host}`)]),
+  })
 })
 
 test('a restore in place is refused unless Holdfast controls every member', async () => {
@@ -79,15 +86,18 @@ test('a restore in place is refused unless Holdfast controls every member', asyn
 })
 
 test('a restore that fails at its start rolls back, and resumes Patroni', LONG, async () => {
-  // Patroni passes this setting on the command line, so only a start with pg_ctl fails.
-  await leader.query("alter system set listen_addresses = '192.0.2.1'")
-  const handle = await app.start('restore', { source: 'shop', target: 'in-place', confirm: await readFingerprint(), safetyBackup: false })
-  await expect(handle.result()).rejects.toThrow()
-  await expect.poll(() => leader.answers('/primary').then((ok) => ok || replica.answers('/primary')), POLL).toBe(true)
-  if (await replica.answers('/primary')) [leader, replica] = [replica, leader]
+  // The restored cluster lacks the included file, so only it fails to start.
+  await writeFile(join(leader.dataDir, 'base/site.conf'), '')
+  const file = join(leader.dataDir, 'postgresql.base.conf')
+  const settings = await readFile(file, 'utf8')
+  await writeFile(file, `${settings}\ninclude 'base/site.conf'\n`)
+  const args = ['--config', app.configFile, 'restore', 'shop', '--in-place', '--no-safety-backup', '--confirm', await readFingerprint()]
+  expect((await holdfast(args)).stderr).toContain('could not open configuration file')
+  await writeFile(file, settings)
+
+  expect(await leader.answers('/primary')).toBe(true)
   await expect.poll(() => replica.answers('/synchronous'), POLL).toBe(true)
   for (const node of [leader, replica]) {
-    await node.query('alter system reset listen_addresses')
     expect((await readMember(node.api)).pause).toBeUndefined()
     expect(await listIds(node)).toEqual([1, 2])
   }

@@ -14,7 +14,7 @@ import { createAccessibleTempDir, createPostgresDir, OS_USER, POSTGRES_BIN, quer
 import { initFolderRepository } from '../../scripts/toolbox/repositories.ts'
 import { startServer } from '../../scripts/toolbox/server.ts'
 import { startTemporal } from '../../scripts/toolbox/temporal.ts'
-import { isPortOpen } from '../../src/concurrency/wait.ts'
+import { isPortOpen, until } from '../../src/concurrency/wait.ts'
 import { loadConfig } from '../../src/config/load.ts'
 import { connectClient } from '../../src/network/temporal-connection.ts'
 import { callPatroni } from '../../src/patroni/api.ts'
@@ -41,7 +41,7 @@ const ADDRESSES = [1, 2, 3, 4].map((number) => `127.0.67.${number}`)
 export async function createPatroniBed(cleanup: Cleanup) {
   // A short name, because socket paths are limited to 107 bytes.
   const dir = await createAccessibleTempDir('hfn-')
-  cleanup.add(async () => void (process.env['KEEP_PATRONI'] || (await run({ program: 'rm', args: ['-rf', dir] }))))
+  cleanup.add(() => rm(dir, { recursive: true, force: true }))
   const certificate = await createCertificate(
     dir,
     ADDRESSES.map((address) => `IP:${address}`),
@@ -69,12 +69,15 @@ export async function startCluster(bed: PatroniBed, name: 'east' | 'west', prima
   const first = await createNode(bed, name, 1, { etcd: new URL(client).host, standby })
   const second = await createNode(bed, name, 2, { etcd: new URL(client).host, standby })
   await first.supervise('start')
-  await expect.poll(() => first.answers(primary ? '/standby-leader' : '/primary'), POLL).toBe(true)
+  await awaitAnswer(first, primary ? '/standby-leader' : '/primary')
   if (!primary) await first.pgbackrest('stanza-create')
   await second.supervise('start')
-  await expect.poll(() => second.answers(primary ? '/replica' : '/synchronous'), POLL).toBe(true)
+  await awaitAnswer(second, primary ? '/replica' : '/synchronous')
   return [first, second]
 }
+
+const awaitAnswer = (node: TestNode, path: string) =>
+  until(() => node.answers(path), { timeoutMs: POLL.timeout, everyMs: POLL.interval, label: `${path} of ${node.host}` })
 
 async function createNode(bed: PatroniBed, cluster: string, number: number, { etcd, standby }: { etcd: string; standby?: object }) {
   const host = `${cluster}-${number}`
@@ -98,7 +101,7 @@ async function createNode(bed: PatroniBed, cluster: string, number: number, { et
 
   const api = { host, address, patroni: bed.patroni }
   const supervisor = Object.fromEntries(['start', 'stop', 'mask', 'unmask'].map((verb) => [verb, [service, verb]]))
-  const ctl = ['env', `PYTHONPATH=${bed.python}`, '/usr/bin/python3', join(bed.python, 'bin/patronictl'), '-c', file]
+  const ctl = ['env', `PYTHONPATH=${bed.python}`, '/usr/bin/python3', '-S', join(bed.python, 'bin/patronictl'), '-c', file]
   return {
     host,
     address,
@@ -180,7 +183,7 @@ case $1 in
   start)
     [ ! -e masked ] || exit 1
     is_running && exit 0
-    PYTHONPATH=${python} setsid ${OS_USER ? `setpriv --reuid ${OS_USER} --regid ${OS_USER} --init-groups` : ''} /usr/bin/python3 -m patroni patroni.yml </dev/null >>patroni.log 2>&1 &
+    PYTHONPATH=${python} setsid ${OS_USER ? `setpriv --reuid ${OS_USER} --regid ${OS_USER} --init-groups` : ''} /usr/bin/python3 -S -m patroni patroni.yml </dev/null >>patroni.log 2>&1 &
     echo $! >pid ;;
 esac
 `
@@ -190,8 +193,8 @@ export async function switchLeader(from: TestNode, to: TestNode, { isStandby = f
   const json = { leader: from.host, candidate: to.host }
   const request = async () => (await callPatroni(from.api, 'POST', '/switchover', { json, timeoutMs: 60_000 })).status
   await expect.poll(request, POLL).toBeOneOf([200, 202])
-  await expect.poll(() => to.answers(isStandby ? '/standby-leader' : '/primary'), POLL).toBe(true)
-  await expect.poll(() => from.answers(isStandby ? '/replica' : '/synchronous'), POLL).toBe(true)
+  await awaitAnswer(to, isStandby ? '/standby-leader' : '/primary')
+  await awaitAnswer(from, isStandby ? '/replica' : '/synchronous')
 }
 
 /** Starts Temporal and one worker for each role, for these sections of holdfast.yaml. */

@@ -372,7 +372,7 @@ describe('connectClient', () => {
 it('ends the check for incidents that a deleted schedule has left running, when it creates that schedule again', async () => {
   const notifying = config('', 'notifications: { channels: { chat: { type: webhook, url: "https://example.com/hook" } } }')
   await registerSearchAttributes(client)
-  await reconcileSchedules(client, notifying)
+  await reconcileSchedules(client, notifying, { dryRun: false })
   const schedule = client.schedule.getHandle(NOTIFY_SCHEDULE_ID)
   await schedule.trigger()
   const findRun = async () =>
@@ -380,6 +380,6 @@ it('ends the check for incidents that a deleted schedule has left running, when 
   const { workflowId } = await until(findRun, { timeoutMs: 60_000, label: 'a check for incidents' })
   await schedule.delete()
 
-  await reconcileSchedules(client, notifying)
+  await reconcileSchedules(client, notifying, { dryRun: false })
   expect((await client.workflow.getHandle(workflowId).describe()).status.name).toBe('TERMINATED')
 })

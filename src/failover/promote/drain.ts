@@ -3,7 +3,7 @@ import { mkdtemp, readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
-import { parseLsn } from '../../core/wal-lsns.ts'
+import { parseHistory, parseLsn, parseSegmentTimeline, type TimelineFork } from '../../core/wal-lsns.ts'
 import { queryValue } from '../../postgres/client.ts'
 import { run } from '../../process/run.ts'
 import { becomesTrue, until } from '../../concurrency/wait.ts'
@@ -17,6 +17,7 @@ import {
   collectSegments,
   holdsSegment,
   parseStopLsn,
+  readHistoryFile,
   readSegmentBytes,
   SEGMENT_NAME,
   segmentNameAt,
@@ -79,9 +80,18 @@ export async function drainArchive(site: Site, push: ArchivePush, { arrived = fa
   }
 }
 
-/** Archives the finished files that a stopped site had not archived yet, and returns their names. Skips the partly filled last segment. */
-export async function archiveReadyFiles(site: Site, push: ArchivePush): Promise<string[]> {
-  const names = await listUnarchivedWal(join(site.dataDir, 'pg_wal')).catch(ifMissing<string[]>([]))
+/**
+ * Archives the finished files that a stopped site had not archived yet, and returns their names. Skips the partly filled last segment.
+ *
+ * @param fork - Where the site diverged from the primary. Timelines that the site began from there on are skipped: the primary may use the
+ *   same names, and a standby would follow such a timeline instead of the primary.
+ */
+export async function archiveReadyFiles(site: Site, push: ArchivePush, fork?: TimelineFork): Promise<string[]> {
+  const walDir = join(site.dataDir, 'pg_wal')
+  const lastShared =
+    fork && parseHistory(await readHistoryFile(walDir, fork.timeline)).find(({ lsn }) => parseLsn(lsn) >= parseLsn(fork.lsn))
+  const isShared = (name: string) => !lastShared || (parseSegmentTimeline(name) <= lastShared.timeline && !name.endsWith('.partial'))
+  const names = (await listUnarchivedWal(walDir).catch(ifMissing<string[]>([]))).filter(isShared)
   await archiveFiles(site, names, push)
   return names
 }
