@@ -19,7 +19,8 @@ import { openSigner } from '../src/repository/key-files.ts'
 import { getConfigEntry, listEngineRepositories } from '../src/config/lookup.ts'
 import { findSourceGroup } from '../src/config/sites.ts'
 import { applyRestoreLogin, type RestoreAccess, type SourceLogin } from '../src/config/restore-credentials.ts'
-import type { Config, RepositoryConfig, SiteConfig, SourceConfig } from '../src/config/schema.ts'
+import { type Config, isCluster, type RepositoryConfig, type SiteConfig, type SourceConfig } from '../src/config/schema.ts'
+import { resolveServerConnection } from '../src/config/server-destination.ts'
 import type { BandwidthConfig } from '../src/schema/windows-and-bandwidth.ts'
 import { resolveSecret } from '../src/schema/secrets.ts'
 import { removeSite } from '../src/config/without-site.ts'
@@ -29,7 +30,8 @@ import { errors, HoldfastError } from '../src/core/errors.ts'
 import { createLocalClock, isInWeeklyWindow, parseWeeklyWindow } from '../src/core/time-windows.ts'
 import { openSource, type Source } from '../src/drivers/source.ts'
 import type { OwnStorage } from '../src/driver-kit/own-storage.ts'
-import { formatConnection, parseConnection } from '../src/postgres/client.ts'
+import { formatConnection, parseConnection, selectServerIfUp } from '../src/postgres/client.ts'
+import { resolveConnection } from '../src/postgres/configured-connection.ts'
 import { loadDriver, getTraits } from '../src/drivers/registry.ts'
 import { createSemaphore } from '../src/concurrency/semaphore.ts'
 import { createBandwidthLimiter } from '../src/repository/stream/multipart-upload.ts'
@@ -116,8 +118,10 @@ export function openServices(config: Config, client?: Client): Omit<WiredService
     },
     driver: (...args) => createDriver(config, ...args),
     repositoryDriver: (...args) => createRepositoryDriver(config, ...args),
-    liveConnection: async (source, restore) =>
-      resolveLiveConnection(config, source, await selectLogin(config, source, getSourceConfig(config, source), restore)),
+    async liveConnection(source, restore) {
+      const login = await selectLogin(config, source, getSourceConfig(config, source), restore)
+      return selectServerIfUp(await resolveLiveConnection(config, source, login), restore ? 'primary' : 'prefer-primary')
+    },
     limits: createLimits(config.repositories),
     scratchRoot: (source) => source.scratchDir ?? tmpdir(),
     async close() {
@@ -130,14 +134,15 @@ export function openServices(config: Config, client?: Client): Omit<WiredService
 /** Opens the driver of a source. In a failover group, the driver connects to the site on `host`, or else to the current primary. */
 async function createDriver(config: Config, name: string, host?: string, restore?: RestoreAccess, repository?: string): Promise<Source> {
   if (restore?.server !== undefined) {
-    const connection = await resolveSecret(getConfigEntry('server', config.servers, restore.server).connection)
+    const connection = await resolveServerConnection(config, restore.server)
     return openConfiguredSource(config, name, { config: getSourceConfig(config, name), secret: resolveSecret }, connection)
   }
   const site = findSiteOnHost(config, name, host)
   const source = getSourceConfigOnHost(config, name, site?.host ?? (await resolveLiveHost(config, name)), repository)
   const login = await selectLogin(config, name, source, restore)
   const connection = await (site ? resolveSiteConnection(site, login) : resolveLiveConnection(config, name, login))
-  return openConfiguredSource(config, name, login, connection)
+  const role = restore || isCluster(source) ? 'primary' : undefined
+  return openConfiguredSource(config, name, login, await selectServerIfUp(connection, role))
 }
 
 const selectLogin = async ({ access }: Config, name: string, source: SourceConfig, restore?: RestoreAccess): Promise<SourceLogin> =>
@@ -195,7 +200,7 @@ function listOwnStorage(config: Config, host: string | undefined): OwnStorage {
   }
 }
 
-const resolveConfiguredConnection = ({ config, secret }: SourceLogin): Promise<string> => secret(getTraits(config).connection ?? '')
+const resolveConfiguredConnection = ({ config, secret }: SourceLogin): Promise<string> => resolveConnection(getTraits(config), secret)
 
 async function resolveLiveConnection(config: Config, name: string, login: SourceLogin): Promise<string> {
   const group = findSourceGroup(config, name)
@@ -204,7 +209,12 @@ async function resolveLiveConnection(config: Config, name: string, login: Source
 }
 
 const resolveSiteConnection = async ({ address, port }: SiteConfig, login: SourceLogin): Promise<string> =>
-  formatConnection(parseConnection(await resolveConfiguredConnection(login)), { host: address, hostaddr: undefined, port: String(port) })
+  formatConnection(parseConnection(await resolveConfiguredConnection(login)), {
+    host: address,
+    hostaddr: undefined,
+    port: String(port),
+    target_session_attrs: undefined,
+  })
 
 /**
  * Extra slots, beyond a repository's `concurrentBackups` limit, for the safety backup that is taken before a restore overwrites live data.

@@ -15,7 +15,9 @@ export function toFailure(error: unknown): unknown {
     return ApplicationFailure.create({ type: 'UNEXPECTED', message: messageOf(error), cause: asCause(error) })
   const { code, message, object, next, details, retryable, cause } = error
   const failure = asFailure(message, { object, next, ...details })
-  return ApplicationFailure.create({ type: code, nonRetryable: !retryable, ...failure, cause: asCause(cause) })
+  // An error that knows how long its cause lasts overrides the interval of the retry policy.
+  const nextRetryDelay = details['retryDelayMs'] as number | undefined
+  return ApplicationFailure.create({ type: code, nonRetryable: !retryable, nextRetryDelay, ...failure, cause: asCause(cause) })
 }
 
 /** Converts the errors of every activity to Temporal failures. The error of a cancelled activity is reported as a cancellation. */

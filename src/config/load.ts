@@ -8,12 +8,15 @@ import { validateSemantics } from './validate.ts'
 import { type ConfigProblem, findLine, formatConfigPath, type LocatedProblem } from './locate-problems.ts'
 import { DEFAULT_CONFIG_FILE, readConfigFile } from './read-file.ts'
 import { type Config, configSchema } from './schema.ts'
+import { findSourceGroup } from './sites.ts'
 import { separateServerSources } from './server-sources.ts'
-import { mapFileReferences } from '../schema/secrets.ts'
-import { isPath, isVerbatim, mapSettings, type Setting } from '../schema/setting-kinds.ts'
+import { registerSecretCommands } from '../schema/secret-commands.ts'
+import { listCommandReferences, mapFileReferences } from '../schema/secrets.ts'
+import { isPath, isVerbatim, listSettings, mapSettings, type Setting } from '../schema/setting-kinds.ts'
 
 /**
- * Reads a configuration file and makes its local paths absolute. `loadInventories` adds the databases of its server sources.
+ * Reads a configuration file and makes its local paths absolute. Its `secretCommands` become available to `resolveSecret`.
+ * `loadInventories` adds the databases of its server sources.
  *
  * @throws CONFIG_INVALID if the file is unreadable or invalid. The message and `details.problems` list all problems with line and key.
  */
@@ -26,6 +29,7 @@ export async function loadConfigText(text: string, path: string): Promise<Config
   // Check only the relative paths that the user wrote in the file, not default values.
   const misplaced = await findMisplacedPaths(config, folder, (setting) => text.includes(setting))
   if (misplaced.length > 0) throw invalidConfigError(path, locate(misplaced))
+  registerSecretCommands(config.secretCommands ?? {}, folder)
   return separateServerSources(mapPaths(config, (setting) => resolve(folder, setting)))
 }
 
@@ -43,10 +47,25 @@ function parseAndValidate(text: string, file: string): { config: Config; locate(
   const { success, data, error } = configSchema.safeParse(value)
   const problems: ConfigProblem[] = (error?.issues ?? []).flatMap((issue) => explainIssue(issue, value))
   validateSemantics(value, (path, message) => problems.push({ path, message }))
+  if (success) problems.push(...findUnknownCommands(data), ...findBastionsInGroups(data))
   const locate = (all: ConfigProblem[]) => all.map((problem) => ({ ...problem, line: findLine(document, problem.path, lines) }))
   if (success && problems.length === 0) return { config: data, locate }
   throw invalidConfigError(file, locate(problems))
 }
+
+/** Reports each `${command:NAME}` that `secretCommands` does not declare. */
+const findUnknownCommands = (config: Config): ConfigProblem[] =>
+  listSettings(configSchema, config).flatMap(({ at, kind, value }) =>
+    (isVerbatim(kind) ? [] : listCommandReferences(value))
+      .filter((name) => !Object.hasOwn(config.secretCommands ?? {}, name))
+      .map((name) => ({ path: at, message: `there is no command "${name}": declare it under secretCommands` })),
+  )
+
+/** Reports the sources of failover groups that have a bastion. The steps of a failover would not use it. */
+const findBastionsInGroups = (config: Config): ConfigProblem[] =>
+  Object.entries(config.sources)
+    .filter(([name, source]) => 'ssh' in source && findSourceGroup(config, name))
+    .map(([name]) => ({ path: ['sources', name, 'ssh'], message: 'remove it: the sites of a failover group must be reachable directly' }))
 
 function listSyntaxProblems(document: Document, lines: LineCounter, text: string): LocatedProblem[] {
   return [...document.errors, ...document.warnings].map(({ pos, message }) => {

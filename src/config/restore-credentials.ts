@@ -9,10 +9,14 @@ import { basename, dirname, join, resolve } from 'node:path'
 import { errors, type HoldfastError } from '../core/errors.ts'
 import { DRIVERS, getTraits } from '../drivers/registry.ts'
 import { hideSecret } from '../observability/redaction.ts'
+import { trackLogin } from '../postgres/configured-connection.ts'
 import { type ConnectionParams, formatConnection, parseConnection, parseKeywordValues } from '../postgres/conninfo.ts'
 import type { Config, SourceConfig } from './schema.ts'
 import { resolveSecret } from '../schema/secrets.ts'
 import { getKind, isCredential } from '../schema/setting-kinds.ts'
+
+/** Matches the parameters that decide where a session goes, including the private ones for bastions and replicas. */
+const ADDRESS_PARAMETER = /^(host|hostaddr|port|dbname|holdfast_.*)$/
 
 /** Requests the privileged login of a source. */
 export interface RestoreAccess {
@@ -70,7 +74,7 @@ function resolveCredentialsFile(folder: string, { source, credentials = '' }: Re
 
 async function readPostgresLogin(connection: string, reference: string, origin: string) {
   const source = parseConnection(await resolveSecret(connection))
-  return { connection: formatConnection(mergePostgresLogin(source, await resolveSecret(reference), origin)) }
+  return { connection: trackLogin(formatConnection(mergePostgresLogin(source, await resolveSecret(reference), origin)), reference) }
 }
 
 /**
@@ -88,7 +92,7 @@ export function mergePostgresLogin(source: ConnectionParams, login: string, orig
   const { PGDATABASE, PGUSER, USER = '' } = process.env
   const address = { ...rest, dbname: source['dbname'] || PGDATABASE || source['user'] || PGUSER || USER }
   const expected: ConnectionParams = { port: '5432', ...address }
-  const other = ['host', 'hostaddr', 'port', 'dbname'].find((keyword) => keyword in params && params[keyword] !== expected[keyword])
+  const other = Object.keys(params).find((keyword) => ADDRESS_PARAMETER.test(keyword) && params[keyword] !== expected[keyword])
   if (other === undefined) return { ...address, ...params }
   throw errors.configInvalid(`Cannot use ${origin}: its ${other} differs from that of the source's connection`, {
     object: origin,

@@ -9,7 +9,7 @@ import { failoverGroup } from '../schema/failover-groups.ts'
 import { notificationsSchema } from '../schema/notifications.ts'
 import { serverSchema } from '../schema/servers.ts'
 import { type LogicalSourceConfig, setSchema, sourceSchema } from './sources.ts'
-import { credentialFile, name, plainUrl } from '../schema/values.ts'
+import { command, credentialFile, name, plainUrl } from '../schema/values.ts'
 
 export * from '../schema/applications.ts'
 export * from '../schema/drills.ts'
@@ -47,6 +47,10 @@ export const configSchema = z.strictObject({
       error: 'the standby must be another server than temporal.address',
     })
     .default({ address: '127.0.0.1:7233', namespace: 'default' }),
+  secretCommands: z
+    .record(name, command)
+    .optional()
+    .describe('commands that print a secret, for references like ${command:NAME}. They run in the folder of this file, without a shell'),
   repositories: z.record(name, repositorySchema),
   pruneHost: name
     .optional()

@@ -1,9 +1,10 @@
 /** Resolves the name of a server and of a database to the destination of a restore. */
 import type { ServerDestination } from '../contract/instances.ts'
 import { errors } from '../core/errors.ts'
+import { selectServer } from '../postgres/client.ts'
+import { resolveConnection } from '../postgres/configured-connection.ts'
 import { parseConnection } from '../postgres/conninfo.ts'
 import { isSameServer } from '../postgres/login-rights.ts'
-import { resolveSecret } from '../schema/secrets.ts'
 import { getConfigEntry } from './lookup.ts'
 import { type Config, isDump } from './schema.ts'
 
@@ -18,9 +19,9 @@ export interface ResolvedServer {
   roles: Record<string, string>
 }
 
-/** Returns the connection string of an entry of `servers`, with its password. Throws NOT_FOUND or SECRET_MISSING. */
-export const resolveServerConnection = (config: Config, server: string): Promise<string> =>
-  resolveSecret(getConfigEntry('server', config.servers, server).connection)
+/** Returns the connection string for the primary of an entry of `servers`. Throws NOT_FOUND, SECRET_MISSING or SOURCE_UNREACHABLE. */
+export const resolveServerConnection = async (config: Config, server: string): Promise<string> =>
+  selectServer(await resolveConnection(getConfigEntry('server', config.servers, server)), { role: 'primary' })
 
 /**
  * Finds out whether the database `into` on an entry of `servers` is the source's own. Changes nothing.

@@ -11,7 +11,15 @@ import { isLiteralSecret, resolveSecret } from '../schema/secrets.ts'
 import { createSilentContext } from '../core/progress.ts'
 import { formatRestoreLoginHint, RESTORE_ROLE } from '../core/shell.ts'
 import type { HealthCheckResult } from '../core/driver-results.ts'
-import { type Client, type ConnectionParams, formatConnection, parseConnection, queryRow, withClient } from '../postgres/client.ts'
+import {
+  type Client,
+  type ConnectionParams,
+  formatConnection,
+  parseConnection,
+  queryRow,
+  selectServer,
+  withClient,
+} from '../postgres/client.ts'
 import { resolveParameters } from '../postgres/connection-parameters.ts'
 import { listDatabases, OWN_DATABASE } from '../postgres/list-databases.ts'
 import { adviseOnUnlisted } from '../status/database-reasons.ts'
@@ -34,6 +42,7 @@ import type { DoctorRecorder } from './report.ts'
 import type { SourceLocations } from './source-locations.ts'
 import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from './grants.ts'
 import { checkPostgresTls } from './tls.ts'
+import { resolveConnection } from '../postgres/configured-connection.ts'
 
 const PREFLIGHT_MS = 120_000
 
@@ -144,7 +153,7 @@ async function checkDatabaseCoverage(config: Config, recorder: DoctorRecorder, l
     // A failover group has no fixed server, and its physical source covers all databases.
     if (findSourceGroup(config, name)) continue
     await recorder.guard(name, 'other databases', async () => {
-      const connection = await resolveSecret(source.connection)
+      const connection = await resolveConnection(source)
       const { server, own, databases } = await queryRow<{ server: string; own: string; databases: string[] }>(connection, DATABASES_QUERY)
       const reserved = (await detectProvider(connection))?.databases ?? []
       const covered = isCluster(source) || config.discovered?.has(name) ? databases : [own, ...reserved, ...(source.ignoreDatabases ?? [])]
@@ -187,7 +196,7 @@ export async function checkServers(config: Config, recorder: DoctorRecorder, loc
   for (const [name, { settings, inventory }] of config.serverSources ?? [])
     await recorder.guard(name, 'databases', async () => {
       const fallbacks = (inventory?.databases ?? []).flatMap(({ database, droppedAt }) => (droppedAt ? [] : database))
-      await listDatabases(await resolveSecret(settings.connection), { fallbacks, signal: AbortSignal.timeout(PREFLIGHT_MS) })
+      await listDatabases(await resolveConnection(settings), { fallbacks, signal: AbortSignal.timeout(PREFLIGHT_MS) })
       recorder.pass(name, 'databases', 'the login can list the databases of the server')
     })
   for (const [name, source] of listPostgresSources(config)) {
@@ -212,7 +221,9 @@ export async function checkServers(config: Config, recorder: DoctorRecorder, loc
 /** Returns true if a source belongs to another machine, and its connection needs a socket, a loopback address or a secret there. */
 async function isOnlyOnOtherHost(config: Config, name: string, source: PostgresSourceConfig, locations: SourceLocations): Promise<boolean> {
   if (locations[name] !== 'elsewhere' || findSourceGroup(config, name)) return false
-  const params = await resolveSecret(source.connection)
+  // The key for a bastion may exist only there.
+  if (source.ssh) return true
+  const params = await resolveConnection(source)
     .then(parseConnection)
     .catch((): ConnectionParams => ({}))
   return /^([/@]|127\.|::1$|localhost$|$)/.test(params['hostaddr'] ?? params['host'] ?? '')
@@ -223,7 +234,10 @@ async function checkRestoreLogin({ access }: Config, name: string, source: Postg
   const { config, secret } = await applyRestoreLogin(access, source, { source: name })
   const sql = `select current_user::text as role, rolsuper or rolcreatedb and pg_has_role(datdba, 'usage') as ok
     from pg_roles, pg_database where rolname = current_user and datname = current_database()`
-  const { role, ok } = await queryRow<{ role: string; ok: boolean }>(await secret(config.connection), sql)
+  const { role, ok } = await queryRow<{ role: string; ok: boolean }>(
+    await selectServer(await resolveConnection(config, secret), { role: 'prefer-primary' }),
+    sql,
+  )
   const detail = ok
     ? `restores log in as ${role}`
     : `${role} lacks CREATEDB or the owner's rights, so it cannot restore the database in place`
@@ -232,10 +246,15 @@ async function checkRestoreLogin({ access }: Config, name: string, source: Postg
 
 /** Returns the server of a source, or one server per site if the source belongs to a failover group. */
 async function listSourceServers(config: Config, name: string, source: PostgresSourceConfig): Promise<ServerTarget[]> {
-  const params = parseConnection(await resolveSecret(source.connection))
+  const params = parseConnection(await resolveConnection(source))
   const failoverGroup = findSourceGroup(config, name)
   const endpoints = failoverGroup
-    ? Object.values(failoverGroup.sites).map(({ address, port }) => ({ host: address, port: String(port), hostaddr: undefined }))
+    ? Object.values(failoverGroup.sites).map(({ address, port }) => ({
+        host: address,
+        port: String(port),
+        hostaddr: undefined,
+        target_session_attrs: undefined,
+      }))
     : [{}]
   const physical = isCluster(source)
   return endpoints.map((endpoint) => ({
@@ -297,7 +316,8 @@ async function findMissingRewindGrants(client: Client, site: Site): Promise<stri
 }
 
 async function checkServer(server: ServerTarget, recorder: DoctorRecorder): Promise<void> {
-  const { object, connection } = server
+  const { object } = server
+  const connection = await selectServer(server.connection, { role: server.sameVersion ? 'primary' : undefined })
   await withClient(connection, { isDirect: server.sameVersion }, async (client) => {
     const sent = Date.now()
     const { rows } = await client.query<{ standby: boolean; now: number; version: string }>(
@@ -307,10 +327,10 @@ async function checkServer(server: ServerTarget, recorder: DoctorRecorder): Prom
     const { standby, now, version } = rows[0] as (typeof rows)[number]
     const clock = checkClockOffset({ server: now * 1000, sent, answered })
     recorder.record(object, 'clock', { ...clock, next: 'synchronise both clocks with chronyd or systemd-timesyncd' })
-    const { host = 'localhost', sslmode = 'prefer' } = resolveParameters(parseConnection(connection))
+    const { host = 'localhost', sslmode = 'prefer', holdfast_ssh: bastion } = resolveParameters(parseConnection(connection))
     // Behind a pooler, pg_stat_ssl would describe the pooler's connection.
     const encrypted = client.connection.stream instanceof TLSSocket
-    recorder.record(object, 'TLS', checkPostgresTls({ host, sslmode, encrypted }))
+    recorder.record(object, 'TLS', checkPostgresTls({ host, sslmode, encrypted, hasBastion: bastion !== undefined }))
     await recorder.guard(object, 'versions', () => checkServerVersion(server, version, recorder))
     for (const check of (await server.state?.()) ?? []) recorder.record(object, check.name, check)
     if (!standby) await server.roles(client, recorder)

@@ -12,8 +12,9 @@ interface TlsVerdict {
 }
 
 /** Checks that a remote PostgreSQL connection uses TLS and verifies the server. `encrypted` is the value from `pg_stat_ssl`. */
-export function checkPostgresTls({ host, sslmode, encrypted }: { host: string; sslmode: string; encrypted: boolean }): TlsVerdict {
-  if (isLocalHost(host)) return { detail: `${host || 'a local socket'} stays on this machine` }
+export function checkPostgresTls(session: { host: string; sslmode: string; encrypted: boolean; hasBastion?: boolean }): TlsVerdict {
+  const { host, sslmode, encrypted, hasBastion } = session
+  if (isLocalHost(host)) return { detail: `${host || 'a local socket'} stays on ${hasBastion ? 'the bastion' : 'this machine'}` }
   if (!encrypted)
     return {
       detail: `the session with ${host} is not encrypted (sslmode=${sslmode})`,

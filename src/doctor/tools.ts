@@ -1,6 +1,7 @@
 /** Checks that the external programs that the configuration requires are installed, and reports their versions. */
 import { join } from 'node:path'
 import type { Config } from '../config/schema.ts'
+import { listWrittenSources } from '../config/server-sources.ts'
 import type { RequiredProgram } from '../driver-kit/driver.ts'
 import { loadDriver } from '../drivers/registry.ts'
 import { run } from '../process/run.ts'
@@ -46,6 +47,8 @@ export async function listRequiredTools(config: Config, postgresBinDir?: string)
     { program: 'setpriv', purpose: 'stops child processes when their worker exits' },
   ]
   if (hasType(config.repositories, 'ssh')) tools.push({ program: 'ssh', purpose: 'reaches a repository', args: ['-V'] })
+  else if ([...Object.values(listWrittenSources(config)), ...Object.values(config.servers)].some((entry) => 'ssh' in entry))
+    tools.push({ program: 'ssh', purpose: 'reaches a bastion', args: ['-V'] })
   // Only the PostgreSQL drivers read binDir.
   const sources = Object.values(config.sources).map((source) => ({ binDir: postgresBinDir, ...source }))
   for (const source of sources) tools.push(...((await loadDriver(source)).programs?.(source) ?? []))

@@ -1,6 +1,7 @@
 /** The static description of a driver and its sources. Code outside the drivers reads this, and never the settings of a particular driver. */
 import type { z } from 'zod'
 import type { BackupFormat } from '../core/driver-results.ts'
+import type { SshHost } from '../schema/ssh.ts'
 
 /** A repository in which pgBackRest keeps the backups and the WAL of a source. */
 export interface EngineRepository {
@@ -20,6 +21,8 @@ export interface SourceTraits {
   urls?: readonly string[]
   /** The libpq connection string of the server that has the data. */
   connection?: string
+  /** The bastion through which `connection` is reached. */
+  ssh?: SshHost
   /** The configured directory of the PostgreSQL programs. */
   binDir?: string
   /** The privileged login for restores into the live system. */

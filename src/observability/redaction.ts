@@ -1,6 +1,8 @@
 /** Tracks the secrets that this process has resolved, and removes them from log output. */
 
 const secrets = new Set<string>()
+/** The spellings of each value, by origin. The newest value comes last. */
+const rotatingSecrets = new Map<string, Map<string, string[]>>()
 
 /** Matches a secret that may also occur in ordinary text: a very short one, a number like a port, or a single word. */
 const ORDINARY_WORD = /^(.{1,3}|\d{1,5}|\p{L}\p{Ll}{1,14}|\p{Lu}{1,15})$/u
@@ -13,15 +15,26 @@ const URL_USER = /:\/\/[^:/@\s]*:$/
 
 /** Registers a secret for redaction from log output. For a connection string, also registers the password on its own. */
 export function hideSecret(value: string): void {
-  for (const word of [value, ...extractPasswords(value)]) {
-    secrets.add(word)
-    // Log lines are JSON, so also register the escaped form.
-    secrets.add(JSON.stringify(word).slice(1, -1))
-  }
+  for (const word of listSpellings(value)) secrets.add(word)
 }
 
+/** Like {@link hideSecret}, for a secret that changes often. Only the newest `keep` values of each `origin` stay registered. */
+export function hideRotatingSecret(origin: string, value: string, keep: number): void {
+  const values = rotatingSecrets.get(origin) ?? new Map<string, string[]>()
+  values.delete(value)
+  values.set(value, [...listSpellings(value), encodeURIComponent(value)])
+  rotatingSecrets.set(origin, new Map([...values].slice(-keep)))
+}
+
+/** Log lines are JSON, so this includes the escaped forms. */
+const listSpellings = (value: string): string[] =>
+  [value, ...extractPasswords(value)].flatMap((word) => [word, JSON.stringify(word).slice(1, -1)])
+
 /** Replaces the registered secrets in the text with `[hidden]`, as {@link maskSecrets} does. */
-export const redact = (text: string): string => maskSecrets(text, secrets, '[hidden]')
+export function redact(text: string): string {
+  const rotating = [...rotatingSecrets.values()].flatMap((values) => [...values.values()].flat())
+  return maskSecrets(text, new Set([...secrets, ...rotating]), '[hidden]')
+}
 
 /**
  * Replaces the given secrets in the text with `mask`. A secret that looks like an ordinary word is replaced only if it is labelled as a

@@ -1,14 +1,15 @@
 /** Helpers for the backups of both PostgreSQL drivers: naming and terminating backup sessions, and recording the current WAL position. */
 import { hash } from 'node:crypto'
 import { queryRows, queryValue, withClient } from './client.ts'
+import { listConfiguredServers, parseConnection } from './conninfo.ts'
 
 /**
  * Returns the name that identifies the database sessions of one backup. The name is unique per source and backup ID, and stays the same
- * across retries.
+ * across retries, also if they select another server or get another password.
  */
 export function buildRunName({ name, connection, config }: { name: string; connection: string; config: object }, id: string): string {
   // Backup IDs are timestamps, so two sources can have the same ID.
-  const source = hash('sha256', JSON.stringify([name, connection, config]))
+  const source = hash('sha256', JSON.stringify([name, listConfiguredServers(connection), parseConnection(connection)['dbname'], config]))
   return `${id}-${source.slice(0, 8)}`
 }
 

@@ -1,15 +1,17 @@
 /** Opens PostgreSQL sessions from a libpq connection string, and runs queries. */
-import { readFile } from 'node:fs/promises'
 import pg from 'pg'
-import { HoldfastError, messageOf } from '../core/errors.ts'
+import { hasErrorCode, HoldfastError, messageOf } from '../core/errors.ts'
 import { currentWatchdog, watchRequest } from '../concurrency/watchdog.ts'
 import { authenticate } from './authentication.ts'
+import { renewLogin, startTunnel } from './configured-connection.ts'
 import { classifyConnectionError } from './connection-errors.ts'
 import { type ConnectionParams, resolveParameters } from './connection-parameters.ts'
-import { describeConnection, parseConnection } from './conninfo.ts'
+import { describeConnection, formatConnection, parseConnection, withDatabase } from './conninfo.ts'
+import { findPassword } from './password-file.ts'
 import { recordPooler, requireSessionMode } from './poolers.ts'
+import { needsSelection, type SelectionOptions, selectServerWith, type ServerState } from './select-server.ts'
 import { beginPooledSession, beginSession, sessionName, setSessionQuery, startupOptions } from './session-settings.ts'
-import { listTlsOptions, throwUnreadable } from './tls-options.ts'
+import { listTlsOptions } from './tls-options.ts'
 
 export { describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase, type ConnectionParams } from './conninfo.ts'
 
@@ -40,14 +42,101 @@ export interface ConnectOptions {
  * Opens a session with the fixed settings and safe search path of session-settings.ts. The caller must close it with `closeSession`. If the
  * connection is lost later, the running query rejects and the process does not crash.
  *
+ * If the connection has several hosts, each call selects one. Call {@link selectServer} first to keep several sessions together.
+ *
  * @throws CONFIG_INVALID if the connection string is invalid.
  * @throws SOURCE_UNREACHABLE if connecting fails. Not retryable if a setting must change first, such as a password.
  * @throws SOURCE_UNFIT if the connection goes through a pooler, such as PgBouncer, that is not in session mode.
  */
 export async function connect(connection: string, options: ConnectOptions = {}): Promise<Client> {
-  const params = resolveParameters({ ...parseConnection(connection), ...(options.database !== undefined && { dbname: options.database }) })
+  const startedAt = performance.now()
+  const params = await selectParameters(options.database === undefined ? connection : withDatabase(connection, options.database), options)
+  const tunnel = await startTunnel(params, options.signal).catch((error: unknown) => {
+    throw hasErrorCode(error, 'CANCELLED') ? classifyConnectionError(params, error) : error
+  })
+  const tunnelAddress = tunnel && { host: '127.0.0.1', port: tunnel.port }
+  try {
+    return await connectToServer(formatConnection(params), options, tunnelAddress)
+  } catch (error) {
+    if (!hasErrorCode(error, 'SOURCE_UNREACHABLE')) throw error
+
+    // SQLSTATE class 28 is a refused login, and PgBouncer reports one as 08P01. A token may have been revoked before its time.
+    if (/^(28|08P01)/.test(String(error.details['sqlstate']))) {
+      const renewed = await renewLogin(params, startedAt)
+      if (renewed['holdfast_login'] !== params['holdfast_login']) return connectToServer(formatConnection(renewed), options, tunnelAddress)
+    }
+
+    // If the bastion cannot forward a connection, the session sees only a closed socket.
+    throw (error.retryable && (await tunnel?.findFailure(startedAt))) || error
+  }
+}
+
+/** Returns the parameters of one server, with the current login. */
+async function selectParameters(connection: string, { signal }: { signal?: AbortSignal } = {}): Promise<ConnectionParams> {
+  const selected = needsSelection(parseConnection(connection)) ? await selectServer(connection, { signal }) : connection
+  return renewLogin(parseConnection(selected))
+}
+
+/**
+ * Returns a connection string whose sessions all reach the same server: it has one host, with a fixed address, and no
+ * `target_session_attrs`. The first server in the list that qualifies is selected. Idempotent.
+ *
+ * A single host without `target_session_attrs` never fails here, whatever `role` is. It is contacted only if it has several addresses.
+ *
+ * @throws SOURCE_UNREACHABLE with the answer of each server if none qualifies. Retryable unless all of them refuse the login.
+ */
+export const selectServer = (connection: string, options: SelectionOptions = {}): Promise<string> =>
+  selectServerWith(probeServer, connection, options)
+
+/**
+ * Like {@link selectServer}, for an operation that may not need the server, such as a step that starts it. If no server qualifies now, the
+ * result still has all hosts, and its first session selects one or reports why it cannot. An empty string is returned unchanged.
+ */
+export async function selectServerIfUp(connection: string, role?: SelectionOptions['role']): Promise<string> {
+  if (connection === '') return connection
+  return selectServer(connection, { role }).catch((error: unknown) => {
+    if (hasErrorCode(error, 'CONFIG_INVALID')) throw error
+    return formatConnection(parseConnection(connection), role === 'primary' ? { target_session_attrs: role } : {})
+  })
+}
+
+const SERVER_STATE_SQL = `select pg_catalog.pg_is_in_recovery() as "isStandby",
+  pg_catalog.current_setting('transaction_read_only')::pg_catalog.bool as "isReadOnly"`
+
+async function probeServer(connection: string, signal: AbortSignal): Promise<ServerState> {
+  const query = { text: SERVER_STATE_SQL, query_timeout: getConnectTimeoutMs(parseConnection(connection)) }
+  let failure: unknown
+  for (const database of [undefined, 'postgres', 'template1']) {
+    try {
+      return await withClient(connection, { database, signal, isPooled: true }, async (client) => (await client.query(query)).rows[0])
+    } catch (error) {
+      failure ??= error
+      // A restore needs the server even if its database is missing (3D000) or closed (55000).
+      if (!(error instanceof HoldfastError && /^(3D|55)000$/.test(String(error.details['sqlstate'])))) break
+    }
+  }
+  throw failure
+}
+
+/**
+ * Prepares a connection for a program that starts now: selects its server, renews its login and starts its tunnel. Pass the result to
+ * `pgEnvironment` or a function like it, and do not keep it.
+ *
+ * @throws SOURCE_UNREACHABLE or SECRET_MISSING.
+ */
+export async function prepareConnection(connection: string): Promise<string> {
+  const params = await selectParameters(connection)
+  const tunnel = await startTunnel(params)
+  // libpq would search the password file for the port of the tunnel.
+  return formatConnection(params, tunnel && { holdfast_tunnel: String(tunnel.port), password: await findPassword(params) })
+}
+
+/** Opens a session on the only server of `connection`. */
+async function connectToServer(connection: string, options: ConnectOptions, tunnel?: { host: string; port: number }): Promise<Client> {
+  const params = resolveParameters(parseConnection(connection))
   const config = {
     ...(await buildClientConfig(params, options)),
+    ...tunnel,
     application_name: sessionName(connection, options),
     ...(options.isReplication && { replication: 'database' }),
   }
@@ -173,29 +262,18 @@ export async function closeSession(client: Client): Promise<void> {
   clearTimeout(timer)
 }
 
+const getConnectTimeoutMs = (params: ConnectionParams): number => (Number(params['connect_timeout']) || 15) * 1000
+
 async function buildClientConfig(params: ConnectionParams, options: ConnectOptions) {
-  const seconds = Number(params['connect_timeout'] ?? '15')
-  const password = params['password'] ?? (params['passfile'] ? await readPasswordFile(params['passfile'], params) : undefined)
   return {
-    connectionTimeoutMillis: options.timeoutMs ?? (seconds > 0 ? seconds * 1000 : 15_000),
+    connectionTimeoutMillis: options.timeoutMs ?? getConnectTimeoutMs(params),
     keepAlive: params['keepalives'] !== '0',
     keepAliveInitialDelayMillis: Number(params['keepalives_idle'] ?? 0) * 1000,
     // node-postgres uses its default for an undefined or empty value.
     host: params['hostaddr'] ?? params['host'],
     port: params['port'] ? Number(params['port']) : undefined,
     user: params['user'],
-    password,
+    password: await findPassword(params),
     database: params['dbname'],
   } satisfies pg.ClientConfig
-}
-
-/** Returns the password from the first matching line of a libpq password file. */
-async function readPasswordFile(path: string, params: ConnectionParams): Promise<string | undefined> {
-  const { host = 'localhost', port = '5432', user = '', dbname = user } = params
-  const expected = [host, port, dbname, user]
-  for (const line of (await readFile(path, 'utf8').catch(throwUnreadable('passfile', path))).split('\n')) {
-    const fields = [...line.matchAll(/((?:[^:\\]|\\.)*)(?::|$)/g)].map((found) => (found[1] ?? '').replace(/\\(.)/g, '$1'))
-    if (!line.startsWith('#') && expected.every((value, index) => fields[index] === '*' || fields[index] === value)) return fields[4]
-  }
-  return undefined
 }

@@ -1,6 +1,7 @@
 /** Configuration fields shared by all PostgreSQL sources. */
 import { z } from 'zod'
 import { buildRestoreSchema, buildVerifySchema, checkNameSchema, commonSourceFields } from '../schema/source-common.ts'
+import { bastionSchema } from '../schema/ssh.ts'
 import { address, binDir, name, osUser } from '../schema/values.ts'
 import type { SourceTraits } from '../driver-kit/description.ts'
 
@@ -8,6 +9,7 @@ import type { SourceTraits } from '../driver-kit/description.ts'
 export const postgresSourceFields = {
   ...commonSourceFields,
   connection: address.describe('connection string (libpq) of a role that can read all data'),
+  ssh: bastionSchema,
   restore: buildRestoreSchema('user=postgres password=${file:/path}'),
   temporalPersistence: z
     .boolean()
@@ -27,6 +29,7 @@ export const postgresSourceFields = {
 /** Returns the traits that all PostgreSQL sources have. */
 export const getPostgresTraits = (source: Omit<z.infer<z.ZodObject<typeof postgresSourceFields>>, 'verify'>): SourceTraits => ({
   connection: source.connection,
+  ssh: source.ssh,
   binDir: source.binDir,
   restoreLogin: source.restore?.connection,
   group: source.group,

@@ -56,9 +56,13 @@ const SECURITY_PARAMETERS: Record<string, Parameter> = {
 
 const PARAMETERS: Record<string, Parameter> = {
   ...SECURITY_PARAMETERS,
-  host: { env: 'PGHOST', values: [/^[^,]*$/, 'only one host'] },
-  hostaddr: { env: 'PGHOSTADDR', values: [/^[^,]*$/, 'only one address'] },
-  port: { env: 'PGPORT', values: [/^\d{1,5}$/, 'only one port number'] },
+  host: { env: 'PGHOST' },
+  hostaddr: { env: 'PGHOSTADDR' },
+  port: { env: 'PGPORT', values: [/^\d{0,5}(,\d{0,5})*$/, 'a port number, or one for each host'] },
+  target_session_attrs: {
+    env: 'PGTARGETSESSIONATTRS',
+    values: oneOf('any', 'read-write', 'read-only', 'primary', 'standby', 'prefer-standby'),
+  },
   dbname: { env: 'PGDATABASE' },
   user: { env: 'PGUSER' },
   password: { env: 'PGPASSWORD' },
@@ -75,17 +79,22 @@ const PARAMETERS: Record<string, Parameter> = {
 
   // Only the programs use these.
   client_encoding: { env: 'PGCLIENTENCODING' },
-  target_session_attrs: { env: 'PGTARGETSESSIONATTRS' },
   max_protocol_version: { env: 'PGMAXPROTOCOLVERSION' },
   krbsrvname: { env: 'PGKRBSRVNAME' },
   gsslib: { env: 'PGGSSLIB' },
   gssdelegation: { env: 'PGGSSDELEGATION' },
 
-  // These have no effect: there is one host, every session has a name, servers do not compress, and `stallTimeout` ends dead sessions.
+  // These have no effect: hosts are tried in order, every session has a name, servers do not compress, and `stallTimeout` ends dead sessions.
   load_balance_hosts: {},
   fallback_application_name: {},
   sslcompression: {},
   tcp_user_timeout: {},
+
+  // Holdfast adds these to the strings in its memory. See configured-connection.ts, `pinServer` and `prepareConnection`.
+  holdfast_login: {},
+  holdfast_ssh: {},
+  holdfast_servers: {},
+  holdfast_tunnel: {},
 
   service: { env: 'PGSERVICE', refusal: 'copy the parameters of the service into the connection' },
   replication: { refusal: 'remove it: Holdfast opens replication connections itself' },
@@ -113,6 +122,23 @@ export function validateParameters(params: ConnectionParams, variable?: string):
     if (values && value !== '' && !values[0].test(value))
       throw invalidConnectionError(`the value of ${name} is not supported`, `set ${keyword} to ${values[1]}`)
   }
+}
+
+/** The address of one server. A missing parameter has its default. */
+export type ServerAddress = { host?: string; hostaddr?: string; port?: string }
+
+/** Splits the lists in `host`, `hostaddr` and `port` as libpq does. Throws CONFIG_INVALID if their lengths differ. */
+export function splitServers(params: ConnectionParams): ServerAddress[] {
+  const { host = params['hostaddr'] ? '' : process.env['PGHOST'], hostaddr, port } = params
+  const [hosts = [], addresses = [], ports = []] = [host, hostaddr, port].map((list) => (list ? list.split(',') : []))
+  const count = addresses.length || hosts.length || 1
+  if ((hosts.length > 0 && hosts.length !== count) || (ports.length > 1 && ports.length !== count))
+    throw invalidConnectionError('the lists in host, hostaddr and port differ in length', 'give one port, or one for each host')
+  return Array.from({ length: count }, (_, index) => ({
+    host: hosts[index] || (count > 1 && !addresses[index] ? 'localhost' : undefined),
+    hostaddr: addresses[index] || undefined,
+    port: ports.length > 1 ? ports[index] || '5432' : ports[0],
+  }))
 }
 
 /** The parameters that only tune a session. A shell's values for them would not suit backups. */
@@ -155,6 +181,7 @@ export function resolveParameters(given: ConnectionParams): ConnectionParams {
     else delete params[keyword]
   }
   validateParameters(params)
+  splitServers(params)
   if (params['sslrootcert'] === 'system') {
     params['sslrootcert'] = findSystemCertificates()
     params['sslmode'] ??= 'verify-full'

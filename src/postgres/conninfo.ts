@@ -4,6 +4,8 @@ import {
   type ConnectionParams,
   invalidConnectionError,
   resolveParameters,
+  type ServerAddress,
+  splitServers,
   toEnvironment,
   UNSET_LIBPQ_VARIABLES,
   validateParameters,
@@ -57,31 +59,54 @@ export function withDatabase(connection: string, dbname: string): string {
  */
 export const databaseArgument = (dbname: string): string => formatConnection({ dbname })
 
-/** Returns `user@host:port/dbname`, without the password, for logs, records and messages. */
-export function describeConnection(connection: string): string {
-  const { host, hostaddr, port, dbname, user } = parseConnection(connection)
-  return `${user ? `${user}@` : ''}${host ?? hostaddr ?? 'localhost'}:${port ?? '5432'}/${dbname ?? ''}`
+/** Returns all servers of a connection, also after one of them was selected. */
+export function listConfiguredServers(connection: string): ServerAddress[] {
+  const params = parseConnection(connection)
+  return splitServers(params['holdfast_servers'] === undefined ? params : parseKeywordValues(params['holdfast_servers']))
 }
 
-/** Returns the connection as `PG*` environment variables for libpq programs such as pg_dump. */
+/** Returns `user@host:port/dbname`, without the password, for logs, records and messages. Several hosts are separated by commas. */
+export function describeConnection(connection: string): string {
+  const params = parseConnection(connection)
+  const { dbname = '', user } = params
+  return `${user ? `${user}@` : ''}${formatServers(splitServers(params))}/${dbname}`
+}
+
+/** Returns `host:port` of each server, separated by commas. */
+export const formatServers = (servers: readonly ServerAddress[]): string =>
+  servers.map(({ hostaddr = 'localhost', host = hostaddr, port = '5432' }) => `${host}:${port}`).join(',')
+
+/**
+ * Returns the connection as `PG*` environment variables for libpq programs such as pg_dump.
+ *
+ * @param connection - A connection from the configuration must have passed `prepareConnection`.
+ */
 export function pgEnvironment(connection: string): Environment {
   const params = resolveParameters({ application_name: 'holdfast', connect_timeout: '15', ...parseConnection(connection) })
-  return { ...UNSET_LIBPQ_VARIABLES, ...toEnvironment(params) }
+  const { holdfast_ssh: bastion, holdfast_tunnel: port, hostaddr, host = hostaddr } = params
+  if (bastion && !port) throw new Error('the connection has a bastion, but was not prepared')
+  // libpq connects to PGHOSTADDR, and verifies the certificate against PGHOST.
+  return { ...UNSET_LIBPQ_VARIABLES, ...toEnvironment(params), ...(port && { PGHOST: host, PGHOSTADDR: '127.0.0.1', PGPORT: port }) }
 }
 
 /** libpq's URL syntax. Unlike a web URL, it allows an empty host after the user, and has no fragment. */
 const URL_PATTERN =
-  /^\w+:\/\/(?:(?<user>[^:/?]*)(?::(?<password>[^/]*))?@)?(?:\[(?<ipv6>[^\]]*)\]|(?<host>[^:/?]*))(?::(?<port>\d*))?(?:\/(?<dbname>[^?]*))?(?:\?(?<query>.*))?$/
+  /^\w+:\/\/(?:(?<user>[^:/?]*)(?::(?<password>[^/]*))?@)?(?<servers>(?:\[[^\]]*\]|[^/?[])*)(?:\/(?<dbname>[^?]*))?(?:\?(?<query>.*))?$/
+
+const URL_SERVER = /^(?:\[(?<ipv6>[^\]]*)\]|(?<host>[^:]*))(?::(?<port>\d*))?$/
 
 function parseUrl(connection: string): Record<string, string> {
   const refuse = (): never => {
-    const next = 'write it as postgresql://user:password@host:port/database, with one host. In a password, write / as %2F and % as %25'
+    const next = 'write it as postgresql://user:password@host:port/database. In a password, write / as %2F and % as %25'
     throw invalidConnectionError('the connection URL is not valid', next)
   }
-  const { ipv6, host = ipv6, query = '', ...parts } = URL_PATTERN.exec(connection)?.groups ?? refuse()
+  const { servers = '', query = '', ...parts } = URL_PATTERN.exec(connection)?.groups ?? refuse()
+  const addresses = servers.split(',').map((server) => URL_SERVER.exec(server)?.groups ?? refuse())
+  const host = addresses.map(({ ipv6, host = ipv6 }) => host).join()
+  const port = addresses.some(({ port }) => port) ? addresses.map(({ port }) => port).join() : ''
   const pairs = query.split('&').flatMap((pair) => (pair ? [/^(\w+)=(.*)$/.exec(pair)?.slice(1) ?? refuse()] : []))
   const params: Record<string, string> = {}
-  for (const [keyword = '', value] of [...Object.entries({ host, ...parts }), ...pairs]) {
+  for (const [keyword = '', value] of [...Object.entries({ host, port, ...parts }), ...pairs]) {
     try {
       // libpq accepts `ssl=true` for compatibility with JDBC.
       if (keyword === 'ssl' && value === 'true') params['sslmode'] = 'require'

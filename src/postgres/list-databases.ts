@@ -1,6 +1,7 @@
 /** Lists the databases of a server, and tells which of them need a backup. */
 import { hasErrorCode } from '../core/errors.ts'
 import { type Client, parseConnection, queryRows, queryValue, withClient } from './client.ts'
+import { formatAddress } from './login-rights.ts'
 import { detectProvider } from './providers.ts'
 
 /** Matches the databases that restores and drills create: kept databases, staging databases and the copies of drills. */
@@ -25,11 +26,11 @@ const IS_EMPTY_SQL = `select not exists (select from pg_class c join pg_namespac
 const MAX_LOGINS = 5
 
 const REST_MS = 3_600_000
-/** The time (`performance.now()`) at which this process last listed a server that suspends when it is idle, by connection string. */
+/** The time (`performance.now()`) at which this process last listed a server that suspends when it is idle, by address. */
 const wokenAt = new Map<string, number>()
 
 /** Returns true if a periodic check should leave this server alone. Frequent sessions would keep it from suspending, which costs money. */
-export const isResting = (connection: string): boolean => performance.now() - (wokenAt.get(connection) ?? -REST_MS) < REST_MS
+export const isResting = (connection: string): boolean => performance.now() - (wokenAt.get(formatAddress(connection)) ?? -REST_MS) < REST_MS
 
 /**
  * Lists the databases of a server. The database `postgres` is eligible only if the login finds a table or sequence in it.
@@ -55,7 +56,7 @@ export async function listDatabases(
   for (const database of [...candidates].slice(0, MAX_LOGINS)) {
     try {
       const listing = await open(database, readListing)
-      if (listing.suspendsWhenIdle) wokenAt.set(connection, performance.now())
+      if (listing.suspendsWhenIdle) wokenAt.set(formatAddress(connection), performance.now())
       const isSkipped = listing.eligible.includes('postgres') && (await isPostgresEmpty())
       return isSkipped ? { ...listing, eligible: listing.eligible.filter((name) => name !== 'postgres') } : listing
     } catch (error) {

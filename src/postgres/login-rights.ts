@@ -1,6 +1,7 @@
 /** Reads what a login may do on a server, and identifies the server. Needs no privileges. */
 import { type Client, queryRow, queryValue, withClient } from './client.ts'
-import { parseConnection } from './conninfo.ts'
+import { getBastion } from './configured-connection.ts'
+import { formatServers, listConfiguredServers, parseConnection } from './conninfo.ts'
 
 export interface LoginRights {
   user: string
@@ -32,10 +33,10 @@ export async function readSystemId(on: Client | string): Promise<string | undefi
   return queryValue(on, 'select system_identifier::text from pg_control_system()')
 }
 
-/** Returns `host:port` of a connection. */
+/** Returns `host:port` of all servers of a connection, whichever is selected. Behind a bastion, `@bastion` follows. */
 export function formatAddress(connection: string): string {
-  const { host = '', port = '5432' } = parseConnection(connection)
-  return `${host}:${port}`
+  const bastion = getBastion(parseConnection(connection))
+  return formatServers(listConfiguredServers(connection)) + (bastion ? `@${bastion.host}${bastion.port ? `:${bastion.port}` : ''}` : '')
 }
 
 /**

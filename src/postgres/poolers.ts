@@ -9,13 +9,14 @@
  */
 import type { Client } from 'pg'
 import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
-import { type ConnectionParams, resolveParameters } from './connection-parameters.ts'
+import { type ConnectionParams, resolveParameters, splitServers } from './connection-parameters.ts'
 import { describeConnection, formatConnection, parseConnection } from './conninfo.ts'
 
 /** By the address of each pooler, the time (`performance.now`) at which each of its pools was last found in session mode. */
 const poolers = new Map<string, Map<string, number>>()
 
-const toAddress = ({ host, hostaddr, port }: ConnectionParams): string => `${hostaddr ?? host}:${port || 5432}`
+const toAddress = ({ host, hostaddr, port, holdfast_ssh }: ConnectionParams): string =>
+  `${holdfast_ssh} ${host ?? hostaddr}:${port || 5432}`
 
 /** Records whether the address of a connection is a pooler. */
 export function recordPooler(params: ConnectionParams, isPooler: boolean): void {
@@ -25,7 +26,10 @@ export function recordPooler(params: ConnectionParams, isPooler: boolean): void 
 }
 
 /** Returns true if the latest session of this process with the address of `connection` went through a pooler. */
-export const isBehindPooler = (connection: string): boolean => poolers.has(toAddress(resolveParameters(parseConnection(connection))))
+export function isBehindPooler(connection: string): boolean {
+  const params = resolveParameters(parseConnection(connection))
+  return splitServers(params).some((server) => poolers.has(toAddress({ ...params, ...server } as ConnectionParams)))
+}
 
 /** Creates the SOURCE_UNFIT error for a task that cannot go through a pooler. `server` is the result of `describeConnection`. */
 export const poolerError = (server: string, reason: string, cause?: unknown): HoldfastError =>

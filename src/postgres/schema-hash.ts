@@ -3,6 +3,7 @@ import { hash } from 'node:crypto'
 import { join } from 'node:path'
 import { errors } from '../core/errors.ts'
 import { run } from '../process/run.ts'
+import { prepareConnection } from './client.ts'
 import { programEnvironment } from './session-settings.ts'
 import { blankAttverOptions } from './sql.ts'
 
@@ -21,7 +22,7 @@ const MAX_DDL_BYTES = 256 * 1024 * 1024
 export async function hashSchema({ connection, binDir, snapshot, lockWaitMs = 60_000, signal }: SchemaHashOptions) {
   const args = ['--schema-only', `--lock-wait-timeout=${lockWaitMs}`]
   if (snapshot) args.push(`--snapshot=${snapshot}`)
-  const env = { ...programEnvironment(connection), PGTZ: 'UTC' }
+  const env = { ...programEnvironment(await prepareConnection(connection)), PGTZ: 'UTC' }
   const { stdout, truncated } = await run({ program: join(binDir, 'pg_dump'), args, env }, { maxOutputBytes: MAX_DDL_BYTES, signal })
   if (truncated) throw errors.sourceUnfit(`the DDL of the database is larger than ${MAX_DDL_BYTES / 1024 / 1024} MiB`)
   const ddl = Buffer.from(stdout)

@@ -5,6 +5,7 @@
  */
 import { existsSync } from 'node:fs'
 import { readdir, readFile } from 'node:fs/promises'
+import { isIP } from 'node:net'
 import { homedir } from 'node:os'
 import { join } from 'node:path'
 import type { ConnectionOptions, SecureVersion } from 'node:tls'
@@ -29,7 +30,9 @@ export async function listTlsOptions(params: ConnectionParams): Promise<(Connect
     crl,
     cert,
     key: cert && (await read('sslkey', 'postgresql.key')),
-    servername: hostaddr && host,
+    // The socket may lead to a tunnel or to one address of the host. SNI allows only names.
+    host: host ?? hostaddr,
+    servername: host && !isIP(host) ? host : undefined,
     minVersion: params['ssl_min_protocol_version'] as SecureVersion | undefined,
     maxVersion: params['ssl_max_protocol_version'] as SecureVersion | undefined,
     rejectUnauthorized: ca !== undefined || sslmode.startsWith('verify-'),

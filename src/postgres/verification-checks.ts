@@ -5,7 +5,7 @@ import type { DatabaseContent, VerificationCheck } from '../core/records.ts'
 import type { UserDefinedCheck } from '../driver-kit/job.ts'
 import { equalCheck } from '../driver-kit/checks.ts'
 import { run } from '../process/run.ts'
-import { type Client, type ConnectOptions, queryColumn, queryRow, queryRows, withClient } from './client.ts'
+import { type Client, type ConnectOptions, prepareConnection, queryColumn, queryRow, queryRows, withClient } from './client.ts'
 import { databaseArgument } from './conninfo.ts'
 import { FIRST_USER_OID } from './dependencies.ts'
 import { longRunningEnvironment, NO_EVENT_TRIGGERS, USER_SEARCH_PATH, withUserSearchPath } from './session-settings.ts'
@@ -69,7 +69,7 @@ export async function runAmcheck(options: { connection: string; binDir: string; 
       `select exists (select from pg_extension where extname = 'amcheck') as present,
          exists (select from pg_available_extensions where name = 'amcheck') as available, current_database() as dbname`,
     ),
-    env: await longRunningEnvironment(client, connection, { writes: true }),
+    env: await longRunningEnvironment(client, await prepareConnection(connection), { writes: true }),
   }))
   const expected = 'no damage'
   if (!before.available)

@@ -2,16 +2,16 @@
 import { hostname } from 'node:os'
 import { listPostgresSources, listSourceRepositories } from '../config/lookup.ts'
 import { type Config, isCluster, type PostgresSourceConfig } from '../config/schema.ts'
-import { resolveSecret } from '../schema/secrets.ts'
 import { messageOf } from '../core/errors.ts'
 import { omittedNames } from '../core/omissions.ts'
 import { newestFirst } from '../core/select-point.ts'
 import { withClient } from '../postgres/client.ts'
-import { resolveParameters } from '../postgres/connection-parameters.ts'
 import { parseConnection } from '../postgres/conninfo.ts'
 import { mapConcurrently } from '../concurrency/parallel.ts'
 import { type CatalogProvider, listRecoveryPoints, openPoint } from '../status/list-points.ts'
 import { isLocalSource } from '../status/storage-locations.ts'
+import { resolveConnection } from '../postgres/configured-connection.ts'
+import { formatAddress } from '../postgres/login-rights.ts'
 
 /** The current protection of one source. */
 export interface SourceCoverage {
@@ -67,9 +67,9 @@ export async function findDatabasesWithoutSource(config: Config): Promise<string
   const findings: string[] = []
   const describeFailure = (source: string, reason: string) => `The other databases on the server of ${source} were not listed: ${reason}`
   const locate = async ([source, settings]: [string, PostgresSourceConfig]) => {
-    const connection = await resolveSecret(settings.connection)
-    const { host, hostaddr = host, port = '5432', user, dbname = user } = resolveParameters(parseConnection(connection))
-    return [{ source, settings, connection, dbname, address: `${hostaddr}:${port}` }]
+    const connection = await resolveConnection(settings)
+    const { user, dbname = user } = parseConnection(connection)
+    return [{ source, settings, connection, dbname, address: formatAddress(connection) }]
   }
   const { physical = [], logical = [] } = Object.groupBy(listPostgresSources(config), ([, settings]) =>
     isCluster(settings) ? 'physical' : 'logical',

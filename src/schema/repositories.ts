@@ -1,10 +1,11 @@
 /** Schemas of `repositories`, including their storage class transitions, and of `archives`. */
 import { z } from 'zod'
+import { sshLoginFields } from './ssh.ts'
 import { parseSizeBytes } from '../core/format.ts'
 import { POINT_KINDS } from '../core/ids.ts'
 import { STORAGE_CLASSES } from '../core/storage-classes.ts'
 import { bandwidthSchema, concurrentBackups } from './windows-and-bandwidth.ts'
-import { awsKey, credentialFile, duration, file, localPath, name, plainUrl, secret, serverPath, size } from './values.ts'
+import { awsKey, duration, file, localPath, name, plainUrl, secret, serverPath, size } from './values.ts'
 
 const transitionsSchema = z
   .array(
@@ -88,11 +89,8 @@ const sshRepository = z.strictObject({
   type: z.literal('ssh'),
   id,
   host: z.string().describe('Linux host with GNU coreutils and findutils; its host key must be in known_hosts'),
-  port: z.number().int().optional(),
-  user: z.string().optional().describe('user on that host; by default as in ssh_config'),
   path: serverPath.regex(/^\//, 'must be an absolute path').describe('folder on that host, which must exist'),
-  identityFile: credentialFile.optional().describe('private key without a passphrase; by default as in ssh_config'),
-  knownHostsFile: file.optional().describe('known_hosts file with the host key; by default as in ssh_config'),
+  ...sshLoginFields,
   ...commonFields,
 })
 const azureRepository = z

@@ -4,29 +4,62 @@
  */
 import { readFile } from 'node:fs/promises'
 import { errors, type HoldfastError } from '../core/errors.ts'
-import { hideSecret } from '../observability/redaction.ts'
+import { hideRotatingSecret, hideSecret } from '../observability/redaction.ts'
+import { readSecretCommand } from './secret-commands.ts'
 
 const REFERENCE = /\$\{([^}]*)\}/g
 const REFERENCE_PARTS = /^(env|file):(.+)$/
 
 /**
- * Replaces every `${env:NAME}` and `${file:/path}` in a value. A value without references is returned unchanged. The result is redacted
- * from all later log output.
+ * Replaces every `${env:NAME}`, `${file:/path}` and `${command:NAME}` in a value. A value without references is returned unchanged. The
+ * result is redacted from all later log output.
  *
+ * @param ref - Must come from the configuration, because it can run commands. For a command line, use {@link resolveArgumentSecret}.
+ * @param options - `notBefore` is a value of `performance.now()`. A command whose output is older runs again.
  * @throws SECRET_MISSING if a reference is malformed, or its target is missing or empty. The error never includes a value.
  */
-export async function resolveSecret(ref: string): Promise<string> {
+export async function resolveSecret(ref: string, { notBefore }: { notBefore?: number } = {}): Promise<string> {
   const parts: string[] = []
   let end = 0
   for (const found of ref.matchAll(REFERENCE)) {
-    parts.push(ref.slice(end, found.index), await resolveReference(found[0], found[1] ?? ''))
+    const [command] = listCommandReferences(found[0])
+    const value = command
+      ? escapeValue(await readSecretCommand(command, notBefore), ref.slice(0, found.index))
+      : await resolveReference(found[0], found[1] ?? '')
+    parts.push(ref.slice(end, found.index), value)
     end = found.index + found[0].length
   }
   if (ref.slice(end).includes('$' + '{'))
     throw secretMissingError(ref.slice(ref.lastIndexOf('$')), 'the closing brace is missing', 'close the reference with }')
   const value = parts.join('') + ref.slice(end)
-  hideSecret(value)
+  if (hasCommandReference(ref)) hideRotatingSecret(ref, value, 1)
+  else hideSecret(value)
   return value
+}
+
+/** Like {@link resolveSecret}, for text that a user has typed. Throws SECRET_MISSING if it refers to a command. */
+export async function resolveArgumentSecret(text: string): Promise<string> {
+  const [command] = listCommandReferences(text)
+  if (command === undefined) return resolveSecret(text)
+  const next = `write ${example('env')} or ${example('file')}`
+  throw secretMissingError(`\${command:${command}}`, 'only the configuration may refer to a command', next)
+}
+
+/** Returns the NAME of each `${command:NAME}` in a value. */
+export const listCommandReferences = (ref: string): string[] =>
+  Array.from(ref.matchAll(REFERENCE)).flatMap(([, inner = '']) => /^command:(.+)$/.exec(inner)?.[1] ?? [])
+
+/** Returns true if a value has a `${command:NAME}`, so that its result may change at any time. */
+export const hasCommandReference = (ref: string): boolean => listCommandReferences(ref).length > 0
+
+/**
+ * Escapes the output of a command if `before` puts it in the place of a URL's password or of a parameter's value. Nobody can escape a
+ * generated token beforehand, and an IAM token contains `/`, `&` and `%`.
+ */
+function escapeValue(value: string, before: string): string {
+  const text = before.replace(REFERENCE, 'x')
+  if (/^\w+:\/\/([^/@]*:|\S*[?&]\w+=)$/.test(text)) return encodeURIComponent(value)
+  return /(^|\s)\w+\s*=\s*'?$/.test(text) ? value.replace(/[\s'\\]/g, '\\$&') : value
 }
 
 /** Returns true if the value is plain text without a secret reference. Every reader of the configuration can see such a value. */

@@ -1,10 +1,12 @@
 /** Schema of the section `servers`: PostgreSQL servers that dumps can be restored to. */
 import { z } from 'zod'
+import { bastionSchema } from './ssh.ts'
 import { address, file, name, taskHost } from './values.ts'
 
 /** An entry of `servers`. */
 export const serverSchema = z.strictObject({
   connection: address.describe('connection string (libpq) of a role with CREATEDB, to any database of the server'),
+  ssh: bastionSchema,
   host: taskHost.optional().describe('host whose worker can reach the server; by default the one that restores the source'),
   roles: z
     .record(z.string().min(1), z.string().min(1))

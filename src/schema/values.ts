@@ -4,8 +4,8 @@ import { withKind } from './setting-kinds.ts'
 
 /** The name of a source, repository or other entry: up to 63 lower-case letters, digits, `-` and `_`. */
 export const name = z.string().regex(/^[a-z0-9][a-z0-9_-]{0,62}$/, 'a name may have lower case letters, digits, "-" and "_"')
-/** Literal text, or a reference (`${env:NAME}`, `${file:/path}`) that the worker resolves when it needs the value. */
-export const reference = z.string().min(1).describe('a secret reference: ${env:NAME} or ${file:/path}')
+/** Literal text, or a reference (`${env:NAME}`, `${file:/path}`, `${command:NAME}`) that the worker resolves when it needs the value. */
+export const reference = z.string().min(1).describe('a secret reference: ${env:NAME}, ${file:/path} or ${command:NAME}')
 /** A password, token or private key. */
 export const secret = withKind('secret', reference)
 /** A part of a login that is not always confidential, such as a key ID. */

@@ -6,7 +6,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { listRecipients, openSigner } from '../repository/key-files.ts'
 import { type Config, configSchema } from '../config/schema.ts'
 import { listWrittenSources } from '../config/server-sources.ts'
-import { resolveSecret } from '../schema/secrets.ts'
+import { hasCommandReference, listCommandReferences, resolveSecret } from '../schema/secrets.ts'
 import { formatList } from '../core/format.ts'
 import type { KitFingerprint } from '../repository/catalog/kit-records.ts'
 import type { CatalogProvider } from './list-points.ts'
@@ -39,7 +39,11 @@ async function digestCredentials(config: Config): Promise<string | undefined> {
   const values = listSettings(configSchema, { repositories: config.repositories })
     .filter(({ kind }) => isCredential(kind))
     .sort((a, b) => (a.at.join('.') < b.at.join('.') ? -1 : 1))
-    .map(({ kind, value }) => (kind === 'credentialFile' ? readFile(value, 'utf8') : resolveSecret(value)))
+    .map(({ kind, value }) => {
+      // A kit has the command instead of its output, which may change at any time.
+      if (hasCommandReference(value)) return listCommandReferences(value).map((name) => config.secretCommands?.[name])
+      return kind === 'credentialFile' ? readFile(value, 'utf8') : resolveSecret(value)
+    })
   const text = JSON.stringify(await Promise.all(values))
   return createHmac('sha256', signer.deriveSecret('holdfast/v1 recovery kit')).update(text).digest('hex')
 }

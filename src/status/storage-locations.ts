@@ -7,8 +7,7 @@ import { usesPgbackrest } from '../drivers/postgres-physical/config.ts'
 import { pathExists } from '../filesystem/missing-files.ts'
 import { inspectFileSystem } from '../filesystem/mounts.ts'
 import { isThisMachine } from '../network/local-address.ts'
-import { resolveParameters } from '../postgres/connection-parameters.ts'
-import { parseConnection } from '../postgres/conninfo.ts'
+import { listConfiguredServers } from '../postgres/conninfo.ts'
 import { getTraits } from '../drivers/registry.ts'
 
 /** Returns the location of a repository without credentials, such as `/var/backups` or `s3://bucket/prefix at minio:9000`. */
@@ -45,12 +44,14 @@ async function isLocalRepository(repository: RepositoryConfig): Promise<boolean>
 
 /** Returns true if the data of a source is on this machine, judging by its address. Throws if a secret cannot be resolved. */
 export async function isLocalSource(source: SourceConfig): Promise<boolean> {
-  const { path, connection, urls = [] } = getTraits(source)
+  const { path, connection, ssh, urls = [] } = getTraits(source)
   // A driver that reads files runs on the machine that has the data.
   if (path) return true
   if (connection) {
-    const { host = '', hostaddr: address = host } = resolveParameters(parseConnection(await resolveSecret(connection)))
-    return address.startsWith('/') || isThisMachine(address)
+    const servers = listConfiguredServers(await resolveSecret(connection))
+    const isLocal = servers.every(({ host = 'localhost', hostaddr = host }) => hostaddr.startsWith('/') || isThisMachine(hostaddr))
+    // Behind a bastion, localhost is the bastion.
+    return isLocal && (!ssh || isThisMachine(ssh.host))
   }
   for (const url of urls) if (!isThisMachine(new URL(await resolveSecret(url)).hostname)) return false
   return urls.length > 0

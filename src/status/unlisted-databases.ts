@@ -6,7 +6,7 @@ import { findSourceGroup } from '../config/sites.ts'
 import { parseConnection } from '../postgres/conninfo.ts'
 import { type DatabaseListing, isResting, listDatabases } from '../postgres/list-databases.ts'
 import { formatAddress } from '../postgres/login-rights.ts'
-import { resolveSecret } from '../schema/secrets.ts'
+import { resolveConnection } from '../postgres/configured-connection.ts'
 
 /** The databases of one server that have no source. `source` is a source on the same server. */
 export interface UnlistedDatabases {
@@ -61,7 +61,7 @@ export function createUnlistedDatabaseFinder(config: Config): () => Promise<Unli
 }
 
 async function locate(name: string, settings: PostgresSourceConfig): Promise<LocatedSource[]> {
-  const connection = await resolveSecret(settings.connection)
+  const connection = await resolveConnection(settings)
   const { user = '', dbname: database = user } = parseConnection(connection)
   return [{ name, settings, connection, database }]
 }

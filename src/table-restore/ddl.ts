@@ -6,7 +6,7 @@ import { normalizeQuoting } from '../core/table-history.ts'
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { toWarnings, type Warning } from '../core/warnings.ts'
-import { type Client, queryColumn, queryValue } from '../postgres/client.ts'
+import { type Client, prepareConnection, queryColumn, queryValue } from '../postgres/client.ts'
 import { createTocParser, qualifiedEntryName, type TocEntry } from '../postgres/dump-toc.ts'
 import { resolveDumpPrograms } from '../postgres/programs.ts'
 import { programEnvironment } from '../postgres/session-settings.ts'
@@ -153,7 +153,7 @@ export async function dumpSchema(
   const args = ['--format=custom', '--schema-only', '--no-privileges', '--no-subscriptions', '--encoding=UTF8']
   if ((await queryValue(session, 'show quote_all_identifiers')) === 'on') args.push('--quote-all-identifiers')
   if (tables.length > 0) args.push('--no-publications', ...tables.map((name) => `--table=${name}`))
-  const env = programEnvironment(restored, { role: 'none' })
+  const env = programEnvironment(await prepareConnection(restored), { role: 'none' })
   const head = createTocParser(blankAttverOptions)
   head.take(await buffer(startChain([{ program: join(folder, 'pg_dump'), args, env }], { signal }).stdout))
   return head.entries

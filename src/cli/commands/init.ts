@@ -5,7 +5,7 @@ import { loadConfig } from '../../config/load.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { saveRepositoryId } from '../../config/edit-repository.ts'
 import { repositoryId } from '../../schema/repositories.ts'
-import { resolveSecret } from '../../schema/secrets.ts'
+import { resolveArgumentSecret } from '../../schema/secrets.ts'
 import { formatBytes, printable } from '../../core/format.ts'
 import { errors, EXIT, messageOf } from '../../core/errors.ts'
 import { findBinDir } from '../../postgres/programs.ts'
@@ -132,7 +132,7 @@ async function askForFrequentBackups({ output }: CommandContext): Promise<boolea
 }
 
 /** Resolves an option that consists of one secret reference, which keeps a password out of the process list and the shell history. */
-const readConnectionOption = async (text: string): Promise<string> => (/^\$\{[^}]*\}$/.test(text) ? resolveSecret(text) : text)
+const readConnectionOption = async (text: string): Promise<string> => (/^\$\{[^}]*\}$/.test(text) ? resolveArgumentSecret(text) : text)
 
 function describeRestoreLogin({ params, restoreLogin, superuser, canCreateDatabases }: DiscoveredServer): string {
   if (restoreLogin) return `Backups log in as ${params['user']}, and restores as ${restoreLogin['user']}`

@@ -13,7 +13,7 @@ import { toOtherDatabase } from '../../drivers/postgres-logical/restore-target.t
 import { isAccessiblePath } from '../../filesystem/missing-files.ts'
 import { parseConnection } from '../../postgres/conninfo.ts'
 import { formatAddress } from '../../postgres/login-rights.ts'
-import { resolveSecret } from '../../schema/secrets.ts'
+import { resolveArgumentSecret } from '../../schema/secrets.ts'
 import { recordRepair, toRepair } from '../../storage/record-repair.ts'
 import { includeIfRetired } from '../../storage/retired-sources.ts'
 import { validateWorkflowInput } from '../../temporal/runs/control.ts'
@@ -35,6 +35,7 @@ import { runWorkflow } from '../follow.ts'
 import { createServerSteps, createUnpackSteps, type ServerRequest } from '../offline/destinations.ts'
 import { parseNameValuePairs, readOfflineDefaults, restoreOffline } from '../offline/restore.ts'
 import { addInstanceCommands, CREDENTIALS_OPTION } from './instances.ts'
+import { selectServer } from '../../postgres/client.ts'
 
 interface RestoreCommandOptions {
   source?: string
@@ -379,7 +380,7 @@ async function resolveOfflineServer(
   const { source, server, into, sqlFile, confirm } = options
   const request = { ...getServerOptions(options), source, confirm, onLimit: (limit: string) => context.output.note(`note: ${limit}`) }
   if (isConnectionString(server)) {
-    const connection = await resolveSecret(server)
+    const connection = await selectServer(await resolveArgumentSecret(server), { role: 'primary' })
     const script = sqlFile && resolve(sqlFile)
     return { ...request, connection, server: { name: formatAddress(connection), database: into, isSource: false, script } }
   }

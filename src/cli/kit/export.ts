@@ -101,6 +101,8 @@ async function collectKit(config: Config, configFile: string): Promise<{ kit: Re
     if (!hasLogin) notHeld.push(`the login for the repository ${name}, which comes from this machine's environment`)
     if (repository.type === 'ssh' && !repository.knownHostsFile) notHeld.push(`the SSH host key of the repository ${name}`)
   }
+  for (const [name, [program]] of Object.entries(config.secretCommands ?? {}))
+    notHeld.push(`the program ${program} and its login (secretCommands.${name})`)
   const createdAt = new Date().toISOString()
   const text = await readConfigFile(configFile)
   return { kit: { format: 'holdfast/kit/v1', createdAt, configFile, config: text, files, notHeld }, warnings }

@@ -14,9 +14,11 @@ import { formatConnection, parseConnection, queryRows, queryValue, withClient } 
 import { formatAddress, readLoginRights } from '../../postgres/login-rights.ts'
 import { quoteIdentifier, unquoteIdentifier } from '../../postgres/sql.ts'
 import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
-import { resolveSecret } from '../../schema/secrets.ts'
+import { resolveArgumentSecret, resolveSecret } from '../../schema/secrets.ts'
 import { getSettingsPath, loadWithDatabases } from './recover-databases.ts'
 import type { RecoveredConfig } from './unpack.ts'
+import { resolveConnection } from '../../postgres/configured-connection.ts'
+import { listConfiguredServers } from '../../postgres/conninfo.ts'
 
 /** A database that was just restored. */
 interface LoginRecovery extends DriverContext {
@@ -61,7 +63,7 @@ export async function recoverLogins(job: LoginRecovery): Promise<RecoveredLogins
   }
   await warnOnFailure(`Holdfast cannot log in with sources.${job.name}.connection`, async () => {
     const source = await reconnectSource(job)
-    const connection = await resolveSecret(getTraits(source).connection ?? '')
+    const connection = await resolveConnection(getTraits(source))
     if (formatAddress(connection) !== formatAddress(job.server))
       throw new Error(`it names ${formatAddress(connection)}, not the new server`)
     result.isReconnected = true
@@ -95,18 +97,18 @@ interface ConfiguredLogin {
  * out, because a role with the same name may be unrelated. So are the logins whose secrets are not available.
  */
 async function listLogins({ name, config, targets, server }: LoginRecovery): Promise<ConfiguredLogin[]> {
-  const parse = (text: string | undefined) =>
+  const parse = (text: string | undefined, resolve: (text: string) => Promise<string> = resolveSecret) =>
     text === undefined
       ? undefined
-      : resolveSecret(text)
+      : resolve(text)
           .then(parseConnection)
           .catch(() => undefined)
-  const readAddress = async (text: string | undefined) => {
-    const params = await parse(text)
+  const readAddress = async (...args: Parameters<typeof parse>) => {
+    const params = await parse(...args)
     return params && formatAddress(formatConnection(params))
   }
   const addresses = [formatAddress(server), await readAddress(getTraits(getSourceConfig(config, name)).connection)]
-  const isSameServer = async (text: string | undefined) => addresses.includes((await readAddress(text)) ?? '')
+  const isSameServer = async (...args: Parameters<typeof parse>) => addresses.includes((await readAddress(...args)) ?? '')
   const entries = [
     ...Object.entries(config.sources)
       .filter(([, source]) => isDump(source))
@@ -115,7 +117,7 @@ async function listLogins({ name, config, targets, server }: LoginRecovery): Pro
   ]
   const logins: ConfiguredLogin[] = []
   for (const { connection, restoreLogin, isOwn, target } of entries) {
-    if (!isOwn && !(await isSameServer(connection)) && !(await isSameServer(target))) continue
+    if (!isOwn && !(await isSameServer(connection)) && !(await isSameServer(target, resolveArgumentSecret))) continue
     for (const params of [await parse(connection), await parse(restoreLogin)])
       if (params?.['user']) logins.push({ user: params['user'], password: params['password'], isOwn })
   }
@@ -184,8 +186,9 @@ const KEYWORD_PAIR = /(\w+)\s*=\s*(?:'(?:\\.|[^'\\])*'|\S*)\s*/g
 
 /** Writes the address of the new server into the logins of the source, and returns the changed source. */
 async function reconnectSource({ name, config, targets, recovered, server }: LoginRecovery) {
-  const { host, port = '5432' } = parseConnection(server)
-  const address = formatConnection({}, { host, port })
+  const servers = listConfiguredServers(server).map(({ hostaddr = '', host = hostaddr, port = '5432' }) => ({ host, port }))
+  const address = formatConnection({ host: servers.map(({ host }) => host).join(), port: servers.map(({ port }) => port).join() })
+  const urlAddress = servers.map(({ host, port }) => `${encodeURIComponent(host)}:${port}`).join()
 
   // The first recovered database takes its server source along. A later one gets its own connection if it goes to another server.
   const { sources, discovered } = await loadWithDatabases(recovered, config)
@@ -202,13 +205,14 @@ async function reconnectSource({ name, config, targets, recovered, server }: Log
     const written = recovered.get(own) ?? recovered.get(shared)
     if (typeof written !== 'string') continue
     // The text is edited instead of parsed, because it may contain secret references. A single reference cannot be edited.
-    let edited = written.replace(
-      /^(postgres(?:ql)?:\/\/(?:[^@]*@)?)[^/?]*/,
-      (_, start) => `${start}${encodeURIComponent(host ?? '')}:${port}`,
-    )
+    let edited = written.replace(/^(postgres(?:ql)?:\/\/(?:[^@]*@)?)[^/?]*/, (_, start) => `${start}${urlAddress}`)
     if (/^\s*\w+\s*=/.test(written))
       edited = `${address} ${written.replace(KEYWORD_PAIR, (pair, key) => (['host', 'hostaddr', 'port'].includes(key) ? '' : pair))}`.trim()
-    if (edited !== written) await recovered.set(path, edited)
+    if (edited === written) continue
+    await recovered.set(path, edited)
+    // The new server was reached directly, and the old bastion may be lost.
+    const bastion = [...path.slice(0, -1), 'ssh']
+    if (recovered.get(bastion) !== undefined) await recovered.set(bastion, undefined)
   }
   return getSourceConfig(await loadWithDatabases(recovered, config), name)
 }

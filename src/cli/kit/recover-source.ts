@@ -3,7 +3,7 @@ import { mkdir, readdir } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
 import { getSourceConfig } from '../../config/lookup.ts'
 import { type Config, type SourceConfig, isDump, isFolder } from '../../config/schema.ts'
-import { resolveSecret } from '../../schema/secrets.ts'
+import { resolveArgumentSecret } from '../../schema/secrets.ts'
 import { errors, FALLBACK_ERROR_CODES, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -12,7 +12,7 @@ import { readRecordedSource } from '../../drivers/postgres-logical/database-info
 import { formatMissingPassword } from '../../drivers/postgres-logical/load/roles-and-database.ts'
 import { identifyDatabase } from '../../drivers/postgres-logical/restore-target.ts'
 import { loadDriver } from '../../drivers/registry.ts'
-import { formatConnection, parseConnection, queryColumn, queryValue, withDatabase } from '../../postgres/client.ts'
+import { formatConnection, parseConnection, queryColumn, queryValue, selectServer, withDatabase } from '../../postgres/client.ts'
 import { formatAddress } from '../../postgres/login-rights.ts'
 import { type ArtifactSource, createArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { tryRepositories } from '../../repository/try-repositories.ts'
@@ -152,7 +152,8 @@ async function restoreDatabase(
   artifacts: ArtifactSource,
 ): Promise<RestoredSource> {
   const { name: source, skipUnrestorable } = job
-  const connection = formatConnection({ dbname: 'postgres', ...parseConnection(await resolveSecret(job.target ?? '')) })
+  const target = formatConnection({ dbname: 'postgres', ...parseConnection(await resolveArgumentSecret(job.target ?? '')) })
+  const connection = await selectServer(target, { role: 'primary' })
   const database = readRecordedSource(manifest).database.name
   const server = { name: formatAddress(connection), database, isSource: true }
   const location = `${server.name}/${database}`

@@ -15,7 +15,7 @@ import { markForks } from '../../core/forked-history.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { describeConnection, formatConnection, parseConnection, queryValue } from '../../postgres/client.ts'
-import { resolveSecret } from '../../schema/secrets.ts'
+import { resolveArgumentSecret } from '../../schema/secrets.ts'
 import { prompt } from '../confirm.ts'
 import { type CommandContext, EarlyExit, withInterruptSignal } from '../context.ts'
 import type { OpenedServices } from '../../status/opened-services.ts'
@@ -216,20 +216,20 @@ async function askForTargets({ config, folder, plan, targets, server }: TargetRe
   }
 }
 
-/** Escapes the text in a result of `formatConnection`, such as a password, that `resolveSecret` would take for a secret reference. */
+/** Escapes the text in a result of `formatConnection`, such as a password, that `resolveArgumentSecret` would take for a secret reference. */
 const escapeReferences = (connection: string): string => connection.replace(/\$\{/g, () => '$\\{')
 
 const PASSWORD_ATTEMPTS = 3
 
 /** Returns the connection string, with the user's password if the server demands one. The restore reports any other failure to connect. */
 async function askForPassword(target: string, ask: Ask): Promise<string> {
-  const params = await resolveSecret(target)
+  const params = await resolveArgumentSecret(target)
     .then(parseConnection)
     .catch(() => undefined)
   if (!params) return target
   let connection = target
   for (let attempt = 1; attempt <= PASSWORD_ATTEMPTS; attempt += 1) {
-    const probe = formatConnection({ dbname: 'postgres', ...parseConnection(await resolveSecret(connection)) })
+    const probe = formatConnection({ dbname: 'postgres', ...parseConnection(await resolveArgumentSecret(connection)) })
     if (!(await queryValue(probe, 'select 1').then(() => false, isPasswordError))) break
     const question = `${attempt > 1 ? 'The server refused that password. ' : ''}Password for ${describeConnection(probe)}`
     const password = await ask(question, { isHidden: true })

@@ -13,7 +13,7 @@ import { withKind } from '../../schema/setting-kinds.ts'
 
 const argument = z
   .string()
-  .regex(/^(?![\s\S]*\$\{(?:env|file):)/, 'arguments are visible to all users of the machine: put secrets into env')
+  .regex(/^(?![\s\S]*\$\{(?:env|file|command):)/, 'arguments are visible to all users of the machine: put secrets into env')
 const program = withKind('command', z.array(argument).min(1))
 
 /** Schema of a source with `driver: command`, which is backed up, restored and verified by user-supplied commands. */

@@ -10,7 +10,7 @@ import { createOmissions, excludedBy, type OmissionCollector } from '../../core/
 import { ALL_TABLES, type PageReport } from '../../core/page-report.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { buildRunName, terminateNamedSessions } from '../../postgres/backup-sessions.ts'
-import { type Client, closeSession, describeConnection, queryValue, withClient } from '../../postgres/client.ts'
+import { type Client, closeSession, describeConnection, queryValue, selectServer, withClient } from '../../postgres/client.ts'
 import { EXTENSIONS } from '../../postgres/extensions.ts'
 import { isBehindPooler } from '../../postgres/poolers.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
@@ -68,7 +68,9 @@ const MAX_SNAPSHOT_ATTEMPTS = 20
  * @throws SOURCE_LOCKED if a table stays locked or is changed repeatedly, or if a type or schema is changed during the dump.
  * @throws SOURCE_UNFIT if pg_dump fails for a permanent reason, such as a missing privilege or a value that is too large.
  */
-export async function backUpDatabase(job: BackupJob<LogicalSourceConfig>, extend?: BackupExtension): Promise<BackupOutput> {
+export async function backUpDatabase(given: BackupJob<LogicalSourceConfig>, extend?: BackupExtension): Promise<BackupOutput> {
+  // No server is selected yet if none qualified when the driver was opened.
+  const job = { ...given, connection: await selectServer(given.connection, { signal: given.signal }) }
   const { connection, config, request } = job
   const runName = buildRunName({ name: job.source, connection, config }, request.id)
   const attemptName = (attempt: number) => `holdfast ${runName} ${attempt}`

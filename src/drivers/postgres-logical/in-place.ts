@@ -35,6 +35,7 @@ import {
   identifyDatabase,
   locateTarget,
 } from './restore-target.ts'
+import { describeReplicaSessions, endReplicaSessions } from './replica-sessions.ts'
 import { formatNewInstanceHint } from './require-complete.ts'
 import { describeOmittedData, LIVE_PROPERTIES, prepareStaging, stageDatabase, stagingReplacedError } from './stage-database.ts'
 import { toProblemWarning } from './load/load-problems.ts'
@@ -107,6 +108,7 @@ async function requireConfirmedReplacement(job: CheckJob, { server, live, isCopy
   ]
   const effects = [
     ...(await describeReplicationEffects(server, live)),
+    ...(await describeReplicaSessions(server)),
     ...listOmittedExtensions(job.manifest).map(({ effect, copyNote }) => (isCopy ? copyNote : effect)),
     ...describeOmittedData(job.manifest),
   ]
@@ -156,17 +158,19 @@ async function commitStagingDatabase(job: ConfirmedJob<LogicalSourceConfig>, oid
     })
   }
   job.onProgress({ phase: 'clean up' })
+  const replicas = keptAs ? await endReplicaSessions(server, keptAs) : { notes: [], warnings: [] }
   // Without a live database to compare with, only what the restore has made incomplete is worth a warning.
   const backup = job.options.server || !keptAs ? await readEntries(job) : []
   const isNew = ({ kind, name }: IncompleteObject) => !incompleteBefore.some((old) => old.kind === kind && old.name === name)
   const warnings = (await listIncompleteObjects(connection, backup)).filter(isNew).map(toIncompleteWarning)
-  warnings.push(...(await startJobs()).map(toProblemWarning))
+  warnings.push(...(await startJobs()).map(toProblemWarning), ...replicas.warnings)
   const notes = keptAs
     ? [
         `the old database is kept as ${keptAs}${isCopy ? '' : ' with all writes since the backup'}, and refuses connections`,
         `to inspect it: alter database ${quoteIdentifier(keptAs)} allow_connections true`,
         `to delete it: drop database ${quoteIdentifier(keptAs)}`,
         ...(job.manifest.imported ? [`${LIVE_PROPERTIES}, not those in the dump`] : []),
+        ...replicas.notes,
         ...(await dropSlots(server, keptAs, live, (message) => warnings.push({ id: 'leftover', message }))),
         ...(await describeStoppedSubscriptions(server, keptAs, live)),
       ]

@@ -3,11 +3,11 @@ import { errors } from '../../core/errors.ts'
 import { resolvesToThisMachine } from '../../network/local-address.ts'
 import { queryRows } from '../../postgres/client.ts'
 import { detectClusterManager } from '../../postgres/cluster-managers.ts'
-import { resolveParameters } from '../../postgres/connection-parameters.ts'
-import { parseConnection } from '../../postgres/conninfo.ts'
+import { listConfiguredServers, parseConnection } from '../../postgres/conninfo.ts'
 import { identifyServer } from '../../postgres/server-identity.ts'
 import { processesIn } from '../../process/find-processes.ts'
 import type { LiveCluster } from './live-cluster.ts'
+import { getBastion } from '../../postgres/configured-connection.ts'
 
 /**
  * Requires that a restore in place may replace the cluster. Changes nothing.
@@ -38,10 +38,20 @@ export async function requireReplaceableServer(cluster: LiveCluster): Promise<vo
     })
 
   // If the source's host is lost, the server that runs here may be its promoted standby.
-  const { host = '', hostaddr: address = host } = resolveParameters(parseConnection(connection))
-  if (server || /^([/@]|$)/.test(address) || (await resolvesToThisMachine(address)) || (await processesIn(dataDir)).length === 0) return
+  if (server || (await namesThisMachine(connection)) || (await processesIn(dataDir)).length === 0) return
+  const address = listConfiguredServers(connection).map(({ host, hostaddr }) => hostaddr ?? host)
   throw errors.wrongHost(`Cannot restore ${dataDir} in place: a server runs there, but the source's server at ${address} does not answer`, {
     object: dataDir,
     next: `${next}. If this is the source's server, stop it, and start the restore again with --no-safety-backup`,
   })
+}
+
+/** Returns true if one of the hosts of a connection is this machine. Behind a bastion, localhost and a socket belong to the bastion. */
+async function namesThisMachine(connection: string): Promise<boolean> {
+  const bastion = getBastion(parseConnection(connection))
+  for (const { host = '', hostaddr: address = host } of listConfiguredServers(connection)) {
+    const isRelative = /^([/@]|127\.|::1$|localhost$|$)/.test(address)
+    if (await resolvesToThisMachine(isRelative ? (bastion?.host ?? 'localhost') : address)) return true
+  }
+  return false
 }

@@ -1,5 +1,6 @@
 /** Formats values of the configuration for the shell commands of a runbook. The output never contains a secret, only the way to read it. */
 import { doubleQuote, quoteShellArg } from '../../core/shell.ts'
+import { hasCommandReference } from '../../schema/secrets.ts'
 
 const REFERENCE = /\$\{(env|file):([^}]+)\}/g
 /** Matches a password or a query parameter in a URL or connection string, from which references were removed. */
@@ -11,9 +12,9 @@ export const formatCommand = (words: string[]): string => words.map(quoteShellAr
 /** Returns a shell word for an environment variable. The command fails if the variable is not set. */
 const formatVariable = (name: string): string => `"\${${name.toUpperCase().replace(/\W/g, '_')}:?}"`
 
-/** Returns a shell word for text that may have secret references. If the text has literal credentials, reads it from `variable` instead. */
+/** Returns a shell word for text that may have secret references. If the text has literal credentials or a command, reads `variable` instead. */
 export function formatTemplate(text: string, variable: string): string {
-  if (LITERAL_CREDENTIAL.test(text.replace(REFERENCE, ''))) return formatVariable(variable)
+  if (hasCommandReference(text) || LITERAL_CREDENTIAL.test(text.replace(REFERENCE, ''))) return formatVariable(variable)
   const escaped = text.split(/(\$\{(?:env|file):[^}]+\})/).map((part, index) => {
     if (index % 2 === 0) return doubleQuote(part).slice(1, -1)
     return part.replace(REFERENCE, (_, kind: string, name: string) => (kind === 'env' ? `\${${name}:?}` : `$(cat ${quoteShellArg(name)})`))

@@ -4,7 +4,7 @@ import { chmod, mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { RepositoryConfig } from '../../schema/repositories.ts'
 import { isObjectStorage } from '../../schema/repositories.ts'
-import { resolveSecret } from '../../schema/secrets.ts'
+import { hasCommandReference, resolveSecret } from '../../schema/secrets.ts'
 import { errors, hasErrnoCode, ignoreErrorCodes } from '../../core/errors.ts'
 import { renameDurably, syncFolder, writeSynced } from '../../filesystem/durable-files.ts'
 import { createFolderStore, toFolderStoreError } from './folder.ts'
@@ -59,7 +59,11 @@ async function resolveS3Credentials({ bucket, accessKeyId, secretAccessKey }: Ex
       next: 'set both; or set neither, to use the AWS environment variables',
     })
   }
-  return { accessKeyId: await resolveSecret(accessKeyId), secretAccessKey: await resolveSecret(secretAccessKey) }
+  const resolve = async () => ({ accessKeyId: await resolveSecret(accessKeyId), secretAccessKey: await resolveSecret(secretAccessKey) })
+  const credentials = await resolve()
+  if (![accessKeyId, secretAccessKey].some(hasCommandReference)) return credentials
+  // The SDK asks for expired credentials again before each request, and `resolveSecret` decides when a command runs.
+  return async () => ({ ...(await resolve()), expiration: new Date() })
 }
 
 /**

@@ -1,5 +1,5 @@
 /** Configures the AWS S3 client, adapts its requests to S3-compatible stores, and translates its errors and object metadata. */
-import { S3Client, HeadObjectCommand, type HeadObjectCommandOutput } from '@aws-sdk/client-s3'
+import { S3Client, type S3ClientConfig, HeadObjectCommand, type HeadObjectCommandOutput } from '@aws-sdk/client-s3'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { readCaFile, TLS_ERROR_CODE, TRANSIENT_STATUSES } from './http.ts'
 import { objectNotFoundError, type ObjectInfo } from './store.ts'
@@ -31,7 +31,7 @@ export interface S3Options {
   prefix: string
   caFile?: string
   /** The access keys for the bucket. If absent, the SDK uses its default chain: environment, profile, instance role. */
-  credentials?: { accessKeyId: string; secretAccessKey: string }
+  credentials?: S3ClientConfig['credentials']
   storageClass?: string
   /** If false, no checksum headers are sent, and the request signature covers the data instead. True by default. */
   checksums?: boolean

@@ -6,6 +6,7 @@ import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import type { SshRepositoryConfig } from '../../schema/repositories.ts'
 import { errors, type ErrorCode, HoldfastError, hasErrorCode, messageOf } from '../../core/errors.ts'
+import { buildSshArgs, SSH_CONNECT_SECONDS } from '../../network/ssh-options.ts'
 import { startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
 import { type Daemon, run, startDaemon } from '../../process/run.ts'
@@ -28,7 +29,6 @@ interface ControlMaster {
  * reserved for downloads and listings.
  */
 const MAX_CONCURRENT_CALLS = 6
-const CONNECT_SECONDS = 15
 
 /** Creates the SSH connection for a store. Every remote script receives the repository's root directory as its first argument. */
 export function createSshConnection(config: SshRepositoryConfig, name: string) {
@@ -138,23 +138,6 @@ const noShellError = (name: string) =>
     next: 'give the account a shell, and remove its forced command',
   })
 
-function buildSshArgs({ port, user, identityFile, knownHostsFile }: SshRepositoryConfig): string[] {
-  const options = {
-    // Never prompt, because no user is present, and reject unknown host keys.
-    BatchMode: 'yes',
-    StrictHostKeyChecking: 'yes',
-    ConnectTimeout: CONNECT_SECONDS,
-    ServerAliveInterval: 10,
-    ServerAliveCountMax: 3,
-    LogLevel: 'ERROR',
-    ...(port !== undefined && { Port: port }),
-    ...(user !== undefined && { User: user }),
-    ...(identityFile !== undefined && { IdentityFile: identityFile, IdentitiesOnly: 'yes' }),
-    ...(knownHostsFile !== undefined && { UserKnownHostsFile: knownHostsFile }),
-  }
-  return ['-T', ...Object.entries(options).flatMap(([key, value]) => ['-o', `${key}=${value}`])]
-}
-
 /**
  * Opens the shared SSH master connection. If that connection is lost, ssh connects separately for each command until a new master is open.
  */
@@ -175,7 +158,7 @@ async function openMaster(config: SshRepositoryConfig, name: string, onLost: () 
       if (ready) return removeSocketDir()
     })
     const label = `ssh to ${config.host}`
-    await until(() => ended || closed.aborted || existsSync(socket), { timeoutMs: 2 * CONNECT_SECONDS * 1000, everyMs: 10, label })
+    await until(() => ended || closed.aborted || existsSync(socket), { timeoutMs: 2 * SSH_CONNECT_SECONDS * 1000, everyMs: 10, label })
     closed.throwIfAborted()
     if (ended) throw connectionError(name, (await readFile(logFile, 'utf8')).trim())
     ready = true

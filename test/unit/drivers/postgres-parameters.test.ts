@@ -9,14 +9,18 @@ it.each([
   ['postgres://ana:p%40ss#?@db:6432/shop', { user: 'ana', password: 'p@ss#?', host: 'db', port: '6432', dbname: 'shop' }],
   ['postgresql://ana@/shop?host=/run/postgresql', { user: 'ana', host: '/run/postgresql', dbname: 'shop' }],
   ['postgres://[::1]:5433/?password=a+b&ssl=true', { host: '::1', port: '5433', password: 'a+b', sslmode: 'require' }],
+  ['postgres://a:1,[::1],c:3/shop', { host: 'a,::1,c', port: '1,,3', dbname: 'shop' }],
+  ['postgres://a,b?target_session_attrs=primary', { host: 'a,b', target_session_attrs: 'primary' }],
 ])('parses %s as libpq does', (url, params) => {
   expect(parseConnection(url)).toEqual(params)
 })
 
 it.each([
   ['postgres://ana:hunter2%@db/', 'write / as %2F and % as %25'],
-  ['postgres://a:1,b:2/hunter2', 'one host'],
-  ['host=a,hunter2', 'only one host'],
+  ['postgres://a:1,b:hunter2/', 'host:port'],
+  ['host=a,b,hunter2 port=1,2', 'one for each host'],
+  ['host=a,hunter2 hostaddr=10.0.0.1', 'one for each host'],
+  ['target_session_attrs=hunter2', 'prefer-standby'],
   ['sslmode=hunter2', 'verify-full'],
   ['require_auth=md5,!password', '!password,!none'],
   ["keepalives_idle='1 -c role=hunter2'", 'a whole number'],

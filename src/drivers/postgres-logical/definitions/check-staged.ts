@@ -68,7 +68,7 @@ export async function checkHandedOverDefinitions(staged: StagedLoad): Promise<Ve
   const { load } = staged
   const connection = withDatabase(load.connection, load.database)
   const options = { ...load, connection, info: await readDatabaseInfo(connection), applicationName: 'holdfast verify' }
-  const dump = restoredArchiveCommand(options, readRecordedSource(load.manifest).selection)
+  const dump = await restoredArchiveCommand(options, readRecordedSource(load.manifest).selection)
   const { entries } = await measureDump({ ...dump, args: [...dump.args, '--schema-only'] }, load.signal)
   return toChecks((await diffWithBackup(staged, entries)).differences.filter(isHandedOver))
 }

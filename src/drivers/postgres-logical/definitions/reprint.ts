@@ -78,7 +78,7 @@ async function reprint(restored: LoadJob, contents: Buffer, entries: readonly To
     await dropReprintDatabase(restored)
     const problems = await loadDefinitions(load, contents)
     const { config, binDir } = load
-    const dump = archiveCommand({
+    const dump = await archiveCommand({
       config,
       binDir,
       connection,

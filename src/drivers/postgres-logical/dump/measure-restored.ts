@@ -26,12 +26,12 @@ export async function measureRestored(
   const { object: minBytes } = getSplitSizes(config)
   const large = (await queryColumn(connection, LARGE_TABLES_SQL, minBytes)).filter((name) => expected.tables[name] !== undefined)
   const excludeRows = [...(selection.excludeRows ?? []), ...large]
-  const dumped = measureDump(restoredArchiveCommand(options, { ...selection, excludeRows }), signal)
+  const dumped = measureDump(await restoredArchiveCommand(options, { ...selection, excludeRows }), signal)
   const tables: DatabaseContent['tables'] = {}
   const measureTable = async (name: string) => {
     // The backup's version may not have quoted a name that is a keyword on this server.
     const [table = '', columns] = [name, expected.tables[name]?.columns].map((sql) => sql && quoteWords(sql, () => true))
-    tables[name] = await measureRows(copyRowsCommand(table, columns, options), signal)
+    tables[name] = await measureRows(await copyRowsCommand(table, columns, options), signal)
   }
   const tasks = [() => dumped, ...large.map((name) => () => measureTable(name))]
   await forEachConcurrently<() => Promise<unknown>>(Readable.from(tasks), config.jobs, (task) => task())

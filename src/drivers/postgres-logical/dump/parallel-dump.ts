@@ -72,7 +72,7 @@ export function startParallelDump(
   const signal = AbortSignal.any([job.signal, failed.signal])
   const toPatterns = (tables: TableGroup) => tables.map(({ pattern }) => pattern)
   const excludeRows = [...(job.selection?.excludeRows ?? []), ...toPatterns([...groups.flat(), ...skipped])]
-  const start = (command: Command, number: number, after?: Promise<unknown>) => {
+  const start = (buildCommand: () => Promise<Command>, number: number, after?: Promise<unknown>) => {
     const store = async (archive: ArchiveReader): Promise<Artifact[]> => {
       const { contents, ids } = await merged
       const stream = { number, mapId: (id: number) => ids[number]?.get(id) ?? id }
@@ -81,12 +81,12 @@ export function startParallelDump(
         { sink: job.sink, sizes: getSplitSizes(job.config), stream, recorder: recorder?.forArchive(archive, stream.mapId) },
       )
     }
-    return startArchiveDump({ ...job, signal }, command, store, after)
+    return startArchiveDump({ ...job, signal }, buildCommand, store, after)
   }
 
   // The others start once the main process has all its locks. It may then wait for a migration without holding up a second one.
-  const main = start(archiveCommand(job, { ...job.selection, excludeRows }), 0)
-  const dumps = [main, ...groups.map((tables, at) => start(rowsCommand(job, toPatterns(tables)), at + 1, main.archive))]
+  const main = start(() => archiveCommand(job, { ...job.selection, excludeRows }), 0)
+  const dumps = [main, ...groups.map((tables, at) => start(() => rowsCommand(job, toPatterns(tables)), at + 1, main.archive))]
   const archives = dumps.map(({ archive }) => archive)
   const merged = Promise.all(archives).then((all) => addDataEntries([...all.map(({ contents }) => contents), ...(skipper?.contents ?? [])]))
   merged.catch(() => {})

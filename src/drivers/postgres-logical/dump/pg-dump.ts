@@ -3,6 +3,7 @@ import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import type { Artifact } from '../../../core/records.ts'
 import type { Warning } from '../../../core/warnings.ts'
+import { prepareConnection } from '../../../postgres/client.ts'
 import { databaseArgument, pgEnvironment } from '../../../postgres/conninfo.ts'
 import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import { mergeDumpSettings } from '../../../postgres/extensions.ts'
@@ -59,14 +60,17 @@ export interface DumpPart {
 
 /** Starts one pg_dump for the whole selection of the backup. */
 export const startDump = (job: DumpJob, pages?: { forArchive(archive: ArchiveReader): ArchiveRecorder }): RunningDump =>
-  startArchiveDump(job, archiveCommand(job), (archive) =>
-    storeArchive(archive, { sink: job.sink, sizes: getSplitSizes(job.config), recorder: pages?.forArchive(archive) }),
+  startArchiveDump(
+    job,
+    () => archiveCommand(job),
+    (archive) => storeArchive(archive, { sink: job.sink, sizes: getSplitSizes(job.config), recorder: pages?.forArchive(archive) }),
   )
 
 /** Starts a dump of the rows of some tables, which is stored as an SQL script. */
 export function startScriptDump(job: DumpJob, { tables, ...part }: DumpPart): RunningDump {
   const { sink, signal } = job
-  return startArchiveDump(job, pgDumpCommand(job, ['--data-only'], { tables }), async (archive) => {
+  const buildCommand = () => pgDumpCommand(job, ['--data-only'], { tables })
+  return startArchiveDump(job, buildCommand, async (archive) => {
     const stdin = Readable.from(copyArchive(archive), { objectMode: false })
     // pg_restore exits without waiting for the end of its input, which a pipeline accepts only from a later stage.
     const restore = { program: join(job.binDir, 'pg_restore'), args: ['--file=-'], hasBulkOutput: true }
@@ -90,18 +94,19 @@ interface ArchiveDump extends RunningDump {
 /**
  * Runs a pg_dump command with the custom format. After the dump was released, `store` must read the archive to its end.
  *
+ * @param buildCommand - Called when pg_dump starts, so that its password is fresh.
  * @param after - pg_dump starts when this promise has resolved.
  */
 export function startArchiveDump(
   job: DumpJob,
-  dump: Command,
+  buildCommand: () => Promise<Command>,
   store: (archive: ArchiveReader) => Promise<Artifact[]>,
   after: Promise<unknown> = Promise.resolve(),
 ): ArchiveDump {
   const { released, release } = createRelease()
   const opened = Promise.withResolvers<ArchiveReader>()
   opened.promise.catch(() => {})
-  const run = () =>
+  const run = (dump: Command) =>
     withProgramOutput(dump, job, async ({ chunks, chain }) => {
       const archive = await openArchive(chunks)
       opened.resolve(archive)
@@ -113,7 +118,7 @@ export function startArchiveDump(
       reportWarnings(job, chain.ended()[0]?.stderr ?? '')
       return { artifacts, stats: archive.measure() }
     })
-  const finished = after.then(run)
+  const finished = after.then(buildCommand).then(run)
   finished.catch(opened.reject)
   return { finished, archive: opened.promise, locked: async () => listTableOids((await opened.promise).entries), release }
 }
@@ -129,25 +134,25 @@ export function createRelease(): Pick<RunningDump, 'release'> & { released: Prom
 }
 
 /** Stores the roles and tablespaces of the server. */
-export function storeGlobals(job: DumpJob): Promise<Artifact> {
+export async function storeGlobals(job: DumpJob): Promise<Artifact> {
   const { config, info } = job
   job.onProgress({ phase: 'globals' })
   const args = ['--globals-only', `--database=${databaseArgument(info.name)}`]
   if (!info.superuser || !config.rolePasswords) args.push('--no-role-passwords')
-  const stages = [dumpProgramCommand(job, 'pg_dumpall', args)]
+  const stages = [await dumpProgramCommand(job, 'pg_dumpall', args)]
   return job.sink.store({ part: 'globals', role: 'globals', required: true, stages, onStderr: (stderr) => reportWarnings(job, stderr) })
 }
 
 /** Builds the pg_dump command for the definitions and rows of a selection, by default the selection in `options`. */
-export const archiveCommand = (options: PgDumpOptions, selection = options.selection ?? {}): Command =>
+export const archiveCommand = (options: PgDumpOptions, selection = options.selection ?? {}): Promise<Command> =>
   pgDumpCommand(options, [], selection)
 
 /**
  * Like `archiveCommand`, for a restored database. A restore may have skipped every selected view, and pg_dump fails if `--table` matches
  * nothing. A catalog is therefore both selected and excluded.
  */
-export function restoredArchiveCommand(options: PgDumpOptions, selection: DumpSelection = {}): Command {
-  const command = archiveCommand(options, selection)
+export async function restoredArchiveCommand(options: PgDumpOptions, selection: DumpSelection = {}): Promise<Command> {
+  const command = await archiveCommand(options, selection)
   if (selection.tables?.length)
     return { ...command, args: [...command.args, '--table=pg_catalog.pg_am', '--exclude-table=pg_catalog.pg_am'] }
   return command
@@ -157,26 +162,28 @@ export function restoredArchiveCommand(options: PgDumpOptions, selection: DumpSe
  * Builds the pg_dump command that reads only the rows of the tables that match the patterns. `--data-only` would also warn about each
  * self-referencing foreign key.
  */
-export const rowsCommand = (options: PgDumpOptions, tables: readonly string[]): Command =>
+export const rowsCommand = (options: PgDumpOptions, tables: readonly string[]): Promise<Command> =>
   pgDumpCommand(options, ['--section=data'], { tables })
 
 /**
  * Builds a pg_dump command. The output has the custom format, because only that format lets Holdfast compute row counts and digests while
  * streaming. Compression is off, because zstd compresses the dump later with a better ratio.
  */
-function pgDumpCommand(options: PgDumpOptions, contentArgs: string[], selection: DumpSelection): Command {
+async function pgDumpCommand(options: PgDumpOptions, contentArgs: string[], selection: DumpSelection): Promise<Command> {
   const args = ['--format=custom', ...contentArgs, '--compress=0', ...selectionArguments(selection)]
   if (options.snapshot) args.push(`--snapshot=${options.snapshot}`)
   // A standby has no rows of unlogged tables.
   if (options.info.replica) args.push('--no-unlogged-table-data')
-  return { ...dumpProgramCommand(options, 'pg_dump', args), hasBulkOutput: true }
+  return { ...(await dumpProgramCommand(options, 'pg_dump', args)), hasBulkOutput: true }
 }
 
 /**
  * Builds a pg_dump or pg_dumpall command. Its session has no statement timeout, detects a dead client promptly, and prints values in a
  * fixed format. The password is never in the arguments.
  */
-function dumpProgramCommand({ config, connection, binDir, info, applicationName }: PgDumpOptions, name: string, args: string[]): Command {
+async function dumpProgramCommand(options: PgDumpOptions, name: string, args: string[]): Promise<Command> {
+  const { config, binDir, info, applicationName } = options
+  const connection = await prepareConnection(options.connection)
   const settings = {
     timezone: 'UTC',
     bytea_output: 'hex',
@@ -205,7 +212,9 @@ function dumpProgramCommand({ config, connection, binDir, info, applicationName 
 }
 
 /** Builds a psql command that prints the rows of a table in pg_dump's text format. `columns` overrides the column order. */
-export function copyRowsCommand(table: string, columns: string | undefined, { binDir, connection, info }: PgDumpOptions): Command {
+export async function copyRowsCommand(table: string, columns: string | undefined, options: PgDumpOptions): Promise<Command> {
+  const { binDir, info } = options
+  const connection = await prepareConnection(options.connection)
   const settings = { timezone: 'UTC', bytea_output: 'hex', extra_float_digits: '3', IntervalStyle: 'postgres', role: 'none' }
   const copy = `copy ${table} ${columns ? `(${columns})` : ''} to stdout (encoding '${info.encoding}')`
   const { env, args } = psqlSession(connection, { ...settings, ...mergeDumpSettings(Object.keys(info.extensions)) })

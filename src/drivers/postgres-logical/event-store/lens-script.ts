@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { errors } from '../../../core/errors.ts'
 import type { DatabaseContent } from '../../../core/records.ts'
-import { withClient } from '../../../postgres/client.ts'
+import { prepareConnection, withClient } from '../../../postgres/client.ts'
 import { RowDigest } from '../../../postgres/row-digest.ts'
 import { longRunningEnvironment } from '../../../postgres/session-settings.ts'
 import { startChain } from '../../../process/pipeline.ts'
@@ -103,7 +103,7 @@ export async function runPsqlScript(
     yield `\\o\ncopy ${table} ${columns} to stdout;\ncopy (select '${marker}') to stdout;\n\\o /dev/null\n`
     return await pending.promise
   })
-  const env = await withClient(connection, {}, (client) => longRunningEnvironment(client, connection))
+  const env = await withClient(connection, {}, async (client) => longRunningEnvironment(client, await prepareConnection(connection)))
   const psql = { program: join(binDir, 'psql'), args: ['-Xqw', '--set=ON_ERROR_STOP=1', '--output=/dev/null', '--file=-'], env }
   const chain = startChain([psql], { stdin: Readable.from(script, { objectMode: false }), signal })
   let digest = new RowDigest()

@@ -2,7 +2,7 @@
 import { messageOf } from '../../../core/errors.ts'
 import { parseDurationMs } from '../../../core/format.ts'
 import type { Manifest, VerificationCheck } from '../../../core/records.ts'
-import { type Client, queryColumn, withClient } from '../../../postgres/client.ts'
+import { type Client, prepareConnection, queryColumn, withClient } from '../../../postgres/client.ts'
 import { parseConnection, pgEnvironment } from '../../../postgres/conninfo.ts'
 import { withTablesOnly } from '../../../postgres/session-settings.ts'
 import { run } from '../../../process/run.ts'
@@ -93,13 +93,14 @@ export const listBaselineCommands = ({ baseline }: EventsConfig): CheckCommand[]
 /** Runs a user's check command with `PG*` and `DATABASE_URL` pointing to the database. Throws if the command fails or times out. */
 export async function runCheckCommand(command: CheckCommand, connection: string, signal: AbortSignal): Promise<void> {
   const [program = '', ...args] = command.run
-  const env = { ...pgEnvironment(connection), DATABASE_URL: formatDatabaseUrl(connection) }
+  const prepared = await prepareConnection(connection)
+  const env = { ...pgEnvironment(prepared), DATABASE_URL: formatDatabaseUrl(prepared) }
   await run({ program, args, env, cwd: command.cwd }, { signal, timeoutMs: parseDurationMs(command.timeout ?? '1h') })
 }
 
 /** Formats a connection string as a `postgresql://` URL. The URL omits the password, which is passed in `PGPASSWORD`. */
 function formatDatabaseUrl(connection: string): string {
-  const { user = '', host = '', hostaddr, port = '5432', dbname = '' } = parseConnection(connection)
-  const params = new URLSearchParams({ host: hostaddr ?? host, port, user })
+  const { user = '', host = '', hostaddr, port = '5432', dbname = '', holdfast_tunnel: tunnel } = parseConnection(connection)
+  const params = new URLSearchParams(tunnel ? { host: '127.0.0.1', port: tunnel, user } : { host: hostaddr ?? host, port, user })
   return `postgresql:///${encodeURIComponent(dbname)}?${params}`
 }

@@ -88,7 +88,7 @@ async function restoreEntries(load: LoadJob, { path, download }: LocalArchive, r
     await writeFile(list, run.entries.map(({ id }) => `${id};\n`).join(''))
     args.push(`--use-list=${list}`)
   }
-  const env = loadEnvironment(load, run)
+  const env = await loadEnvironment(load, run)
   const command = { program: join(binDir, 'pg_restore'), args: ['--no-password', ...args, path], env }
   return runPgRestore(await sandboxLoader(load, command), load.signal)
 }

@@ -1,7 +1,7 @@
 /** Describes one load of a dump into a running server, and opens the sessions that perform it. */
 import { join } from 'node:path'
 import { errors } from '../../../core/errors.ts'
-import { type Client, withClient } from '../../../postgres/client.ts'
+import { type Client, prepareConnection, withClient } from '../../../postgres/client.ts'
 import { parseConnection, withDatabase } from '../../../postgres/conninfo.ts'
 import { describeEntry, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { giveTreeToPostgres, sandboxPostgres } from '../../../postgres/isolated-instance.ts'
@@ -91,8 +91,8 @@ export interface LocalArchive {
  * Returns the environment variables for running pg_restore or psql during a restore. The variables override restored role and database
  * settings that could break the restore, such as a lock timeout or a read-only default.
  */
-export function loadEnvironment(load: LoadJob, { withoutTriggers = false }) {
-  const connection = withDatabase((load.login ?? load).connection, load.database)
+export async function loadEnvironment(load: LoadJob, { withoutTriggers = false }) {
+  const connection = await prepareConnection(withDatabase((load.login ?? load).connection, load.database))
   // A dump disables the timeouts itself, and the comparison finds the effects of other settings.
   if (isBehindPooler(connection)) return { ...pooledEnvironment(connection), LC_ALL: 'C' }
   const environment = programEnvironment(connection, {
@@ -161,7 +161,7 @@ export async function runStatements(load: LoadJob, statements: readonly AdminSta
     default_transaction_read_only: 'off',
     ...(load.isSuperuser ? { lc_messages: 'C', client_min_messages: 'error' } : { client_min_messages: 'warning' }),
   }
-  const session = psqlSession(load.connection, settings)
+  const session = psqlSession(await prepareConnection(load.connection), settings)
   const args = ['-Xqw', '--set=VERBOSITY=verbose', ...session.args, '--file=-']
   const stdin = Buffer.from(statements.map(({ statement }) => encode(statement)).join('\n'))
   const { stderr } = await run(await sandboxLoader(load, { program: join(load.binDir, 'psql'), args, env: session.env, stdin }), {

@@ -145,7 +145,7 @@ async function runPsql(load: LoadJob, file: string, { settings, start, end }: Sc
   const psql = await sandboxLoader(load, {
     program: join(load.binDir, 'psql'),
     args,
-    env: loadEnvironment(load, { withoutTriggers: true }),
+    env: await loadEnvironment(load, { withoutTriggers: true }),
   })
   const stdin = createReadStream(file, { start, end: end - 1, highWaterMark: 1024 * 1024 })
   const chain = startChain([psql], { stdin, signal })

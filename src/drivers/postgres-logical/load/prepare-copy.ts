@@ -33,7 +33,7 @@ export async function runCopyScript(load: LoadJob & { login: LoadLogin }, path: 
   const args = ['-Xqw', '--set=ON_ERROR_STOP=1', '--set=VERBOSITY=terse', '--output=/dev/null', '--file=-']
   // psql silently rolls back a transaction that the file leaves open. This statement fails inside a transaction.
   args.push('--command=discard all')
-  const env = { ...loadEnvironment(load, {}), PGCLIENTENCODING: 'UTF8' }
+  const env = { ...(await loadEnvironment(load, {})), PGCLIENTENCODING: 'UTF8' }
   const command = { program: join(load.binDir, 'psql'), args, env, stdin: await readCopyScript(path) }
   const { exitCode, stderr } = await run(command, { signal, accept: [0, 1, 3] })
   const error = stderr.trim().split('\n').at(-1) ?? ''

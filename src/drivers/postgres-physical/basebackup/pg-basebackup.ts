@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { type ErrorCode, errors, HoldfastError, hasErrorCode, messageOf } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
-import { withClient } from '../../../postgres/client.ts'
+import { prepareConnection, withClient } from '../../../postgres/client.ts'
 import { pgEnvironment } from '../../../postgres/conninfo.ts'
 import { buildNoTimeoutOptions, sessionName } from '../../../postgres/session-settings.ts'
 import type { Command } from '../../../process/command.ts'
@@ -85,7 +85,7 @@ async function runPgBasebackup(job: BasebackupJob, base?: { manifestFile: string
  * not retain WAL for the backup.
  */
 async function buildCommand({ config, connection, request }: BasebackupJob, baseManifestFile: string | undefined): Promise<Command> {
-  const env = pgEnvironment(connection)
+  const env = pgEnvironment(await prepareConnection(connection))
   const options = await withClient(connection, {}, (client) => buildNoTimeoutOptions(client, env['PGOPTIONS']))
   return {
     program: join(config.binDir, 'pg_basebackup'),
