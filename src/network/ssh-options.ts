@@ -1,5 +1,13 @@
 /** The options that every ssh process of Holdfast gets. */
-import type { SshHost } from '../schema/ssh.ts'
+
+/** An SSH host and the login to it. Missing settings come from ssh_config. */
+export interface SshHost {
+  host: string
+  port?: number
+  user?: string
+  identityFile?: string
+  knownHostsFile?: string
+}
 
 export const SSH_CONNECT_SECONDS = 15
 

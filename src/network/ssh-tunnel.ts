@@ -15,8 +15,7 @@ import { errors, type HoldfastError } from '../core/errors.ts'
 import { requireProgram } from '../process/command.ts'
 import { launch } from '../process/launch.ts'
 import { drainStreams } from '../process/output.ts'
-import type { SshHost } from '../schema/ssh.ts'
-import { buildSshArgs, SSH_CONNECT_SECONDS } from './ssh-options.ts'
+import { buildSshArgs, SSH_CONNECT_SECONDS, type SshHost } from './ssh-options.ts'
 
 /** A route to one destination through one bastion. */
 export interface SshTunnel {

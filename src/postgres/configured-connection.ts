@@ -7,7 +7,7 @@
 import { createHmac, randomBytes } from 'node:crypto'
 import { openTunnel, type SshTunnel } from '../network/ssh-tunnel.ts'
 import { hasCommandReference, resolveSecret } from '../schema/secrets.ts'
-import type { SshHost } from '../schema/ssh.ts'
+import type { SshHost } from '../network/ssh-options.ts'
 import { type ConnectionParams, invalidConnectionError, resolveParameters } from './connection-parameters.ts'
 import { formatConnection, parseConnection } from './conninfo.ts'
 

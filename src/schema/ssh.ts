@@ -15,6 +15,3 @@ export const bastionSchema = z
   .strictObject({ host: z.string().min(1).describe('SSH host; its host key must be in known_hosts'), ...sshLoginFields })
   .optional()
   .describe('bastion to connect through. It resolves the host names of the connection')
-
-/** An SSH host and the login to it. */
-export type SshHost = NonNullable<z.infer<typeof bastionSchema>>
