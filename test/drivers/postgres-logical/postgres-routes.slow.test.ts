@@ -1,6 +1,7 @@
 /** Tests backups and restores with several hosts, through a bastion and with passwords from a command, on real servers and a real sshd. */
-import { lookup } from 'node:dns/promises'
+import dns from 'node:dns/promises'
 import { readFile, rm, writeFile } from 'node:fs/promises'
+import { syncBuiltinESMExports } from 'node:module'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { toFailure } from '../../../activities/runtime/error-interceptor.ts'
@@ -22,8 +23,6 @@ import { openServices } from '../../../workers/services.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
 import { inPlaceOf, runInPlace } from '../../support/logical-cases.ts'
 import { startStallingProxy } from '../../support/stalling-proxy.ts'
-
-vi.mock('node:dns/promises', { spy: true })
 
 let dir: string
 let repository: Repository
@@ -86,7 +85,12 @@ describe('several hosts', () => {
 
   it('keeps all sessions on one address of a name', async () => {
     const addresses = [STANDBY, PRIMARY].map((address) => ({ address, family: 4 }))
-    vi.mocked(lookup).mockResolvedValueOnce(addresses as never)
+    const lookup = vi.spyOn(dns, 'lookup').mockResolvedValueOnce(addresses as never)
+    syncBuiltinESMExports()
+    onTestFinished(() => {
+      lookup.mockRestore()
+      syncBuiltinESMExports()
+    })
     const selected = await selectServer(toHosts('readers.invalid'))
     expect([await readAddress(selected), await readAddress(selected)]).toEqual([PRIMARY, PRIMARY])
   })
