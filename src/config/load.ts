@@ -8,7 +8,7 @@ import { validateSemantics } from './validate.ts'
 import { type ConfigProblem, findLine, formatConfigPath, type LocatedProblem } from './locate-problems.ts'
 import { DEFAULT_CONFIG_FILE, readConfigFile } from './read-file.ts'
 import { type Config, configSchema } from './schema.ts'
-import { findSourceGroup } from './sites.ts'
+import { findSourceGroup, listSourceNodes } from './sites.ts'
 import { separateServerSources } from './server-sources.ts'
 import { registerSecretCommands } from '../schema/secret-commands.ts'
 import { listCommandReferences, mapFileReferences } from '../schema/secrets.ts'
@@ -61,11 +61,14 @@ const findUnknownCommands = (config: Config): ConfigProblem[] =>
       .map((name) => ({ path: at, message: `there is no command "${name}": declare it under secretCommands` })),
   )
 
-/** Reports the sources of failover groups that have a bastion. The steps of a failover would not use it. */
+/** Reports a bastion of a source with nodes or a failover group. The search for the primary would not use it. */
 const findBastionsInGroups = (config: Config): ConfigProblem[] =>
   Object.entries(config.sources)
-    .filter(([name, source]) => 'ssh' in source && findSourceGroup(config, name))
-    .map(([name]) => ({ path: ['sources', name, 'ssh'], message: 'remove it: the sites of a failover group must be reachable directly' }))
+    .filter(([name, source]) => 'ssh' in source && (findSourceGroup(config, name) || listSourceNodes(config, name).length > 0))
+    .map(([name]) => ({
+      path: ['sources', name, 'ssh'],
+      message: 'remove it: nodes and the sites of a failover group must be reachable directly',
+    }))
 
 function listSyntaxProblems(document: Document, lines: LineCounter, text: string): LocatedProblem[] {
   return [...document.errors, ...document.warnings].map(({ pos, message }) => {
