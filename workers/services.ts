@@ -12,7 +12,8 @@ import { createVerifier, type Signer } from '../src/repository/catalog/signing.t
 import { openSigner } from '../src/repository/key-files.ts'
 import { getConfigEntry, listEngineRepositories } from '../src/config/lookup.ts'
 import { applyRestoreLogin, type RestoreAccess, type SourceLogin } from '../src/config/restore-credentials.ts'
-import type { Config, RepositoryConfig, SourceConfig } from '../src/config/schema.ts'
+import { type Config, isCluster, type RepositoryConfig, type SourceConfig } from '../src/config/schema.ts'
+import { resolveServerConnection } from '../src/config/server-destination.ts'
 import type { BandwidthConfig } from '../src/schema/windows-and-bandwidth.ts'
 import { resolveSecret } from '../src/schema/secrets.ts'
 import { removeSite } from '../src/config/without-site.ts'
@@ -22,6 +23,8 @@ import { errors, HoldfastError } from '../src/core/errors.ts'
 import { createLocalClock, isInWeeklyWindow, parseWeeklyWindow } from '../src/core/time-windows.ts'
 import { openSource, type Source } from '../src/drivers/source.ts'
 import type { OwnStorage } from '../src/driver-kit/own-storage.ts'
+import { selectServerIfUp } from '../src/postgres/client.ts'
+import { resolveConnection } from '../src/postgres/configured-connection.ts'
 import { loadDriver, getTraits } from '../src/drivers/registry.ts'
 import { createSemaphore } from '../src/concurrency/semaphore.ts'
 import { createBandwidthLimiter } from '../src/repository/stream/multipart-upload.ts'
@@ -109,8 +112,10 @@ export function openServices(config: Config, client?: Client): Omit<WiredService
     },
     driver: (...args) => createDriver(config, ...args),
     repositoryDriver: (...args) => createRepositoryDriver(config, ...args),
-    liveConnection: async (source, restore) =>
-      resolveLiveConnection(config, source, await selectLogin(config, source, getSourceConfig(config, source), restore)),
+    async liveConnection(source, restore) {
+      const login = await selectLogin(config, source, getSourceConfig(config, source), restore)
+      return selectServerIfUp(await resolveLiveConnection(config, source, login), restore ? 'primary' : 'prefer-primary')
+    },
     limits: createLimits(config.repositories),
     scratchRoot: (source) => source.scratchDir ?? tmpdir(),
     async close() {
@@ -123,14 +128,15 @@ export function openServices(config: Config, client?: Client): Omit<WiredService
 /** Opens the driver of a source. With nodes or a failover group, it connects to the server on `host`, or else to the current primary. */
 async function createDriver(config: Config, name: string, host?: string, restore?: RestoreAccess, repository?: string): Promise<Source> {
   if (restore?.server !== undefined) {
-    const connection = await resolveSecret(getConfigEntry('server', config.servers, restore.server).connection)
+    const connection = await resolveServerConnection(config, restore.server)
     return openConfiguredSource(config, name, { config: getSourceConfig(config, name), secret: resolveSecret }, connection)
   }
   const server = findNodeOnHost(config, name, host) ?? (await findPrimaryServer(config, name))
   const login = await selectLogin(config, name, getSourceConfigOnHost(config, name, server?.host, repository), restore)
   const configured = await resolveConfiguredConnection(login)
   const connection = server ? pointToServer(configured, server) : configured
-  return openConfiguredSource(config, name, login, connection)
+  const role = restore || isCluster(login.config) ? 'primary' : undefined
+  return openConfiguredSource(config, name, login, await selectServerIfUp(connection, role))
 }
 
 const selectLogin = async ({ access }: Config, name: string, source: SourceConfig, restore?: RestoreAccess): Promise<SourceLogin> =>
@@ -188,7 +194,7 @@ function listOwnStorage(config: Config, host: string | undefined): OwnStorage {
   }
 }
 
-const resolveConfiguredConnection = ({ config, secret }: SourceLogin): Promise<string> => secret(getTraits(config).connection ?? '')
+const resolveConfiguredConnection = ({ config, secret }: SourceLogin): Promise<string> => resolveConnection(getTraits(config), secret)
 
 async function resolveLiveConnection(config: Config, name: string, login: SourceLogin): Promise<string> {
   const server = await findPrimaryServer(config, name)

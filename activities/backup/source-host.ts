@@ -11,7 +11,7 @@ import { readNodeRole, withSite } from '../../src/failover/site.ts'
 import { requireLocalSite } from '../../src/failover/site-location.ts'
 import { withClient } from '../../src/postgres/client.ts'
 import type { NodeConfig } from '../../src/schema/nodes.ts'
-import { resolveSecret } from '../../src/schema/secrets.ts'
+import { resolveConnection } from '../../src/postgres/configured-connection.ts'
 import { resolveNode, resolveSitePair } from '../failover/resolve-site.ts'
 import { getSourceConfig } from '../runtime/services.ts'
 
@@ -95,7 +95,7 @@ export async function findPrimaryServer(config: Config, name: string): Promise<N
 
 /** Returns the connection string of a source's own login on the node of `host`. */
 export async function connectToNode(config: Config, name: string, host: string): Promise<string> {
-  const connection = await resolveSecret(getTraits(getSourceConfig(config, name)).connection ?? '')
+  const connection = await resolveConnection(getTraits(getSourceConfig(config, name)))
   const node = findNodeOnHost(config, name, host)
   return node ? pointToServer(connection, node) : connection
 }
