@@ -32,7 +32,8 @@ import { openStore } from '../src/repository/stores/open.ts'
 import type { Store } from '../src/repository/stores/store.ts'
 import { addRetiredSource, type RetiredSource, retiredSourceError } from '../src/storage/retired-sources.ts'
 import { openWalArchive } from '../src/storage/select-readable-replica.ts'
-import { pointToServer } from '../src/config/nodes.ts'
+import { listGroupServers, pointToServer } from '../src/config/nodes.ts'
+import { findSourceGroup } from '../src/config/sites.ts'
 
 export interface WiredServices extends Services {
   close(): Promise<void>
@@ -134,7 +135,8 @@ async function createDriver(config: Config, name: string, host?: string, restore
   const server = findNodeOnHost(config, name, host) ?? (await findPrimaryServer(config, name))
   const login = await selectLogin(config, name, getSourceConfigOnHost(config, name, server?.host, repository), restore)
   const configured = await resolveConfiguredConnection(login)
-  const connection = server ? pointToServer(configured, server) : configured
+  const group = findSourceGroup(config, name)
+  const connection = server ? pointToServer(configured, server, group && listGroupServers(group)) : configured
   const role = restore || isCluster(login.config) ? 'primary' : undefined
   return openConfiguredSource(config, name, login, await selectServerIfUp(connection, role))
 }

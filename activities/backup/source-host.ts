@@ -73,6 +73,8 @@ function requireOnePrimary(probes: ServerProbe[]): ServerProbe {
         ? 'fail over: holdfast failover <group> --reason <text>'
         : 'see why the cluster has no leader: patronictl list',
     retryable: isElecting,
+    // With this delay, the attempts of a dump outlast an election.
+    details: isElecting ? { retryDelayMs: ELECTION_TIMEOUT_MS / 3 } : {},
   })
 }
 

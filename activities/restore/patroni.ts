@@ -64,7 +64,10 @@ export function createPatroniActivities({ config }: Services) {
           const { timeline, lsn } = await readPosition(client)
           return timeline === target.timeline && parseLsn(lsn ?? '0/0') >= parseLsn(target.lsn ?? '0/0')
         })
-      await awaitReplica(node, { isFollowing, hasDiverged: true, onProgress: (phase) => context.onProgress({ phase }) })
+      await awaitReplica(
+        { ...node, dataDir: cluster.dataDir },
+        { isFollowing, hasDiverged: true, onProgress: (phase) => context.onProgress({ phase }) },
+      )
       return { timeline: target.timeline }
     }),
 

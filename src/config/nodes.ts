@@ -25,9 +25,17 @@ export const listGroupServers = ({ sites }: Pick<FailoverGroupConfig, 'sites'>):
 /** Returns true if a site of the group is a Patroni cluster. */
 export const usesPatroni = ({ sites }: Pick<FailoverGroupConfig, 'sites'>): boolean => Object.values(sites).some(({ patroni }) => patroni)
 
-/** Returns a connection string that leads to `server`, with the login of `connection`. */
-export function pointToServer(connection: string, { address, port }: Pick<NodeConfig, 'address' | 'port'>): string {
+type Address = Pick<NodeConfig, 'address' | 'port'>
+
+/**
+ * Returns a connection string that leads to `server`, with the login of `connection`.
+ *
+ * @param all - Every server of the cluster or group. A restore ends the sessions of a replaced database there.
+ */
+export function pointToServer(connection: string, server: Address, all: readonly Address[] = [server]): string {
   const params = parseConnection(connection)
-  const change = { host: address, hostaddr: undefined, target_session_attrs: undefined }
-  return formatConnection(params, { ...change, port: port === undefined ? params['port']?.split(',')[0] : String(port) })
+  const getPort = ({ port }: Address) => String(port ?? (params['port']?.split(',')[0] || process.env['PGPORT'] || 5432))
+  const list = { host: all.map(({ address }) => address).join(), port: all.map(getPort).join() }
+  const change = { host: server.address, hostaddr: undefined, port: getPort(server), target_session_attrs: undefined }
+  return formatConnection(params, { ...change, holdfast_servers: all.length > 1 ? formatConnection(list) : undefined })
 }

@@ -1,7 +1,9 @@
 /** Makes a replica of a Patroni cluster follow its leader. Patroni's own status is no proof of that: a diverged replica shows no lag. */
+import { readFile } from 'node:fs/promises'
 import { setTimeout as delay } from 'node:timers/promises'
-import { errors, messageOf } from '../core/errors.ts'
+import { errors, ignoreErrorCodes, messageOf } from '../core/errors.ts'
 import { callPatroni, type PatroniNode, readMember } from './api.ts'
+import { processesIn } from '../process/find-processes.ts'
 
 /** How long a replica may replay nothing before it is copied again. */
 const PATIENCE_MS = 30_000
@@ -18,26 +20,30 @@ interface FollowRequest {
 
 /**
  * Waits until a replica follows its leader, and lets Patroni reinitialize it if it cannot. That deletes the replica's data. A retry does not
- * interrupt a copy in progress.
+ * interrupt a copy in progress. Must run on the replica's host.
  *
  * @returns True if the replica was copied.
  * @throws STANDBY_UNHEALTHY if it makes no progress for three minutes.
  */
-export async function awaitReplica(node: PatroniNode, { isFollowing, hasDiverged, onProgress }: FollowRequest): Promise<boolean> {
+export async function awaitReplica(
+  node: PatroniNode & { dataDir: string },
+  { isFollowing, hasDiverged, onProgress }: FollowRequest,
+): Promise<boolean> {
   let isCopied = false
-  let hasFailedToStart = false
-  let position: number | undefined
+  let position = 0
+  let segment = ''
   let progressAt = performance.now()
   while (!(await isFollowing().catch(() => false))) {
     const { state, xlog } = await readMember(node).catch((error: unknown) => ({ state: messageOf(error), xlog: undefined }))
     onProgress(`${node.host}: ${state}`)
 
-    // A copy and a crash recovery can take hours, and have no position.
-    const replayed = xlog?.replayed_location ?? position
-    hasFailedToStart ||= state === 'start failed'
-    isCopied ||= state === 'creating replica'
-    if (state === 'creating replica' || (state === 'starting' && !hasFailedToStart) || replayed !== position) progressAt = performance.now()
-    position = replayed
+    // A copy and a start can take hours, during which Patroni reports no position.
+    const [replayed, read] = [xlog?.replayed_location ?? 0, await readRecoverySegment(node.dataDir)]
+    const isCopying = state === 'creating replica'
+    if (isCopying || replayed > position || read > segment) progressAt = performance.now()
+    position = isCopying ? 0 : Math.max(position, replayed)
+    segment = isCopying ? '' : read > segment ? read : segment
+    isCopied ||= isCopying
 
     const idleMs = performance.now() - progressAt
     if (idleMs > STALL_MS)
@@ -47,12 +53,20 @@ export async function awaitReplica(node: PatroniNode, { isFollowing, hasDiverged
         next: 'read the log of its Patroni',
       })
 
-    // Patroni refuses the request while the cluster has no leader, so it is repeated.
-    if (!isCopied && (hasDiverged || idleMs > PATIENCE_MS)) {
-      isCopied = (await callPatroni(node, 'POST', '/reinitialize', { json: { force: true }, timeoutMs: 60_000 })).ok
-      hasFailedToStart &&= !isCopied
-    }
+    if (!isCopied && (hasDiverged || idleMs > PATIENCE_MS)) isCopied = await requestCopy(node)
     await delay(500, undefined, { signal: node.signal })
   }
   return isCopied
+}
+
+/** Returns false if the request must be repeated, because Patroni is still starting or the cluster has no leader yet. */
+async function requestCopy(node: PatroniNode): Promise<boolean> {
+  const request = callPatroni(node, 'POST', '/reinitialize', { json: { force: true }, timeoutMs: 60_000 })
+  return (await request.catch(ignoreErrorCodes('SOURCE_UNREACHABLE')))?.ok ?? false
+}
+
+/** Returns the WAL segment in the title of the server's startup process, or an empty string. */
+async function readRecoverySegment(dataDir: string): Promise<string> {
+  const titles = await Promise.all((await processesIn(dataDir)).map(({ pid }) => readFile(`/proc/${pid}/cmdline`, 'utf8').catch(() => '')))
+  return /startup\s+recovering ([0-9A-F]{24})/.exec(titles.join())?.[1] ?? ''
 }

@@ -24,6 +24,8 @@ import {
   type TestNode,
 } from '../support/patroni.ts'
 import { until } from '../../src/concurrency/wait.ts'
+import { createSilentContext } from '../../src/core/progress.ts'
+import { connect } from '../../src/postgres/client.ts'
 
 const LONG = { timeout: 600_000 }
 const REQUEST = { group: 'shop', reason: 'a test', requestedBy: 'ana' }
@@ -56,7 +58,13 @@ beforeAll(async () => {
     fence: [{ type: 'stop-instance' }],
     approvals: { count: 0 },
   }
-  const sources = { shop: { ...buildSource(bed, east[0]), group: 'shop', host: east[0].host } }
+  await east[0].query('create database notes')
+  const { repository, scratchDir, ...physical } = buildSource(bed, east[0])
+  const common = { repository, scratchDir, group: 'shop' }
+  const sources = {
+    shop: { ...physical, ...common, host: east[0].host },
+    notes: { ...common, driver: 'postgres-logical', connection: 'user=postgres dbname=notes' },
+  }
   app = await startHoldfast(bed, { sources, failoverGroups: { shop } }, [...east, ...west])
 }, LONG.timeout)
 afterAll(() => cleanup.end())
@@ -133,6 +141,27 @@ test('a planned switch and a failback lose nothing, and leave every node streami
   await commitEverywhere(east)
 })
 
+test('a planned switch that is aborted during the fence returns the old cluster to service', LONG, async () => {
+  // The leader cannot stop cleanly while the other site does not confirm its WAL.
+  const [{ pid } = {}] = await (await sortNodes(west))[0].query('select pid from pg_stat_wal_receiver')
+  const handle = await app.start('failover', { ...REQUEST, mode: 'planned' })
+  process.kill(Number(pid), 'SIGSTOP')
+  await awaitOperator(handle).finally(() => process.kill(Number(pid), 'SIGCONT'))
+  await answer(cli('run', 'abort', handle.workflowId, '--reason', 'too slow', '--by', 'ana'))
+  await expect(handle.result()).rejects.toMatchObject({ cause: { type: 'ABORTED' } })
+  await commitEverywhere(east)
+  await expect.poll(listFailedChecks, POLL).toEqual([])
+})
+
+test("a dump follows the leader, and its restore in place ends the old database's sessions on all replicas", LONG, async () => {
+  await app.run('backup', { source: 'notes' })
+  const reader = await connect(`host=${(await sortNodes(west))[1].address} port=${bed.port} user=postgres dbname=notes`)
+  const fingerprint = await (await app.services.driver('notes')).inPlace?.fingerprint(createSilentContext())
+  const input = { source: 'notes', target: 'in-place', confirm: fingerprint, safetyBackup: false }
+  expect(await app.run('restore', input)).toMatchObject({ outcome: 'success' })
+  await expect(reader.query('select 1')).rejects.toThrow()
+})
+
 test('a lost site whose Patroni returns by itself is fenced, and its writes on both timelines are exported', LONG, async () => {
   // West stops receiving, and east commits a row that only it has. Nothing of east reaches the archive from here on.
   const [leader] = await sortNodes(east)
@@ -165,7 +194,6 @@ test('a lost site whose Patroni returns by itself is fenced, and its writes on b
 
   for (const node of east) await node.cutFromArchive(false)
   const report = await runUnattended<FailbackReport>('failback')
-  process.stderr.write(JSON.stringify(report))
   expect(report).toMatchObject({
     to: 'east',
     streaming: true,
@@ -179,14 +207,7 @@ test('a restore in place rebuilds the replica and the whole standby cluster', LO
   await commitEverywhere(east)
   const [leader] = await sortNodes(east)
   const [{ system } = {}] = await leader.query('select system_identifier::text as system from pg_control_system()')
-  const input = {
-    source: 'shop',
-    recoveryPoint: id,
-    target: 'in-place',
-    confirm: `${leader.host}:${leader.dataDir}:${system}`,
-    safetyBackup: false,
-  }
-  expect(await app.run('restore', input)).toMatchObject({ outcome: 'success' })
+  await answer(cli('restore', 'shop', id, '--in-place', '--no-safety-backup', '--confirm', `${leader.host}:${leader.dataDir}:${system}`))
   ids.pop()
   await commitEverywhere(east)
 })
@@ -194,6 +215,6 @@ test('a restore in place rebuilds the replica and the whole standby cluster', LO
 test('a standby rebuild starts a stopped node without touching the others', LONG, async () => {
   await (await sortNodes(west))[1].supervise('stop')
   expect((await listFailedChecks()).join()).toContain('is stopped: holdfast standby rebuild shop')
-  expect(await runUnattended<StandbyReport>('rebuildStandby')).toMatchObject({ outcome: 'success', method: 'none' })
+  expect(await app.run<StandbyReport>('rebuildStandby', { group: 'shop' })).toMatchObject({ outcome: 'success', method: 'none' })
   await commitEverywhere(east)
 })

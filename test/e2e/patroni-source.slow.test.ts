@@ -110,8 +110,7 @@ test('after a restore in place, every node has exactly the commits up to the tar
   await app.run('walSwitch', { source: 'shop' })
 
   const args = ['--config', app.configFile, 'restore', 'shop', '--in-place', '--time', time, '--confirm', await readFingerprint()]
-  const report = await answer<{ warnings?: Warning[]; notes: string[] }>(args)
-  process.stderr.write(JSON.stringify(report, null, 1))
+  const report = await answer<{ warnings?: Warning[] }>(args)
   expect(report.warnings).toBeUndefined()
   expect(await replica.answers('/synchronous')).toBe(true)
   for (const node of [leader, replica]) {

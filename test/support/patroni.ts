@@ -24,6 +24,7 @@ import { generateSigningKey } from '../../src/repository/catalog/signing.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 import { parseRoles, startWorker } from '../../workers/worker.ts'
 import { makeIdentity } from './age.ts'
+import { openServices } from '../../workers/services.ts'
 
 Runtime.install({ logger: new DefaultLogger('ERROR'), telemetryOptions: { logging: { filter: 'ERROR', forward: {} } } })
 
@@ -223,6 +224,8 @@ export async function startHoldfast({ dir, cleanup }: PatroniBed, sections: obje
   const serve = async (roles: string) => void workers.set(roles, await startWorker(config, parseRoles(roles)))
   for (const roles of ['control,data', ...nodes.map(({ host }) => `host:${host}`)]) await serve(roles)
   cleanup.add(async () => void (await Promise.all([...workers.values()].map((worker) => worker.stop()))))
+  const services = openServices(config)
+  cleanup.add(services.close)
   let runs = 0
   const start = (type: string, input: object) =>
     client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++runs}`, args: [input] })
@@ -230,6 +233,7 @@ export async function startHoldfast({ dir, cleanup }: PatroniBed, sections: obje
     config,
     configFile,
     client,
+    services,
     start,
     run: async <T>(type: string, input: object) => (await (await start(type, input)).result()) as T,
     startWorker: ({ host }: TestNode) => serve(`host:${host}`),

@@ -86,7 +86,7 @@ export type BasebackupConfig = z.infer<typeof basebackupSource>
 export const physicalSource = z
   .discriminatedUnion('engine', [pgbackrestSource, basebackupSource])
   .superRefine(checkLocation)
-  .overwrite((source) => (source.nodes?.[0] ? { host: source.nodes[0].host, dataDir: source.nodes[0].dataDir, ...source } : source))
+  .overwrite((source) => (source.nodes ? { host: source.nodes[0]?.host, ...source } : source))
 /** Parsed configuration of a postgres-physical source. */
 export type PhysicalSourceConfig = z.infer<typeof physicalSource>
 

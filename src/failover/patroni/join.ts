@@ -1,6 +1,6 @@
 /** Returns the other nodes of a fenced Patroni cluster to service, once one node streams from the primary site. */
 import { becomesTrue } from '../../concurrency/wait.ts'
-import { errors } from '../../core/errors.ts'
+import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { callPatroni, readClusterConfig, readMember } from '../../patroni/api.ts'
 import { awaitReplica } from '../../patroni/replicas.ts'
 import { hasCanary, writeCanary } from '../checks/canary.ts'
@@ -10,6 +10,9 @@ import { createDataDirectory, hasCluster } from '../rebuild/standby.ts'
 import { removePromotionIntents } from '../promotion-records.ts'
 import { findLeader, type Site } from '../site.ts'
 import type { PatroniSite } from './cluster.ts'
+import { parseLsn } from '../../core/wal-lsns.ts'
+import { isStartBlocked, readSiteControlData } from '../control-data.ts'
+import { tryFindDivergence } from '../rebuild/divergence.ts'
 
 /** Longer than Patroni's default `ttl`, for which the leader key of a fenced node remains. */
 const ELECTION_TIMEOUT_MS = 45_000
@@ -25,10 +28,19 @@ export async function joinCluster(node: PatroniSite, primary: Site, epoch: numbe
   await raiseEpoch(node, epoch)
   await awaitStandbyLeader(await findLeader(node))
   await removePromotionIntents(node, epoch)
+  const hasDiverged = await isAheadOfFork(node, primary)
   await unblockStart(node, epoch)
   for (const verb of ['unmask', 'start'] as const) await runSupervisorCommand(node, epoch, verb)
   const marker = await writeCanary(primary, { epoch, note: `node ${node.host} streams` })
-  return awaitReplica(node, { isFollowing: () => hasCanary(node, marker), hasDiverged: false, onProgress })
+  return awaitReplica(node, { isFollowing: () => hasCanary(node, marker), hasDiverged, onProgress })
+}
+
+/** Returns true if a fenced node has replayed or written WAL that the primary lacks. */
+async function isAheadOfFork(node: Site, primary: Site): Promise<boolean> {
+  const fork = (await isStartBlocked(node)) && (await tryFindDivergence(node, primary).catch(ignoreErrorCodes('NOT_READY')))
+  if (!fork) return false
+  const { checkpointLsn, raw } = await readSiteControlData(node)
+  return [checkpointLsn, raw['Minimum recovery ending location'] ?? '0/0'].some((lsn) => parseLsn(lsn) > parseLsn(fork.lsn))
 }
 
 /** Waits until the node that streams from the primary site holds the leader key, so that a diverged node cannot take it. */

@@ -16,6 +16,7 @@ import { loadDriver } from '../../drivers/registry.ts'
 import { refuseUnsupportedOptions } from '../../drivers/source.ts'
 import type { Catalog } from '../../repository/catalog/catalog.ts'
 import { addRetiredSource, findRetiredSource, RETIRED_SOURCE_WORKFLOWS, retiredSourceError } from '../../storage/retired-sources.ts'
+import { listSourceNodes } from '../../config/sites.ts'
 
 type CatalogOpener = { catalog(repository: string): Promise<Catalog> }
 
@@ -52,7 +53,9 @@ export async function checkRunRequest(services: CatalogOpener, config: Config, t
 
   const repositories = selectRepositories(settings, source, request.repository ?? request.to)
   if (type === 'migrate') getConfigEntry('migration', settings.migrations, request.run ?? '')
-  if (type === 'restore') await requireFittingOptions(source, settings, request)
+  // The data directory of a source in a failover group is a setting of its sites.
+  const dataDir = retired ? undefined : listSourceNodes(config, source)[0]?.dataDir
+  if (type === 'restore') await requireFittingOptions(source, { ...settings, ...(dataDir && { dataDir }) }, request)
 
   // The repositories may have had other recovery points at the time of `asOf`.
   const { recoveryPoint = 'latest' } = request
