@@ -1,8 +1,6 @@
 /** The layout of docs/patroni.md, with a Patroni cluster, etcd and HAProxy in each region, and its scenarios. */
-import { realpath } from 'node:fs/promises'
 import { parse, stringify } from 'yaml'
 import type { BackupResult } from '../../src/contract/results.ts'
-import { findProgram } from '../toolbox/find.ts'
 import { ensurePatroni } from '../toolbox/patroni.ts'
 import { POSTGRES_MAJOR } from '../toolbox/programs.ts'
 import { findMissing, readCommits } from './guarantees.ts'
@@ -74,10 +72,10 @@ export const PATRONI_CLUSTERS: Layout = {
 async function startEtcdAndHaproxy({ hosts }: TestBed, site: SiteName): Promise<void> {
   const host = hosts[`${site}-s3`]
   const url = `http://${ADDRESSES[`${site}-s3`]}:2379`
-  await host.startService('etcd', `/usr/bin/etcd --data-dir /root/etcd --listen-client-urls ${url} --advertise-client-urls ${url}`)
+  await host.startService('etcd', `etcd --data-dir /root/etcd --listen-client-urls ${url} --advertise-client-urls ${url}`)
   const config = readGuide('httpchk', 'text').replaceAll('10.0.1.', site === 'east' ? '10.0.1.' : '10.0.2.')
   await host.shell(`cat >/root/haproxy.cfg <<'END'\n${config}\nEND`)
-  await host.startService('haproxy', `${await realpath(findProgram('haproxy'))} -db -f /root/haproxy.cfg`)
+  await host.startService('haproxy', 'haproxy -db -f /root/haproxy.cfg')
 }
 
 /** Throws if an incident was opened since the time `since`. */

@@ -80,7 +80,7 @@ export const queryHost = async (host: Host, sql: string): Promise<string> =>
 
 /** Starts the hosts, and follows the guide up to the first verified backup. */
 export async function startTestBed({ dir, prefix, layout, say }: TestBedOptions, cleanup: Cleanup): Promise<TestBed> {
-  const programs = await Promise.all(['weed', 'temporal', 'age', 'age-keygen', 'zstd'].map(mountProgram))
+  const programs = await Promise.all(['weed', 'temporal', 'age', 'age-keygen', 'zstd', 'etcd', 'haproxy'].map(mountProgram))
   const standIns = ['systemctl', 'sudo'].map((name) => `${join(import.meta.dirname, name)}.sh:/usr/local/bin/${name}`)
   const mounts = [`${ROOT}:${ROOT}`, `${prefix}:/opt/holdfast`, `${process.execPath}:/opt/node`, ...standIns, ...programs]
   const findServer = (site: SiteName) => layout.findServer(bed, site)
