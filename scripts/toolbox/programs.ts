@@ -68,9 +68,6 @@ const ENGINES_DEBIAN = {
   // The service is tested under a real systemd, in a container.
   'systemd-container': ['systemd-nspawn'],
   mmdebstrap: ['mmdebstrap'],
-  // The configuration store and the load balancer of Patroni clusters.
-  'etcd-server': ['etcd'],
-  haproxy: ['haproxy'],
 } as const
 
 /** Maps Debian packages to the programs that build and run the container image. */
@@ -186,8 +183,6 @@ const SLOW_SUITE_PACKAGES = [
   'prometheus-alertmanager',
   'systemd-container',
   'mmdebstrap',
-  'etcd-server',
-  'haproxy',
 ]
 
 /** The programs that `npm test` needs, apart from a Vault server. */
@@ -203,10 +198,14 @@ export const OPTIONAL: readonly ToolboxProgram[] = [
   ...EXTENSION_SERVERS,
 ]
 
+/** The load balancer of a Patroni cluster. */
+const HAPROXY = debianPrograms({ haproxy: ['haproxy'] })
+
 /** The programs that `npm run disasters` needs. */
 export const DISASTER_PROGRAMS: readonly ToolboxProgram[] = [
   ...QUICKSTART_PROGRAMS,
-  ...[...OPTIONAL, ...ENGINES].filter(({ name }) => ['ip', 'nft', 'curl', 'etcd', 'haproxy'].includes(name)),
+  ...OPTIONAL.filter(({ name }) => ['ip', 'nft', 'curl', 'etcd'].includes(name)),
+  ...HAPROXY,
 ]
 
 /** The programs that a benchmark installs when it is selected. No test needs them. */
@@ -218,6 +217,7 @@ export const PROGRAMS: readonly ToolboxProgram[] = [
   ...ENGINES,
   ...OPTIONAL,
   ...BENCH_PROGRAMS,
+  ...HAPROXY,
   ...releasePrograms(MATRIX_RELEASES),
 ]
 

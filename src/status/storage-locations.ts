@@ -1,6 +1,6 @@
 /** Describes where repositories are, and finds sources whose backups would be lost together with their data. */
 import { listSourceRepositories } from '../config/lookup.ts'
-import type { Config, RepositoryConfig, SourceConfig } from '../config/schema.ts'
+import { type Config, isCluster, type RepositoryConfig, type SourceConfig } from '../config/schema.ts'
 import { isObjectStorage } from '../schema/repositories.ts'
 import { resolveSecret } from '../schema/secrets.ts'
 import { usesPgbackrest } from '../drivers/postgres-physical/config.ts'
@@ -47,6 +47,7 @@ export async function isLocalSource(source: SourceConfig): Promise<boolean> {
   const { path, connection, ssh, urls = [] } = getTraits(source)
   // A driver that reads files runs on the machine that has the data.
   if (path) return true
+  if (isCluster(source) && source.nodes) return source.nodes.every(({ address }) => isThisMachine(address))
   if (connection) {
     const servers = listConfiguredServers(await resolveSecret(connection))
     const isLocal = servers.every(({ host = 'localhost', hostaddr = host }) => hostaddr.startsWith('/') || isThisMachine(hostaddr))

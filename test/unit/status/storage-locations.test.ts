@@ -31,6 +31,10 @@ it.each([
   ['driver: postgres-logical, connection: "${env:HOLDFAST_UNSET}", repository: disk', false],
   ['driver: postgres-logical, connection: "hostaddr=203.0.113.9", repository: disk', false],
   ['driver: postgres-logical, connection: "host=db.example.com hostaddr=127.0.0.1", repository: disk', true],
+  [
+    'driver: postgres-physical, engine: basebackup, connection: user=a, nodes: [{ host: a, address: 203.0.113.9 }], repository: disk',
+    false,
+  ],
   ['driver: redis, url: "redis://127.0.0.1:6379", repository: disk', true],
   ['driver: redis, url: "redis://cache.example.com", repository: disk', false],
 ])('decides whether all backups are on the machine of the data for { %s }', async (source, isLocal) => {
