@@ -135,7 +135,7 @@ export async function startWorker(config: Config, roles: WorkerRoles, abandoned?
   let stopGroupWatch = startGroupWatch(config, roles)
   const connection = await connectWorker(settings, { abandoned, isPatient: hasSite(config, roles) }).catch(async (error: unknown) => {
     await stopGroupWatch()
-    throw temporalUnreachableError(config.temporal.address, error)
+    throw temporalUnreachableError(config.temporal.address, error, config.temporal.standby)
   })
   const client = new Client({ connection, namespace: config.temporal.namespace })
   // Without this check, the SDK may first log a missing namespace as a network error. Creating the workers reports other failures.

@@ -1,5 +1,5 @@
 /** Decides whether a standby's replication lag exceeds the limit (`maxLag`) for a failover. */
-import { formatDuration, parseDurationSeconds, parseSizeBytes } from './format.ts'
+import { formatConfigSize, formatDuration, parseDurationSeconds, parseSizeBytes } from './format.ts'
 
 interface LagWithLimit {
   lag: { known: boolean; isConfirmed?: boolean; bytes?: number; seconds?: number; text: string }
@@ -22,5 +22,5 @@ export function checkLagLimit({ lag, maxLagBytes = Number.POSITIVE_INFINITY, max
   // A standby that has replayed all WAL is not behind, regardless of the age of the last transaction.
   const isLate = maxLagSeconds !== undefined && bytes > 0 && seconds > maxLagSeconds
   if (known && bytes <= maxLagBytes && !isLate) return undefined
-  return `${text}; the limit is ${maxLagSeconds === undefined ? `${maxLagBytes} bytes` : formatDuration(maxLagSeconds)}`
+  return `${text}; the limit is ${maxLagSeconds === undefined ? formatConfigSize(maxLagBytes) : formatDuration(maxLagSeconds)}`
 }

@@ -46,7 +46,7 @@ export async function connectClient({ address, namespace, standby }: TemporalEnd
   try {
     return new Client({ connection: await openConnection(settings, signal), namespace })
   } catch (cause) {
-    throw temporalUnreachableError(address, cause)
+    throw temporalUnreachableError(address, cause, standby)
   }
 }
 
@@ -149,7 +149,7 @@ export function createConnection(endpoint: TemporalEndpoint): { connected(): Pro
     await opened
       .withAbortSignal(signal, () => opened.withDeadline(Date.now() + CONNECT_TIMEOUT_MS, () => opened.workflowService.getSystemInfo({})))
       .catch((cause: unknown) => {
-        throw temporalUnreachableError(endpoint.address, cause)
+        throw temporalUnreachableError(endpoint.address, cause, endpoint.standby)
       })
     return opened
   }
@@ -165,8 +165,14 @@ export function createConnection(endpoint: TemporalEndpoint): { connected(): Pro
 export const parseLocalPort = (address: string): number | undefined =>
   Number(/^(?:127\.0\.0\.1|localhost):(\d+)$/.exec(address)?.[1]) || undefined
 
-/** Creates the TEMPORAL_UNREACHABLE error for a failed connection. */
-export function temporalUnreachableError(address: string, cause: unknown): HoldfastError {
+/** Creates the TEMPORAL_UNREACHABLE error for a failed connection. `standby` is the other server of a pair. */
+export function temporalUnreachableError(address: string, cause: unknown, standby?: TemporalEndpoint['standby']): HoldfastError {
+  if (standby)
+    return errors.temporalUnreachable(`Temporal at ${address} does not answer: ${messageOf(cause)}`, {
+      object: address,
+      next: `check that it runs and can be reached. If it is lost, move to ${standby.address}: holdfast take-over, with --back if that is temporal.address (docs/two-regions.md)`,
+      cause,
+    })
   const port = parseLocalPort(address)
   const uid = process.getuid?.()
   const owner = port && uid ? (findListenerUid(port) ?? uid) : uid

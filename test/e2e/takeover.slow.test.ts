@@ -313,4 +313,12 @@ describe('take-over', { timeout: 300_000 }, () => {
     const { stdout } = await holdfast(machines.laptop('doctor', '--only', 'temporal'))
     expect(stdout).toContain(`Temporal at ${installation.west.address} does not answer`)
   })
+
+  it('refuses to move to a Temporal that does not answer, and --into without a kit', async () => {
+    expect(await refusal(machines.laptop('take-over', '--no-worker'))).toMatchObject({
+      message: expect.stringContaining('nothing was changed'),
+      next: expect.stringContaining('temporal.standby.address'),
+    })
+    expect(await refusal(machines.laptop('take-over', '--into', 'elsewhere'))).toMatchObject({ code: 'INPUT_INVALID' })
+  })
 })

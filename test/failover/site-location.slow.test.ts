@@ -103,6 +103,7 @@ describe('holdfast up', () => {
   it('is suggested only for a Temporal address on this machine', () => {
     expect(temporalUnreachableError('127.0.0.1:1', 'refused').next).toContain('holdfast up')
     expect(temporalUnreachableError('temporal.example.com:7233', 'refused').next).not.toContain('holdfast up')
+    expect(temporalUnreachableError('127.0.0.1:1', 'refused', { address: '127.0.0.1:2' }).next).toContain('holdfast take-over, with --back')
   })
 })
 

@@ -6,7 +6,7 @@ import { loadConfig } from '../../config/load.ts'
 import type { Config } from '../../config/schema.ts'
 import { WATCH_GROUPS } from '../../contract/group-watch.ts'
 import { CONTROL_QUEUE } from '../../contract/queues-and-roles.ts'
-import { errors, EXIT } from '../../core/errors.ts'
+import { errors, EXIT, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { selectNewestTakeover, type Takeover } from '../../core/takeovers.ts'
@@ -73,6 +73,7 @@ async function takeOver(context: CommandContext, options: TakeOverOptions): Prom
       next: 'set temporal.standby.address on all hosts, and restart their workers (docs/two-regions.md). With holdfast up: holdfast apply --take-over',
     })
   const temporal = options.back ? written.temporal : swapServers(written.temporal)
+  await requireServer(temporal, options.back ? 'temporal.address' : 'temporal.standby.address')
 
   return withClientOf(temporal, async (client) => {
     // Everything that can refuse the takeover comes before the claim, which stops the other control plane.
@@ -103,7 +104,7 @@ async function takeOver(context: CommandContext, options: TakeOverOptions): Prom
       ...formatClaim(takeover, repositories),
       `Applied ${plural(schedules, 'schedule')}. Runs in progress and pauses of schedules stay with the former Temporal.`,
       terminated.length > 0 ? `Terminated the runs that were open when this Temporal was last in use: ${terminated.join(', ')}` : undefined,
-      'The workers follow within seconds. No database was changed or fenced.',
+      'Running workers follow within seconds. No database was changed or fenced.',
     ])
     if (options.worker && !options.back) await runWorker(context, client, config, configFile)
     return repositories.every(({ problem }) => problem === undefined) ? EXIT.ok : EXIT.degraded
@@ -111,9 +112,25 @@ async function takeOver(context: CommandContext, options: TakeOverOptions): Prom
 }
 
 async function findConfigFile({ options }: CommandContext, { kit, into, passphraseFile }: TakeOverOptions): Promise<string> {
+  if (kit === undefined && into !== undefined)
+    throw errors.inputInvalid('--into needs a recovery kit', { next: 'name the kit, or select a configuration with --config' })
   if (kit === undefined) return options.config
   const opened = await openKit(kit, await readPassphrase(passphraseFile))
   return (await unpackKit(opened, resolve(into ?? '.'), { awaitsRecovery: false })).file
+}
+
+/** @throws TEMPORAL_UNREACHABLE if the server that is to take over does not answer. `setting` is the key of its address. */
+async function requireServer(server: Config['temporal'], setting: string): Promise<void> {
+  const { connectClient } = await import('../../network/temporal-connection.ts')
+  const client = await connectClient(server).catch((cause: unknown) => {
+    if (!hasErrorCode(cause, 'TEMPORAL_UNREACHABLE')) throw cause
+    throw errors.temporalUnreachable(`Cannot take over, and nothing was changed: ${messageOf(cause)}`, {
+      object: server.address,
+      next: `start that Temporal, or correct ${setting}; then repeat the command`,
+      cause,
+    })
+  })
+  await client.connection.close()
 }
 
 /**

@@ -12,6 +12,7 @@ repositories:
   minio: { type: s3, bucket: backups, prefix: prod, endpoint: "http://key:secret@127.0.0.1:9000" }
   aws: { type: s3, bucket: backups }
   vault: { type: ssh, host: vault.example.com, user: backup, port: 2222, path: /srv }
+archives: { wal: { repository: disk } }
 encryption: { recipients: [age1x] }
 signing: { keyId: a, publicKeys: { a: QQ== } }
 sources: { orders: { ${source} } }
@@ -32,7 +33,7 @@ it.each([
   ['driver: postgres-logical, connection: "hostaddr=203.0.113.9", repository: disk', false],
   ['driver: postgres-logical, connection: "host=db.example.com hostaddr=127.0.0.1", repository: disk', true],
   [
-    'driver: postgres-physical, engine: basebackup, connection: user=a, nodes: [{ host: a, address: 203.0.113.9 }], repository: disk',
+    'driver: postgres-physical, engine: basebackup, wal: { archive: wal }, connection: user=a, nodes: [{ host: a, address: 203.0.113.9 }], repository: disk',
     false,
   ],
   ['driver: redis, url: "redis://127.0.0.1:6379", repository: disk', true],
