@@ -16,6 +16,7 @@ import {
   awaitReplayEnd,
   drainArchive,
   type DrainOptions,
+  mayHaveReceived,
   prepareSwitchover,
 } from '../../src/failover/promote/drain.ts'
 import { fenceSite } from '../../src/failover/fence/block-restart.ts'
@@ -90,12 +91,13 @@ const HOST_STEPS = {
     return { ...server, reachable: true, walReadable, settings, clusterManager, peer, ...more }
   },
 
-  /** Prepares a running primary for a quick shutdown. Returns the number of WAL segments that are still not archived. */
+  /** Prepares a running primary for a quick shutdown. Returns the number of unarchived WAL segments, and whether streaming has stopped. */
   async prepareStop({ group, site, getSite }: SiteJob): Promise<{ waiting: number }> {
-    const backlog = await prepareSwitchover(site, ARCHIVE_BACKLOG_TIMEOUT_MS)
+    const { waiting, lsn } = await prepareSwitchover(site, ARCHIVE_BACKLOG_TIMEOUT_MS)
+    const standby = await getSite(getOtherSiteName(group, site.name))
     // A restartpoint records the standby's timeline. If it fails here, `awaitReplay` forces it while clients wait.
-    await querySite(await getSite(getOtherSiteName(group, site.name)), 'checkpoint').catch(() => {})
-    return backlog
+    await querySite(standby, 'checkpoint').catch(() => {})
+    return { waiting, isStandbyCutOff: !(await mayHaveReceived(standby, lsn)) }
   },
 
   async fenceOldPrimary(job: SiteJob, { epoch, ...input }: { epoch: number; mode: 'planned' | 'unplanned' }): Promise<FenceSummary> {

@@ -141,14 +141,25 @@ test('a planned switch and a failback lose nothing, and leave every node streami
   await commitEverywhere(east)
 })
 
-test('a planned switch that is aborted during the fence returns the old cluster to service', LONG, async () => {
-  // The leader cannot stop cleanly while the other site does not confirm its WAL.
+test('a planned switch leaves the primary running if the standby stops receiving WAL after the plan', LONG, async () => {
   const [{ pid } = {}] = await (await sortNodes(west))[0].query('select pid from pg_stat_wal_receiver')
   const handle = await app.start('failover', { ...REQUEST, mode: 'planned' })
   process.kill(Number(pid), 'SIGSTOP')
-  await awaitOperator(handle).finally(() => process.kill(Number(pid), 'SIGCONT'))
-  await answer(cli('run', 'abort', handle.workflowId, '--reason', 'too slow', '--by', 'ana'))
+  const ended = awaitUnattendedResult(handle).finally(() => process.kill(Number(pid), 'SIGCONT'))
+  await expect(ended).rejects.toMatchObject({ cause: { type: 'NOT_READY' } })
+  await commitEverywhere(east)
+  await expect.poll(listFailedChecks, POLL).toEqual([])
+})
+
+test('a planned switch that is aborted during the fence returns the old cluster to service', LONG, async () => {
+  const [leader, replica] = await sortNodes(east)
+  await replica.breakMask(true)
+  const handle = await app.start('failover', { ...REQUEST, mode: 'planned' })
+  await awaitOperator(handle)
+  expect(await isStartBlocked(leader)).toBe(true)
+  await answer(cli('run', 'abort', handle.workflowId, '--reason', 'one node cannot be fenced', '--by', 'ana'))
   await expect(handle.result()).rejects.toMatchObject({ cause: { type: 'ABORTED' } })
+  await replica.breakMask(false)
   await commitEverywhere(east)
   await expect.poll(listFailedChecks, POLL).toEqual([])
 })
@@ -157,7 +168,14 @@ test("a dump follows the leader, and its restore in place ends the old database'
   await app.run('backup', { source: 'notes' })
   const reader = await connect(`host=${(await sortNodes(west))[1].address} port=${bed.port} user=postgres dbname=notes`)
   const fingerprint = await (await app.services.driver('notes')).inPlace?.fingerprint(createSilentContext())
-  const input = { source: 'notes', target: 'in-place', confirm: fingerprint, safetyBackup: false }
+  const input = {
+    source: 'notes',
+    recoveryPoint: 'latest',
+    requestedBy: 'ana',
+    target: 'in-place',
+    confirm: fingerprint,
+    safetyBackup: false,
+  }
   expect(await app.run('restore', input)).toMatchObject({ outcome: 'success' })
   await expect(reader.query('select 1')).rejects.toThrow()
 })

@@ -121,6 +121,8 @@ async function createNode(bed: PatroniBed, cluster: string, number: number, { et
     query: (sql: string) => queryOnce({ host: address, port: bed.port, user: 'postgres', database: 'postgres' }, sql),
     /** Makes `archive_command` and `restore_command` fail, as in a region without a network. */
     cutFromArchive: (isCut: boolean) => (isCut ? writeFile(join(dir, 'cut'), '') : rm(join(dir, 'cut'))),
+    /** Makes the supervisor's `mask` command fail. */
+    breakMask: (isBroken: boolean) => (isBroken ? writeFile(join(dir, 'no-mask'), '') : rm(join(dir, 'no-mask'))),
     readAutoConf: () => readFile(join(dataDir, 'postgresql.auto.conf'), 'utf8'),
     pgbackrest: (...args: string[]) =>
       run({
@@ -178,7 +180,7 @@ const buildServiceScript = (dir: string, python: string) => `#!/bin/sh
 cd ${dir}
 is_running() { [ -s pid ] && grep -qs patroni /proc/$(cat pid)/cmdline; }
 case $1 in
-  mask) touch masked ;;
+  mask) [ ! -e no-mask ] && touch masked ;;
   unmask) rm -f masked ;;
   stop | kill) ! is_running || kill -$([ $1 = stop ] && echo TERM || echo KILL) $(cat pid); while is_running; do sleep 0.05; done ;;
   start)

@@ -63,14 +63,23 @@ export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<Swi
   }
 }
 
-/** Prepares the primary for a quick shutdown, to shorten a planned switchover. A failure is ignored, because it only costs time. */
-async function prepareStop({ run, plan: { group, from: site, fromHost } }: SwitchJob): Promise<void> {
-  await run
+/**
+ * Prepares the primary for a quick shutdown, to shorten a planned switchover. A failure is ignored, because it only costs time.
+ *
+ * @throws NOT_READY if the standby no longer receives WAL. A stop of the primary would then be an outage without a switch.
+ */
+async function prepareStop({ run, plan: { group, from: site, fromHost, to } }: SwitchJob): Promise<void> {
+  const prepared = await run
     .step('prepareStop', () => siteWorker(fromHost, { scheduleToStartTimeout: '6s' }).prepareStop({ group, site }, site), {
       detail: site,
       describe: ({ waiting }) => (waiting > 1 ? `${waiting} WAL segments will be archived after the switchover` : undefined),
     })
     .catch(tolerate(() => undefined))
+  if (prepared?.isStandbyCutOff)
+    throw workflowFailure('NOT_READY', `Cannot switch: ${to} has stopped receiving the WAL of ${site}, which is still the primary`, {
+      object: to,
+      next: `repair the replication, and start again: holdfast standby check ${group}`,
+    })
 }
 
 async function completeSwitchOver(

@@ -263,17 +263,27 @@ const LAGGING_STANDBY_SQL = `select from pg_stat_replication r join pg_replicati
  * Shortens the downtime of a planned switchover while the primary still serves clients: waits for the archiver to catch up, runs a
  * checkpoint and waits for the standby to replay it. Each wait ends without an error after `timeoutMs`.
  *
- * @returns The number of files that are still unarchived. They are archived after the switchover.
+ * @returns `waiting` counts the files that are still unarchived. They are archived after the switchover. `lsn` follows the checkpoint.
  */
-export async function prepareSwitchover(site: Site, timeoutMs: number): Promise<{ waiting: number }> {
+export async function prepareSwitchover(site: Site, timeoutMs: number): Promise<{ waiting: number; lsn: string }> {
   const waiting = async () => (await listUnarchivedWal(join(site.dataDir, 'pg_wal'))).length
   const sent = async () => (await waiting()) <= ALLOWED_UNARCHIVED_SEGMENTS
   await becomesTrue(sent, { timeoutMs, everyMs: 250, label: 'the archive', signal: site.signal })
-  await withSite(site, async (client) => {
+  const lsn = await withSite(site, async (client) => {
     await client.query('checkpoint')
-    const lsn = await queryValue(client, 'select pg_current_wal_lsn()::text')
+    const lsn = String(await queryValue(client, 'select pg_current_wal_flush_lsn()::text'))
     const replayed = async () => (await client.query(LAGGING_STANDBY_SQL, [site.database.slot, lsn])).rows.length === 0
     await becomesTrue(replayed, { timeoutMs, everyMs: 250, label: 'the standby', signal: site.signal })
+    return lsn
   })
-  return { waiting: await waiting() }
+  return { waiting: await waiting(), lsn }
+}
+
+const RECEIVE_TIMEOUT_MS = 5_000
+
+/** Returns true unless the standby reports for five seconds that it lacks the WAL up to `lsn`. A standby that cannot be asked counts as true. */
+export function mayHaveReceived(standby: Site, lsn: string): Promise<boolean> {
+  const sql = 'select from pg_last_wal_replay_lsn() as replayed where greatest(pg_last_wal_receive_lsn(), replayed) < $1::pg_lsn'
+  const hasReceived = async () => (await querySite(standby, sql, lsn).catch(() => [])).length === 0
+  return becomesTrue(hasReceived, { timeoutMs: RECEIVE_TIMEOUT_MS, everyMs: 250, label: 'the standby', signal: standby.signal })
 }

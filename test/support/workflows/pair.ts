@@ -33,7 +33,7 @@ export function failoverGroupFakes(plan: Partial<FailoverPlan> = {}, own: Fakes 
     inspect: async () => FACTS,
     probePorts: async () => ({ east: 'refused', west: 'answers' }),
     planSwitch: async () => ({ ...PLAN, ...plan }),
-    prepareStop: async () => ({ waiting: 0 }),
+    prepareStop: async () => ({ waiting: 0, isStandbyCutOff: false }),
     fenceOldPrimary: async () => ({
       verified: true,
       method: 'stop-instance',
