@@ -233,6 +233,9 @@ test('a restore in place rebuilds the replica and the whole standby cluster', LO
 test('a standby rebuild starts a stopped node without touching the others', LONG, async () => {
   await (await sortNodes(west))[1].supervise('stop')
   expect((await listFailedChecks()).join()).toContain('is stopped: holdfast standby rebuild shop')
-  expect(await app.run<StandbyReport>('rebuildStandby', { group: 'shop' })).toMatchObject({ outcome: 'success', method: 'none' })
+  expect(await app.run<StandbyReport>('rebuildStandby', { group: 'shop', requestedBy: 'ana' })).toMatchObject({
+    outcome: 'success',
+    method: 'none',
+  })
   await commitEverywhere(east)
 })
