@@ -92,7 +92,7 @@ const HOST_STEPS = {
   },
 
   /** Prepares a running primary for a quick shutdown. Returns the number of unarchived WAL segments, and whether streaming has stopped. */
-  async prepareStop({ group, site, getSite }: SiteJob): Promise<{ waiting: number }> {
+  async prepareStop({ group, site, getSite }: SiteJob): Promise<{ waiting: number; isStandbyCutOff: boolean }> {
     const { waiting, lsn } = await prepareSwitchover(site, ARCHIVE_BACKLOG_TIMEOUT_MS)
     const standby = await getSite(getOtherSiteName(group, site.name))
     // A restartpoint records the standby's timeline. If it fails here, `awaitReplay` forces it while clients wait.
