@@ -57,6 +57,7 @@ import { hasSite, startGroupWatch } from './group-watch.ts'
 import { createOutageServices, createRetiredServices, createServices, openServices, type WiredServices } from './services.ts'
 import { openTracing, type Tracing } from './tracing.ts'
 import { loadWorkflowBundle } from './workflow-bundle.ts'
+import { createWarmStandbyActivities } from '../activities/restore/warm-standby.ts'
 
 export interface WorkerRoles {
   control: boolean
@@ -317,6 +318,7 @@ function createActivities(services: WiredServices, audit: AuditActivities) {
     ...createRehearsalActivities(services),
     ...createRestoreActivities(services),
     ...createSetActivities(services),
+    ...createWarmStandbyActivities(services),
   } satisfies Record<LongActivityName, unknown>
   // The watchdog does not interrupt activities that change a live system: commits, copy-backs, migrations, application control and
   // failovers.

@@ -13,7 +13,7 @@ import { shrinkWarning } from '../src/core/shrink.ts'
 import { formatWarning } from '../src/core/warnings.ts'
 import { backupWorkers, lookup } from './lib/activity-options.ts'
 import { describeMissingRecord } from './lib/audit.ts'
-import { defineWorkflow, runChild } from './lib/define-workflow.ts'
+import { defineWorkflow, runChild, startChildRun } from './lib/define-workflow.ts'
 import { rootFailure, toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
 import { isWorkerLost, type Placement, withWorkerFallback } from './lib/retry-on-worker.ts'
 import { withLocks } from './lib/with-locks.ts'
@@ -61,6 +61,15 @@ export const backup = defineWorkflow('backup', {
     const points = [first, ...others]
     // A restore is waiting for its safety backup, and holds the lock that retention needs.
     const isSafetyBackup = kind === 'pre_restore'
+    // The standby reports its own failures, and neither they nor its duration may affect the backup.
+    if (resolved.hasWarmStandby && !isSafetyBackup)
+      await startChildRun(
+        'updateWarmStandby',
+        'warm-standby',
+        { source },
+        { parentClosePolicy: 'ABANDON', cancellationType: 'ABANDON' },
+      ).catch(tolerate(({ message }) => run.notes.push(`the update of the warm standby was not started: ${message}`)))
+
     const depth = input.verify ?? ((resolved.autoVerify || isVerificationDue) && !isSafetyBackup ? 'full' : undefined)
     const verification = depth && (await verify(run, points, depth))
     // Replication reads the source's own repository.

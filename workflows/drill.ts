@@ -23,6 +23,7 @@ import { withAuditRecord } from './lib/audit.ts'
 import { parseInput } from './lib/define-workflow.ts'
 import { getFailureOutcome, rootFailure, workflowFailure } from './lib/failure.ts'
 import { Run, unlessEmpty } from './lib/run-state.ts'
+import { runWarmStandbyDrill } from './drill-scopes/warm-standby.ts'
 
 interface DrillJob {
   run: Run
@@ -39,6 +40,7 @@ type ScopeRunner<Settings> = (run: Run, drill: Settings, request: DrillJob['requ
 /** The implementation of each scope. It throws only before it changes anything, and cleans up even after a cancellation. */
 const SCOPES: { [Scope in DrillScope]: ScopeRunner<Extract<DrillConfig, { scope: Scope }>> } = {
   restore: runRestoreDrill,
+  'warm-standby': runWarmStandbyDrill,
   rehearsal: runRehearsalDrill,
   failover: (run, drill, request, { report }) => runFailoverDrill(run, drill, { ...request, isUnattended: report.dueAt !== undefined }),
   tabletop: (run, drill, _, { resolved, announce }) => runTabletopDrill(run, drill, { questions: resolved.questions, announce }),
@@ -55,7 +57,7 @@ export async function drill(rawInput: WorkflowInput<'drill'>): Promise<WorkflowR
   const resolved = await control.resolveDrill(selection)
   const { settings, target } = resolved
   const { dueAt, isTakenOver } = (await findScheduledDrill(selection.drill)) ?? { dueAt: requestedAt, isTakenOver: false }
-  const subject = settings.scope === 'restore' && settings.source ? { source: target } : { group: target }
+  const subject = 'source' in settings && settings.source ? { source: target } : { group: target }
   const run = new Run({ ...subject, kind: settings.scope })
   if (isTakenOver) {
     run.showOutcome('skipped')

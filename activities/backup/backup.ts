@@ -9,7 +9,7 @@ import {
 import { parsePointKey, reservationKey } from '../../src/repository/catalog/layout.ts'
 import { type StagedBackup, writeStagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/repository/key-files.ts'
-import { getConfigEntry, listReplicaTargets, listSourceRepositories, listStanzaCatalogs } from '../../src/config/lookup.ts'
+import { getConfigEntry, listReplicaTargets, listSourceRepositories, listStanzaCatalogs, findWarmStandby } from '../../src/config/lookup.ts'
 import { createSemaphore, type Semaphore } from '../../src/concurrency/semaphore.ts'
 import { isCluster, type SourceConfig } from '../../src/config/schema.ts'
 import { findGroupOfPhysicalSource, findSourceGroup } from '../../src/config/sites.ts'
@@ -56,6 +56,7 @@ export interface ResolvedSource {
   /** True if the driver first writes a snapshot, which a separate activity uploads. */
   staged?: boolean
   autoVerify?: boolean
+  hasWarmStandby?: true
   /** The repositories that receive a replica after each backup. Repositories with their own replication schedule are excluded. */
   replicas?: string[]
   /** The source's own repository, followed by its replica repositories. */
@@ -119,7 +120,8 @@ export function createBackupActivities(services: Services) {
         return { ...common, objectives, lacksReplay, host, group, patroniHosts: patroni && nodes?.map((node) => node.host) }
       }
       const replicas = targets.flatMap(({ to, schedule }) => (schedule || isBackedUpSeparately ? [] : [to]))
-      return { ...common, host, hasNodes: nodes && true, staged: await hasSnapshots(configured), autoVerify, replicas }
+      const hasWarmStandby = findWarmStandby(configured) && true
+      return { ...common, host, hasNodes: nodes && true, staged: await hasSnapshots(configured), autoVerify, hasWarmStandby, replicas }
     },
 
     /**

@@ -1,7 +1,7 @@
 /** Resolves the request for a drill against the configuration. */
 import { z } from 'zod'
 import { getDrillTarget, hashDrillPlan } from '../../src/config/drill-plan.ts'
-import { getConfigEntry, getDrillConfig } from '../../src/config/lookup.ts'
+import { getConfigEntry, getDrillConfig, getWarmStandby } from '../../src/config/lookup.ts'
 import { canAnnounceDrills, type Config, type DrillConfig, drillSchema } from '../../src/config/schema.ts'
 import { getTakeoverRunId } from '../../src/contract/drills.ts'
 import type { ParsedInput } from '../../src/contract/inputs.ts'
@@ -99,11 +99,12 @@ function buildSettings(config: Config, { target = '', ...options }: Omit<DrillSe
   const { sources, sets, scenarios, failoverGroups } = config
   if (scenario !== undefined) getConfigEntry('scenario', scenarios, scenario)
   if (scope === 'restore') getConfigEntry('source or set', { ...sources, ...sets }, target)
+  else if (scope === 'warm-standby') getWarmStandby(config, target)
   else if (scope === 'tabletop') getConfigEntry('scenario', scenarios, target)
   else getConfigEntry('failover group', failoverGroups, target)
 
   const restored = Object.hasOwn(sources, target) ? 'source' : 'set'
-  const targetKey = scope === 'restore' ? restored : scope === 'tabletop' ? 'scenario' : 'group'
+  const targetKey = scope === 'restore' || scope === 'warm-standby' ? restored : scope === 'tabletop' ? 'scenario' : 'group'
   const { data, error } = drillSchema.safeParse({ ...options, [targetKey]: target })
   if (data) return data
   throw errors.inputInvalid(`Cannot start a ${scope} drill of ${target}:\n${z.prettifyError(error)}`, {

@@ -1,6 +1,6 @@
 /** Decides whether a drill can test its scenario, and lists the parts of the scenario that it does not test. */
 import { getDrillTarget } from '../../src/config/drill-plan.ts'
-import { getHostSite, getSourceConfig, listSourceArchives, listSourceRepositories } from '../../src/config/lookup.ts'
+import { getHostSite, getSourceConfig, listSourceArchives, listSourceRepositories, getWarmStandby } from '../../src/config/lookup.ts'
 import type { Config, DrillConfig } from '../../src/config/schema.ts'
 import { listSiteNames } from '../../src/config/sites.ts'
 import { removeSite } from '../../src/config/without-site.ts'
@@ -28,8 +28,8 @@ export function describeCoverage(config: Config, drill: DrillConfig): ScenarioCo
   const { scope, scenario } = drill
   const lose = scenario && config.scenarios[scenario]?.lose
   const outage = lose && lose !== NO_SITE ? { site: lose, host: 'host' in drill ? drill.host : undefined } : undefined
-  if (scope === 'tabletop' || (scope === 'restore' && !outage && listSiteNames(config).length === 0)) return {}
-  const restored = listRestoredSources(config, drill)
+  if (scope === 'tabletop' || (['restore', 'warm-standby'].includes(scope) && !outage && listSiteNames(config).length === 0)) return {}
+  const restored = scope === 'warm-standby' ? [drill.source] : listRestoredSources(config, drill)
   const others = Object.keys(config.sources).filter((name) => !restored.includes(name))
   const untested = [
     outage
@@ -70,6 +70,9 @@ function requireSurvivors(config: Config, drill: DrillConfig, outage: SiteOutage
       `holdfast drill run --scope rehearsal --scenario ${drill.scenario} ${drill.group}`,
     )
   if (host !== undefined && (getHostSite(config, host) ?? site) === site) throw refuse(explainHost(host), chooseHost)
+  const standbyHost = drill.scope === 'warm-standby' ? getWarmStandby(config, drill.source).server.host : undefined
+  if (standbyHost !== undefined && (getHostSite(config, standbyHost) ?? site) === site)
+    throw refuse(explainHost(standbyHost), "set host of the standby's server to a host in another site, and name its site under hosts")
   if (drill.scope === 'rehearsal' && Object.keys(remaining.failoverGroups[drill.group]?.sites ?? {}).length === 0)
     throw refuse(`both servers of ${drill.group} are there`, 'move the standby to another site')
   for (const name of listRestoredSources(config, drill)) {

@@ -3,7 +3,7 @@ import type { StepConfig } from '../../src/config/schema.ts'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
 import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { parseDurationMs } from '../../src/core/format.ts'
-import { getStepType, listSteps } from '../../src/failover/steps/registry.ts'
+import { getStepType, listSteps, getStandbySwitch } from '../../src/failover/steps/registry.ts'
 import type { StepJob, StepType } from '../../src/failover/steps/step-type.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'
@@ -11,7 +11,9 @@ import { getFailoverGroup } from './resolve-site.ts'
 
 /** Identifies a step, and the switch that it is part of. */
 export interface PlanStepRef extends Pick<StepJob, 'from' | 'to' | 'mode'> {
+  /** The failover group, or with `isWarmStandby` the source. */
   group: string
+  isWarmStandby?: true | undefined
   name: string
 }
 
@@ -26,7 +28,7 @@ export function createPlanStepActivities({ config }: Pick<Services, 'config'>) {
   ) =>
     withContext(async (input: Input, { signal, requireCurrent }) => {
       const { name, from, to, mode } = input
-      const group = getFailoverGroup(config, input.group)
+      const group = input.isWarmStandby ? getStandbySwitch(config, input.group).group : getFailoverGroup(config, input.group)
       const step = listSteps(group).find((entry) => entry.step.name === name)?.step
       if (!step) throw errors.notFound(`${input.group} has no step "${name}"`, { next: 'give every worker the same holdfast.yaml' })
       const timeoutMs = limits?.[mode] ?? parseDurationMs(step.timeout)

@@ -1,10 +1,13 @@
 /** Activities for a restore to a named PostgreSQL server, and for a drill that uses one. */
-import { type ResolvedServer, resolveServerConnection, resolveServerDestination } from '../../src/config/server-destination.ts'
-import type { CheckOutcome } from '../../src/contract/drills.ts'
+import {
+  type ResolvedServer,
+  resolveServerConnection,
+  resolveServerDestination,
+  runSourceChecks,
+} from '../../src/config/server-destination.ts'
 import { errors } from '../../src/core/errors.ts'
 import { dropDatabase } from '../../src/drivers/postgres-logical/database-swap.ts'
 import { withDatabase } from '../../src/postgres/conninfo.ts'
-import { runUserChecks } from '../../src/postgres/verification-checks.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, type Services } from '../runtime/services.ts'
 
@@ -47,11 +50,7 @@ export function createServerActivities(services: Services) {
 
     /** Runs the source's SQL checks in the copy of a drill. */
     checkDrillCopy: withContext(async ({ source, server, database }: ServerRequest & { database: string }, { signal }) => {
-      const queries = getSourceConfig(config, source).verify.checks.flatMap((check, index) =>
-        'sql' in check && check.sql ? { name: check.name ?? `check ${index + 1}`, sql: check.sql } : [],
-      )
-      const results = await runUserChecks(withDatabase(await connectTo(server), database), queries, signal, { isLive: true })
-      return results.map(({ actual, ...check }): CheckOutcome => ({ ...check, found: actual }))
+      return runSourceChecks(getSourceConfig(config, source), withDatabase(await connectTo(server), database), signal)
     }),
 
     /** Drops the copy of a drill, if it exists. Refuses any other database. */

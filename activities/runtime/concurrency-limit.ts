@@ -8,12 +8,14 @@
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
 import { isLongActivity } from '../../src/contract/queues-and-roles.ts'
-import { NORMAL_PRIORITY, type SemaphoreTaskOptions, type Semaphore } from '../../src/concurrency/semaphore.ts'
+import { NORMAL_PRIORITY, type SemaphoreTaskOptions, type Semaphore, createSemaphore } from '../../src/concurrency/semaphore.ts'
 import { reportProgress } from './heartbeat-context.ts'
 
 /** Makes long activities wait for a free slot, and reports the wait as progress. */
 export class ConcurrencyLimitInterceptor implements ActivityInboundCallsInterceptor {
   readonly #slots: Semaphore
+  /** Warm standbys have slots of their own, so that a rebuild never delays a backup. */
+  readonly #standbySlots = createSemaphore(2)
 
   constructor(semaphore: Semaphore) {
     this.#slots = semaphore
@@ -21,12 +23,13 @@ export class ConcurrencyLimitInterceptor implements ActivityInboundCallsIntercep
 
   async execute(input: ActivityExecuteInput, next: Next<ActivityInboundCallsInterceptor, 'execute'>): Promise<unknown> {
     const activity = Context.current()
-    if (!isLongActivity(activity.info.activityType)) return next(input)
+    const isStandby = activity.info.activityType === 'updateWarmStandby'
+    if (!isStandby && !isLongActivity(activity.info.activityType)) return next(input)
     const begin = () => {
       reportProgress(activity, { phase: 'starting' })
       return next(input)
     }
-    return this.#slots.run(begin, {
+    return (isStandby ? this.#standbySlots : this.#slots).run(begin, {
       ...getSlotRequest(activity),
       onWait: (behind) => reportProgress(activity, { phase: 'waiting for a free slot', behind }),
     })

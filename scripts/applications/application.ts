@@ -15,6 +15,8 @@ export interface Application {
   title: string
   /** Further clauses of `CREATE DATABASE`. */
   databaseOptions?: string
+  /** True if the database has objects without which Holdfast refuses a warm standby, unless it has `skipUnrestorable`. */
+  skipUnrestorable?: boolean
   /** Installs the application into the cache if it is missing. Returns the directory. */
   install(signal: AbortSignal): Promise<string>
   /** Creates the schema and some data in an empty database. */

@@ -5,6 +5,7 @@ import { stringify } from 'yaml'
 import { until } from '../../src/concurrency/wait.ts'
 import type { PendingDecision } from '../../src/contract/decisions.ts'
 import type { BackupResult } from '../../src/contract/results.ts'
+import type { WarmStandbyPromotion, WarmStandbyUpdate } from '../../src/contract/warm-standby.ts'
 import { EXIT } from '../../src/core/errors.ts'
 import { formatWarning } from '../../src/core/warnings.ts'
 import type { Command } from '../../src/process/command.ts'
@@ -30,6 +31,8 @@ export interface HoldfastOptions {
   source: Cluster
   /** The newer server. It needs the role `restore`. */
   target: Cluster
+  /** The role mapping of the warm standby on `target`, and its setting `skipUnrestorable`. */
+  standby: { roles: Record<string, string>; skipUnrestorable: boolean }
   cleanup: Cleanup
   signal: AbortSignal
 }
@@ -37,6 +40,10 @@ export interface HoldfastOptions {
 export interface HoldfastCommands {
   /** Takes a backup, and verifies it by a restore. Throws unless the verification passes. */
   backUp(...args: string[]): Promise<BackupResult>
+  /** Waits for the update of the warm standby that the last backup has started. Throws if it fails. */
+  awaitStandby(): Promise<WarmStandbyUpdate>
+  /** Promotes the warm standby. Throws if that fails. */
+  promote(): Promise<WarmStandbyPromotion>
   /**
    * Starts a restore of the recovery point `id`, and confirms its preview. If the restore is refused with the advice to use
    * `--skip-unrestorable`, it is repeated with that option. Throws if it fails.
@@ -74,12 +81,17 @@ export async function startHoldfast(options: HoldfastOptions): Promise<HoldfastC
     }
   }
 
+  let lastBackupRun = ''
   return {
     async backUp(...args) {
-      const backup = parseResult<BackupResult>(await runHoldfast('backup', SOURCE, '--verify', 'full', ...args))
+      const started = await runHoldfast('backup', SOURCE, '--verify', 'full', '--detach', ...args)
+      lastBackupRun = parseResult<{ workflowId: string }>(started).workflowId
+      const backup = parseResult<BackupResult>(await runHoldfast('run', 'follow', lastBackupRun))
       if (!backup.verification?.ok) throw new Error(`${backup.id} is not verified: ${backup.warnings.map(formatWarning).join('; ')}`)
       return backup
     },
+    awaitStandby: async () => parseResult(await runHoldfast('run', 'follow', `${lastBackupRun}/warm-standby`)),
+    promote: async () => parseResult(await runHoldfast('warm-standby', 'promote', SOURCE, '--confirm', SOURCE)),
     async restore(...args) {
       const first = await restoreAndConfirm(args)
       const refusal = hasFinished(first.result) ? '' : describeFailure(first.result)
@@ -109,10 +121,11 @@ async function startUp(command: Command, { dir, cleanup, signal }: HoldfastOptio
 }
 
 /** Writes the configuration and its keys, and initializes the repository. Returns the path of the file. */
-async function writeConfig({ dir, source, target }: HoldfastOptions): Promise<string> {
+async function writeConfig({ dir, source, target, standby }: HoldfastOptions): Promise<string> {
   await mkdir(dir)
   const connection = ({ address, port }: Cluster, user: string, database: string) =>
     `host=${address} port=${port} user=${user} dbname=${database}`
+  const server = { connection: connection(target, 'restore', 'postgres') }
   const config = {
     temporal: { address: `127.0.0.1:${await freePort()}` },
     repositories: { hot: { type: 'folder', path: join(dir, 'repository') } },
@@ -124,9 +137,10 @@ async function writeConfig({ dir, source, target }: HoldfastOptions): Promise<st
         restore: { connection: 'user=restore' },
         rolePasswords: false,
         repository: 'hot',
+        warmStandby: { server: 'standby', skipUnrestorable: standby.skipUnrestorable },
       },
     },
-    servers: { [TARGET_SERVER]: { connection: connection(target, 'restore', 'postgres') } },
+    servers: { [TARGET_SERVER]: server, standby: { ...server, roles: standby.roles } },
   }
   const file = join(dir, 'holdfast.yaml')
   await writeFile(file, stringify(config))

@@ -130,8 +130,12 @@ interface CatalogObject extends Fact {
  *
  * @param roles - Role names to replace in the result, as a restore with `--role` would.
  */
-export async function takeSnapshot({ address, port, user }: Cluster, roles: Record<string, string> = {}): Promise<Snapshot> {
-  const client = new pg.Client({ host: address, port, user, database: DATABASE })
+export async function takeSnapshot(
+  { address, port, user }: Cluster,
+  roles: Record<string, string> = {},
+  database = DATABASE,
+): Promise<Snapshot> {
+  const client = new pg.Client({ host: address, port, user, database })
   client.on('error', () => {})
   await client.connect()
   try {

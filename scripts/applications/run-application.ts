@@ -1,12 +1,14 @@
 /** Takes one application through backups and restores, and checks each restore with the oracle and the application itself. */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
+import type { WarmStandbyUpdate } from '../../src/contract/warm-standby.ts'
+import { formatWarning } from '../../src/core/warnings.ts'
 import { formatErrorChain } from '../error-chain.ts'
 import type { Cleanup } from '../quickstart/stack.ts'
 import { type Application, DATABASE, type Deployment } from './application.ts'
-import { startHoldfast, TARGET_SERVER } from './holdfast.ts'
+import { type HoldfastCommands, startHoldfast, TARGET_SERVER } from './holdfast.ts'
 import { compareSnapshots, type Snapshot, takeSnapshot } from './oracle.ts'
-import { addPaddingTable, createDatabase, NEW_ROLE, prepareRoles, ROLE, startCluster } from './servers.ts'
+import { addPaddingTable, createDatabase, createOwner, NEW_ROLE, prepareRoles, ROLE, startCluster } from './servers.ts'
 
 /** The major version of the newer server. */
 export const TARGET_VERSION = 18
@@ -28,16 +30,23 @@ export interface CheckedRestore {
   hasSkipOption: boolean
 }
 
+/** A promoted warm standby that passed all checks. */
+export interface CheckedStandby extends Pick<CheckedRestore, 'leftOut'> {
+  /** Why the delta was loaded anew. Absent if it was applied as a difference. */
+  rebuildReason: string | undefined
+}
+
 export interface ApplicationResult {
   tables: number
   inPlace: CheckedRestore
   moved: CheckedRestore
+  standby: CheckedStandby
 }
 
 /**
  * Runs all steps for one application. The caller must end `cleanup`, which stops the servers.
  *
- * @throws An error that names the failed step. If one restore fails, the other still runs, and the error names both if both fail.
+ * @throws An error that names the failed step. If the promotion or a restore fails, the others still run, and the error names each.
  */
 export async function runApplication(application: Application, context: RunContext): Promise<ApplicationResult> {
   const { dir, cleanup, signal } = context
@@ -45,17 +54,19 @@ export async function runApplication(application: Application, context: RunConte
   const packageDir = await step('install', () => application.install(signal))
   const source = await startCluster(dir, 'source', cleanup)
   const target = await startCluster(dir, 'target', cleanup, TARGET_VERSION)
+  await createOwner(source, ROLE)
+  await createOwner(target, NEW_ROLE)
   await createDatabase(source, ROLE, application.databaseOptions)
-  // A restore to a server has a preview only if it replaces a database.
-  await createDatabase(target, NEW_ROLE)
   const original: Deployment = { packageDir, dir: join(dir, 'application'), cluster: source, role: ROLE, signal }
   await mkdir(original.dir)
   await step('create the database', () => application.create(original))
   await addPaddingTable(source)
   const roles = await prepareRoles(source, target)
 
-  const holdfast = await step('start Holdfast', () => startHoldfast({ dir: join(dir, 'holdfast'), source, target, cleanup, signal }))
+  const options = { source, target, standby: { roles: roles.moved, skipUnrestorable: application.skipUnrestorable ?? false } }
+  const holdfast = await step('start Holdfast', () => startHoldfast({ ...options, dir: join(dir, 'holdfast'), cleanup, signal }))
   const full = await step('take and verify a backup', () => holdfast.backUp())
+  const load = await step('load the warm standby', () => holdfast.awaitStandby())
   await step('change data', () => application.change(original))
   const delta = await step('take and verify a delta', async () => {
     const backup = await holdfast.backUp()
@@ -74,27 +85,61 @@ export async function runApplication(application: Application, context: RunConte
   })
 
   const failures: string[] = []
-  async function restore(name: string, kind: keyof typeof roles, deployment: Deployment, args: string[]) {
-    try {
-      const roleArgs = Object.entries(roles[kind]).flatMap(([from, to]) => ['--role', `${from}=${to}`])
-      const { preview, hasSkipOption } = await step(`restore ${name}`, () => holdfast.restore(delta.id, ...args, ...roleArgs))
-      const leftOut = await step(`compare ${name}`, async () =>
-        requireEqual(expected[kind], await takeSnapshot(deployment.cluster), preview),
-      )
-      const { check } = application
-      if (check) await step(`check the application ${name}`, () => check.run(deployment))
-      return { leftOut, hasSkipOption }
-    } catch (error) {
-      signal.throwIfAborted()
-      failures.push(formatErrorChain(error))
-      return undefined
-    }
+  const recordFailure = (error: unknown) => {
+    signal.throwIfAborted()
+    failures.push(formatErrorChain(error))
+    return undefined
   }
-  const inPlace = await restore('in place', 'inPlace', original, ['--in-place'])
+  async function restore(name: string, kind: keyof typeof roles, deployment: Deployment, args: string[]) {
+    const roleArgs = Object.entries(roles[kind]).flatMap(([from, to]) => ['--role', `${from}=${to}`])
+    const { preview, hasSkipOption } = await step(`restore ${name}`, () => holdfast.restore(delta.id, ...args, ...roleArgs))
+    const leftOut = await step(`compare ${name}`, async () => requireEqual(expected[kind], await takeSnapshot(deployment.cluster), preview))
+    const { check } = application
+    if (check) await step(`check the application ${name}`, () => check.run(deployment))
+    return { leftOut, hasSkipOption }
+  }
   const copy = { ...original, cluster: target, role: NEW_ROLE }
-  const moved = await restore(`on version ${TARGET_VERSION}`, 'moved', copy, ['--server', TARGET_SERVER, '--into', DATABASE])
-  if (!inPlace || !moved) throw new Error(failures.join('\n'))
-  return { tables: [...expected.inPlace.keys()].filter((key) => /^contents of table (?!padding\.)/.test(key)).length, inPlace, moved }
+  const standby = await checkStandby(application, context, { holdfast, load, copy, expected: expected.moved }).catch(recordFailure)
+  const inPlace = await restore('in place', 'inPlace', original, ['--in-place']).catch(recordFailure)
+  // A restore to a server has a preview only if it replaces a database.
+  await createDatabase(target, NEW_ROLE)
+  const moved = await restore(`on version ${TARGET_VERSION}`, 'moved', copy, ['--server', TARGET_SERVER, '--into', DATABASE]).catch(
+    recordFailure,
+  )
+  if (!standby || !inPlace || !moved) throw new Error(failures.join('\n'))
+  return {
+    tables: [...expected.inPlace.keys()].filter((key) => /^contents of table (?!padding\.)/.test(key)).length,
+    inPlace,
+    moved,
+    standby,
+  }
+}
+
+/** Waits until the warm standby has the delta, promotes it, and checks it. Then renames it, because a restore needs the name. */
+async function checkStandby(
+  { check }: Application,
+  context: RunContext,
+  { holdfast, load, copy, expected }: { holdfast: HoldfastCommands; load: WarmStandbyUpdate; copy: Deployment; expected: Snapshot },
+): Promise<CheckedStandby> {
+  const update = await runStep(context, 'update the warm standby', async () => {
+    const result = await holdfast.awaitStandby()
+    // Any other reason for a rebuild means that the difference has failed.
+    if (result.method !== 'difference' && result.reason !== 'the schema has changed')
+      throw new Error(`the delta was not applied as a difference: ${result.reason ?? result.method}`)
+    return result
+  })
+  try {
+    const promotion = await runStep(context, 'promote the warm standby', () => holdfast.promote())
+    const announced = [load, update, promotion].flatMap(({ notes, warnings }) => [...notes, ...warnings.map(formatWarning)]).join('\n')
+    const leftOut = await runStep(context, 'compare the promoted standby', async () =>
+      requireEqual(expected, await takeSnapshot(copy.cluster), announced),
+    )
+    if (check) await runStep(context, 'check the application on the promoted standby', () => check.run(copy))
+    return { leftOut, rebuildReason: update.reason }
+  } finally {
+    const found = await copy.cluster.query(`select from pg_database where datname = '${DATABASE}'`)
+    if (found.length > 0) await copy.cluster.query(`alter database ${DATABASE} rename to promoted`)
+  }
 }
 
 /** Runs an action, and prints its duration. */

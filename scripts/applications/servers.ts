@@ -25,9 +25,13 @@ export async function startCluster(dir: string, name: string, cleanup: Cleanup, 
   return cluster
 }
 
-/** Creates a login, and the application's empty database with that owner. `options` are further clauses of `CREATE DATABASE`. */
-export async function createDatabase(cluster: Cluster, owner: string, options = ''): Promise<void> {
+/** Creates a login whose rights the role `restore` has. */
+export async function createOwner(cluster: Cluster, owner: string): Promise<void> {
   await cluster.query(`create role ${owner} login role restore`)
+}
+
+/** Creates the application's empty database. `options` are further clauses of `CREATE DATABASE`. */
+export async function createDatabase(cluster: Cluster, owner: string, options = ''): Promise<void> {
   await cluster.query(`create database ${DATABASE} owner ${owner} ${options}`)
 }
 

@@ -2,20 +2,29 @@
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Application } from './application.ts'
-import { type ApplicationResult, type CheckedRestore, TARGET_VERSION } from './run-application.ts'
+import { type ApplicationResult, type CheckedRestore, type CheckedStandby, TARGET_VERSION } from './run-application.ts'
 
 const PAGE = join(import.meta.dirname, '../../docs/applications.md')
 const TABLE = /(?<=<!-- written by npm run applications -->\n)[\s\S]*?(?=<!-- end -->)/
-const COLUMNS = ['application', 'tables', 'backup and delta', 'restore in place', `restore on ${TARGET_VERSION}`, "the application's check"]
+const COLUMNS = [
+  'application',
+  'tables',
+  'backup and delta',
+  'restore in place',
+  `restore on ${TARGET_VERSION}`,
+  `warm standby on ${TARGET_VERSION}`,
+  "the application's check",
+]
 
 /** Returns a Markdown table with one row for each application that passed. */
 export function formatTable(results: ReadonlyMap<Application, ApplicationResult>): string {
-  const rows = [...results].map(([{ title, check }, { tables, inPlace, moved }]) => [
+  const rows = [...results].map(([{ title, check }, { tables, inPlace, moved, standby }]) => [
     title,
     tables.toLocaleString('en-US'),
     'verified',
     describeRestore(inPlace),
     describeRestore(moved),
+    describeStandby(standby),
     check?.description ?? 'none',
   ])
   return [COLUMNS, COLUMNS.map(() => '---'), ...rows].map((cells) => `| ${cells.join(' | ')} |\n`).join('')
@@ -24,6 +33,11 @@ export function formatTable(results: ReadonlyMap<Application, ApplicationResult>
 function describeRestore({ leftOut, hasSkipOption }: CheckedRestore): string {
   const outcome = leftOut === 0 ? 'complete' : `${leftOut} ${leftOut === 1 ? 'object' : 'objects'} left out`
   return hasSkipOption ? `${outcome}, with \`--skip-unrestorable\`` : outcome
+}
+
+function describeStandby({ leftOut, rebuildReason }: CheckedStandby): string {
+  const outcome = describeRestore({ leftOut, hasSkipOption: false })
+  return rebuildReason ? `${outcome}, rebuilt because ${rebuildReason}` : outcome
 }
 
 /** Replaces the table in docs/applications.md. */

@@ -17,6 +17,7 @@ import { startBenchStack } from './stack.ts'
 import { benchStatus } from './status.ts'
 import { benchTables } from './tables.ts'
 import { benchTenants } from './tenants.ts'
+import { benchWarmStandby } from './warm-standby.ts'
 
 export interface BenchGroup {
   parts: readonly string[]
@@ -40,6 +41,7 @@ export const GROUPS: readonly BenchGroup[] = [
   { parts: ['tenants'], run: benchTenants },
   { parts: RESTIC_PARTS, run: benchRestic },
   { parts: DAY_PARTS, run: benchDay },
+  { parts: ['warm-standby'], run: benchWarmStandby },
   { parts: ['tables'], run: benchTables },
   {
     parts: ['large'],

@@ -11,6 +11,16 @@ import { type BenchSource, openLogicalSource } from './source.ts'
 
 const COPY = 'copy'
 
+/** Unlike a scratch instance, a server that others use is durable. */
+export const DURABLE_SETTINGS = {
+  fsync: 'on',
+  full_page_writes: 'on',
+  synchronous_commit: 'on',
+  shared_buffers: '128MB',
+  max_wal_size: '4GB',
+  maintenance_work_mem: '128MB',
+}
+
 /** The database of `source.logical`, and the labels of its result. */
 interface RestoredDatabase {
   name: string
@@ -29,9 +39,7 @@ export async function benchServerRestore(bench: Bench, source: BenchSource, { na
   const manifest = await source.take(source.logical)
   const file = join(bench.dir, 'plain.dump')
   await run({ program: join(POSTGRES_BIN, 'pg_dump'), args: ['-Fc', '-Z0', '-f', file, ...connectionArgs(source, database)] }, { signal })
-  // Unlike a scratch instance, a server that others use is durable.
-  const settings = { fsync: 'on', full_page_writes: 'on', synchronous_commit: 'on', shared_buffers: '128MB', max_wal_size: '4GB' }
-  const cluster = await createCluster({ dir: join(bench.dir, 'server'), settings: { ...settings, maintenance_work_mem: '128MB' } })
+  const cluster = await createCluster({ dir: join(bench.dir, 'server'), settings: DURABLE_SETTINGS })
   bench.cleanup.add(() => cluster.destroy())
   if (role) await cluster.query(`create role ${role}`)
   const after = async () => void (await cluster.query(`drop database ${COPY}`))

@@ -14,6 +14,7 @@ import { describeMissedObjective, formatPotentialLoss, type SourceStatus } from 
 import type { SourceStats } from '../status/growth-stats.ts'
 import { formatColumns } from './output.ts'
 import { formatSiteLoss } from '../status/site-loss.ts'
+import { formatStandbyStatus } from '../status/warm-standbys.ts'
 
 /** Formats a table with the health, the newest recovery point and the newest verified one of each source. `now` is in epoch milliseconds. */
 export function formatSourceTable(sources: readonly SourceOverview[], now = Date.now()): string[] {
@@ -52,6 +53,7 @@ export function formatObjectives(status: SourceStatus): string[] {
     rpoSeconds !== undefined && `would lose at most ${formatPotentialLoss(status)} (objective: ${formatDuration(rpoSeconds)})`,
     rtoSeconds !== undefined && `a restore takes ${value(restoreSeconds)} (objective: ${formatDuration(rtoSeconds)})`,
   ].filter((text) => text !== false)
+  if (rtoSeconds !== undefined && status.promotionSeconds !== undefined) figures.push(`a promotion about ${value(status.promotionSeconds)}`)
   if (figures.length === 0) return []
   return [`${describeMissedObjective(status) === undefined ? '' : 'OBJECTIVE MISSED '}${source}: ${figures.join(', ')}`]
 }
@@ -101,6 +103,13 @@ export function formatReplicas({ source, replicas = [] }: Pick<SourceOverview, '
       ? `replicas of ${source} in ${repository}: ${points}, the newest ${newest}, ${formatDuration(ageHours * 3600)} old`
       : `replicas of ${source} in ${repository}: NONE`,
   )
+}
+
+/** Formats the line of a source's warm standby, if it has one. */
+export function formatWarmStandby({ source, warmStandby }: SourceOverview): string[] {
+  if (!warmStandby) return []
+  const facts = [warmStandby.state?.recoveryPoint ?? [], formatStandbyStatus(warmStandby, Date.now())].flat()
+  return [`warm standby of ${source} on ${warmStandby.server}: ${facts.join(', ')}`]
 }
 
 /** Formats one line per site and source: whether the source could be restored without that site. */

@@ -26,6 +26,7 @@ import { addTakeOverCommand } from './commands/take-over.ts'
 import { addWalCommands } from './commands/wal.ts'
 import type { CliWiring } from './context.ts'
 import type { Streams } from './output.ts'
+import { addWarmStandbyCommands } from './commands/warm-standby.ts'
 
 const COMMAND_GROUPS: CommandGroups = {
   'Setup:': [addInitCommands, addSetupCommands, addKeyCommands, addAccessCommands],
@@ -40,7 +41,7 @@ const COMMAND_GROUPS: CommandGroups = {
     addPgbackrestCommands,
   ],
   'Restore:': [addRestoreCommands, addRecoverCommand, addKeptDatabaseCommands],
-  'Failover:': [addFailoverCommands, addTakeOverCommand, addDrillCommands],
+  'Failover:': [addFailoverCommands, addWarmStandbyCommands, addTakeOverCommand, addDrillCommands],
   'Monitoring:': [addStatusCommand, addRunCommands, addReportCommand, addAuditCommands, addNotifyCommand],
 }
 

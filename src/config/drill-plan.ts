@@ -6,17 +6,19 @@ import { type Config, configSchema, type DrillConfig } from './schema.ts'
 import { listGroupSources } from './sites.ts'
 import { removeSite } from './without-site.ts'
 import { isCredential, mapSettings } from '../schema/setting-kinds.ts'
+import { findWarmStandby } from './lookup.ts'
 
 /** Returns the name of the source, set, failover group or scenario that a drill tests. */
 export function getDrillTarget(drill: DrillConfig): string {
   if (drill.scope === 'restore') return drill.source ?? drill.set ?? ''
+  if (drill.scope === 'warm-standby') return drill.source
   return drill.scope === 'tabletop' ? drill.scenario : drill.group
 }
 
 /** Settings that change when backups are taken, how long they are kept or who is notified, but not how a recovery works. */
 const UNRELATED_SETTINGS = [
   ...['schedule', 'schedules', 'every', 'windows', 'retention', 'pitrWindow', 'replicas', 'autoVerify', 'migrations', 'instanceExpiry'],
-  ...['ownedBy', 'service', 'description', 'people', 'ping', 'freshness', 'shrinkThreshold', 'sizeLimit'],
+  ...['ownedBy', 'service', 'description', 'people', 'ping', 'freshness', 'shrinkThreshold', 'sizeLimit', 'warmStandby'],
   ...['id', 'limit', 'bandwidth', 'concurrentBackups'],
 ]
 /** The password in a connection string or URL. */
@@ -46,6 +48,10 @@ export function hashDrillPlan(fullConfig: Config, drill: DrillConfig): string {
 function collectTested(config: Config, drill: DrillConfig): object {
   if (drill.scope === 'tabletop') return {}
   const target = getDrillTarget(drill)
+  if (drill.scope === 'warm-standby') {
+    const standby = findWarmStandby(config.sources[target])
+    return { sources: collectSources(config, [target]), standby, server: standby && config.servers[standby.server] }
+  }
   if (drill.scope === 'restore') {
     const set = drill.set === undefined ? undefined : config.sets[target]
     const members = set?.sources.map((member) => (typeof member === 'string' ? member : member.name)) ?? [target]

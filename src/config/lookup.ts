@@ -7,6 +7,7 @@ import type { EngineRepository } from '../driver-kit/description.ts'
 import { type Config, type DrillConfig, isPostgres, type PostgresSourceConfig, type SourceConfig } from './schema.ts'
 import { getTraits } from '../drivers/registry.ts'
 import { listGroupServers } from './nodes.ts'
+import { isDump } from './sources.ts'
 
 /**
  * Returns the entry with this name from a section of the configuration.
@@ -173,4 +174,24 @@ export function isUnscheduled(config: Pick<Config, 'sources' | 'sets'>, name: st
     ({ schedule, sources }) => schedule && sources.some((member) => (typeof member === 'string' ? member : member.name) === name),
   )
   return !isInScheduledSet && !Object.keys(source.schedules).some(kindOfSchedule)
+}
+
+/** Returns the `warmStandby` setting of a source, if it has one. */
+export const findWarmStandby = (source: SourceConfig | undefined) => (source && isDump(source) ? source.warmStandby : undefined)
+
+/**
+ * Returns a source with its warm standby and that standby's server.
+ *
+ * @throws NOT_FOUND if the source has no standby.
+ */
+export function getWarmStandby(config: Config, name: string) {
+  const source = getSourceConfig(config, name)
+  const standby = findWarmStandby(source)
+  if (standby && isDump(source)) return { source, standby, server: getConfigEntry('server', config.servers, standby.server) }
+  throw errors.notFound(`${name} has no warm standby in the configuration`, {
+    object: name,
+    next: isDump(source)
+      ? `add "warmStandby: { server: NAME }" to sources.${name}`
+      : 'only a source with the driver postgres-logical can have one',
+  })
 }

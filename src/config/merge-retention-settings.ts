@@ -6,7 +6,7 @@ import type { PointSummary } from '../core/records.ts'
 import type { RetentionRules } from '../core/retention-policy.ts'
 import { longestInterval, parseCalendar } from '../core/schedule-calendar.ts'
 import { parseShrinkThreshold } from '../core/shrink.ts'
-import { hasOriginalBackups } from './lookup.ts'
+import { hasOriginalBackups, findWarmStandby } from './lookup.ts'
 import type { Config, SourceConfig } from './schema.ts'
 import { DEFAULT_KEEP_LAST } from '../schema/retention.ts'
 import { DRIVERS } from '../drivers/registry.ts'
@@ -31,7 +31,11 @@ export function resolveRetentionRules(source: RetentionSettings & { pitrWindow?:
 export function resolvePruningRules(source: SourceConfig, repository: string, points: readonly PointSummary[], now: Date) {
   const keepDeclineReference = hasOriginalBackups(source, repository) && parseShrinkThreshold(source.shrinkThreshold) !== undefined
   const gap = findOpenGap(points, now.getTime(), findBackupInterval(source, repository))
-  return { gap, rules: { ...resolveRetentionRules(source, repository), keepDeclineReference, isAgeSuspended: gap !== undefined } }
+  const hasWarmStandby = repository === source.repository && findWarmStandby(source) && true
+  return {
+    gap,
+    rules: { ...resolveRetentionRules(source, repository), keepDeclineReference, hasWarmStandby, isAgeSuspended: gap !== undefined },
+  }
 }
 
 /**

@@ -7,6 +7,9 @@ import { parseConnection } from '../postgres/conninfo.ts'
 import { isSameServer } from '../postgres/login-rights.ts'
 import { getConfigEntry } from './lookup.ts'
 import { type Config, isDump } from './schema.ts'
+import type { CheckOutcome } from '../contract/drills.ts'
+import type { SourceConfig } from './sources.ts'
+import { runUserChecks } from '../postgres/verification-checks.ts'
 
 interface SourceConnections {
   config: Config
@@ -70,4 +73,13 @@ async function findSourcesOfDatabase(services: SourceConnections, connection: st
     }),
   )
   return found.flat()
+}
+
+/** Runs the SQL checks of a source in a database on a live server. */
+export async function runSourceChecks({ verify }: SourceConfig, connection: string, signal: AbortSignal): Promise<CheckOutcome[]> {
+  const queries = verify.checks.flatMap((check, index) =>
+    'sql' in check && check.sql ? { name: check.name ?? `check ${index + 1}`, sql: check.sql } : [],
+  )
+  const results = await runUserChecks(connection, queries, signal, { isLive: true })
+  return results.map(({ actual, ...check }) => ({ ...check, found: actual }))
 }

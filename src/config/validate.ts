@@ -111,6 +111,12 @@ function checkSource(key: string, source: Fields, sections: Fields, report: Repo
     for (const entry of [projection].flat())
       checkReference(['events', 'lenses', name, 'projection'], entry, 'projection', projections, report)
 
+  const standby = asFields(source.warmStandby)
+  checkReference(['warmStandby', 'server'], standby.server, 'server', sections.servers, report)
+  checkPlanSteps({ steps: { after: standby.steps } }, sections, ([, ...path], message) =>
+    report(['warmStandby', 'steps', ...path], message),
+  )
+
   const windows = asFields(source.windows)
   for (const window of asList(windows.open)) checkSyntax(['windows', 'open'], window, parseWeeklyWindow, report)
   for (const dates of asList(windows.closed)) checkSyntax(['windows', 'closed'], dates, parseDateRange, report)
@@ -210,6 +216,9 @@ function checkDrill(drill: Fields, sections: Fields, report: Report): void {
   checkDrillChannels(['channels'], drill.channels, sections, report)
   if (drill.scope === 'restore' && (drill.source === undefined) === (drill.set === undefined))
     report([], 'a restore drill needs either source or set')
+  const source = asFields(sources)[String(drill.source)]
+  if (drill.scope === 'warm-standby' && source !== undefined && !asFields(source).warmStandby)
+    report(['source'], `this drill needs a standby: add warmStandby to sources.${drill.source}`)
   const scenario = asFields(scenarios)[String(drill.scenario)]
   if (drill.scope === 'tabletop' && scenario !== undefined && asList(asFields(scenario).questions).length === 0)
     report(['scenario'], `a tabletop exercise needs questions: add them to scenarios.${drill.scenario}.questions`)

@@ -8,11 +8,12 @@ export type { ObjectiveResult, RecoveryMeasurement } from '../core/measurement.t
  * The kinds of drill.
  *
  * - `restore`: restores a source or a set to scratch instances, and checks them.
+ * - `warm-standby`: promotes a copy of a source's warm standby, and checks it.
  * - `rehearsal`: fails a scratch copy of a failover group over and back.
  * - `failover`: fails the production group over and back.
  * - `tabletop`: asks people the questions of a scenario.
  */
-export const DRILL_SCOPES = ['restore', 'rehearsal', 'failover', 'tabletop'] as const
+export const DRILL_SCOPES = ['restore', 'warm-standby', 'rehearsal', 'failover', 'tabletop'] as const
 export type DrillScope = (typeof DRILL_SCOPES)[number]
 
 /** The value of a scenario's `lose` if no site is lost, as after the corruption of data. */
@@ -125,4 +126,4 @@ export const isPartOfDrill = (type: string, workflowId = ''): boolean => type !=
 
 /** Returns the name of a drill for people, such as `Failover drill "half-yearly" of shop`. */
 export const formatDrillName = ({ drill, scope, target }: Pick<DrillIdentity, 'drill' | 'scope' | 'target'>): string =>
-  `${capitalize(scope)} drill ${drill === undefined ? '' : `"${drill}" `}of ${target}`
+  `${capitalize(scope.replace('-', ' '))} drill ${drill === undefined ? '' : `"${drill}" `}of ${target}`

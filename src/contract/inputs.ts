@@ -288,6 +288,27 @@ export const WORKFLOWS = {
     },
     example: { source: 'orders', database: 'orders_pre_restore_20260115_120000', requestedBy: 'ana' },
   },
+  updateWarmStandby: {
+    description: 'Bring the warm standby of a source to the newest backup',
+    get schema() {
+      return z.strictObject({ source, compare: z.boolean().optional().describe('also compare all rows with the backup') })
+    },
+    example: { source: 'orders' },
+  },
+  promoteWarmStandby: {
+    description: 'Make the warm standby of a source a database that applications can use',
+    get schema() {
+      return z.strictObject({
+        source,
+        recoveryPoint: pointRef.optional().describe('the recovery point to apply first; by default the newest that is not held back'),
+        confirm: z.string().optional().describe('promote without a preview: repeat the name of the source'),
+        ...confirmable,
+        scenario,
+        requestedBy: person,
+      })
+    },
+    example: { source: 'orders', requestedBy: 'ana' },
+  },
   failover: {
     description: 'Move a failover group to its other site: checks, approval, fence, promotion, DNS, first successful write',
     get schema() {

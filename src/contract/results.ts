@@ -12,6 +12,7 @@ import type { RunCompletion } from './updates-and-signals.ts'
 import type { NotifyState } from './notify.ts'
 import type { WalPruneReport } from '../core/wal-retention.ts'
 import type { Warning } from '../core/warnings.ts'
+import type { WarmStandbyPromotion, WarmStandbyUpdate } from './warm-standby.ts'
 
 /** The result of one backup. */
 export interface BackupResult {
@@ -438,6 +439,8 @@ export interface WorkflowResults {
   discardInstance: DiscardResult
   keepInstance: { source: string; instance: string; host?: string } & RunCompletion
   dropKeptDatabase: { source: string; database: string } & RunCompletion
+  updateWarmStandby: WarmStandbyUpdate & Pick<RunCompletion, 'outcome'>
+  promoteWarmStandby: WarmStandbyPromotion & RestoreCompletion
   failover: FailoverReport & RunCompletion
   failback: FailbackReport & RunCompletion
   rebuildStandby: StandbyReport & RunCompletion

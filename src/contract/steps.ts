@@ -54,6 +54,13 @@ const STEP_TITLES = {
   checkMigration: 'Check the migration',
   restore: 'Restore %',
 
+  // Warm standbys
+  updateWarmStandby: 'Update the warm standby',
+  completeStandby: 'Complete the standby',
+  openStandby: 'Open the database, and test a write',
+  validateKeys: 'Validate the foreign keys',
+  promoteCopy: 'Promote and check a copy of the standby',
+
   // Failovers
   prepareStop: 'Prepare the primary for a quick stop',
   fenceOldPrimary: 'Fence the old primary',

@@ -346,6 +346,10 @@ export const verificationRecordSchema = defineRecord('verification', {
   source: z.string(),
   id: z.string(),
   depth: z.enum(VERIFICATION_DEPTHS),
+  /** Set if the recovery point was applied to a warm standby. The depth is then `list`, because most objects were not read. */
+  method: z.literal('warm-standby').optional(),
+  /** With `method`: a recovery point that has the same schema, and was verified from scratch. Only then does the record count. */
+  schemaVerifiedIn: z.string().optional(),
   ok: z.boolean(),
   startedAt: isoTime,
   completedAt: isoTime,
@@ -476,6 +480,11 @@ export interface PointSummary
    * failure is resolved when a later verification passes at the same or a greater depth.
    */
   verified: boolean
+  /**
+   * Set if the recovery point was applied to a warm standby, last at `at`. With `isVerified`, it counts as verified for the status and the
+   * RPO, and for nothing else.
+   */
+  applied?: { at: string; isVerified: boolean }
   /** IDs of the keys that signed the recovery point's manifest, verifications and holds. */
   signers?: string[]
 }

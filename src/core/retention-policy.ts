@@ -6,6 +6,7 @@ import { describeVerificationFailure, getDepthRank } from './verification-failur
 import type { PointSummary } from './records.ts'
 import { findDeclineReference, findShrinkHold, listShrinkHolds } from './shrink.ts'
 import { getBranchKey, isAbandonedPoint } from './forked-history.ts'
+import { listPointsForStandby } from './warm-standby.ts'
 
 /** Count and age rules for keeping recovery points. An absent rule keeps nothing. */
 export interface KeepRules {
@@ -35,6 +36,8 @@ export interface RetentionRules extends KeepRules {
    * gradual loss of data.
    */
   keepDeclineReference?: boolean
+  /** If true, keeps the recovery points that a warm standby needs. */
+  hasWarmStandby?: boolean
   /** IDs of the recovery points in a replica repository that the source's own repository has yet to receive. */
   awaitingReturn?: readonly string[]
   /** If true, keeps every recovery point to which an age rule applies. See backup-gap.ts. */
@@ -198,6 +201,7 @@ function* selectByRules(points: PointSummary[], rules: RetentionRules, now: Date
   yield [regular.find((point) => point.verified) ?? points.find((point) => point.verified), 'newest verified']
   yield [selectIndependentPoint(regular), 'the newer base backup has not been read back by a verification']
   if (rules.keepDeclineReference) yield [findDeclineReference(points), 'largest recent backup, and the source is smaller now']
+  if (rules.hasWarmStandby) for (const point of listPointsForStandby(regular, now.getTime())) yield [point, 'needed by the warm standby']
   if (rules.pitrWindow)
     for (const point of selectWindowBases(points, rules.pitrWindow, now))
       yield [point, `needed for the ${rules.pitrWindow} point-in-time recovery window`]

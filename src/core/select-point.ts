@@ -35,6 +35,15 @@ export function findNewestPoint(points: readonly PointSummary[]): PointSummary |
 export const findNewestVerified = (points: readonly PointSummary[]): PointSummary | undefined =>
   findNewestPoint(points.filter((point) => point.verified && point.kind !== 'pre_restore'))
 
+/** Like {@link findNewestVerified}, but a recovery point that a warm standby has applied counts too. Only for the status and the RPO. */
+export const findNewestVerifiedOrApplied = (points: readonly PointSummary[]): PointSummary | undefined =>
+  findNewestPoint(
+    points.filter(
+      (point) =>
+        point.kind !== 'pre_restore' && (point.verified || (point.applied?.isVerified && !describeVerificationFailure(point, points))),
+    ),
+  )
+
 /** A selected recovery point. */
 export interface PointSelection {
   id: string

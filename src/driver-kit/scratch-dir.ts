@@ -85,14 +85,14 @@ const DAY_MS = 24 * HOUR_MS
 
 /**
  * Removes work directories that a killed worker left in `root`. A directory is removed if this user owns it, its name starts with `prefix`,
- * and it was not modified for a day.
+ * and it was not modified for `minAgeMs`.
  */
-export async function removeAbandonedDirs(root: string, prefix: string): Promise<void> {
+export async function removeAbandonedDirs(root: string, prefix: string, minAgeMs = DAY_MS): Promise<void> {
   for (const name of await readdir(root).catch(() => [] as string[])) {
     if (!name.startsWith(prefix)) continue
     const folder = join(root, name)
     const stats = await lstat(folder).catch(() => undefined)
-    if (!stats?.isDirectory() || stats.uid !== process.getuid?.() || Date.now() - stats.mtimeMs < DAY_MS) continue
+    if (!stats?.isDirectory() || stats.uid !== process.getuid?.() || Date.now() - stats.mtimeMs < minAgeMs) continue
     // Best effort: a leftover directory does not affect other runs.
     await rm(folder, { recursive: true, force: true }).catch(() => {})
   }

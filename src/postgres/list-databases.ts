@@ -4,8 +4,9 @@ import { type Client, parseConnection, queryRows, queryValue, withClient } from 
 import { formatAddress } from './login-rights.ts'
 import { detectProvider } from './providers.ts'
 
-/** Matches the databases that restores and drills create: kept databases, staging databases and the copies of drills. */
-export const OWN_DATABASE = /_pre_restore_\d{8}_\d{6}$|_restore_\d{8}_\d{6}_[a-z0-9_-]+$|^holdfast_drill_[0-9a-f]{12}_\d+$/
+/** Matches the databases that restores and drills create: kept databases, staging databases, warm standbys and the copies of drills. */
+export const OWN_DATABASE =
+  /_pre_restore_\d{8}_\d{6}$|_restore_\d{8}_\d{6}_[a-z0-9_-]+$|^holdfast_drill_[0-9a-f]{12}_\d+$|^holdfast_standby_/
 
 /** The databases of a server at one moment. */
 export interface DatabaseListing {

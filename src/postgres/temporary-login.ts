@@ -63,9 +63,10 @@ export const useOwnLogin = (connection: string, role: string): TemporaryLogin =>
  * the `options` of `connection`, except for `role` and `search_path`.
  *
  * @param connection - The connection of a superuser, or of a role with CREATEROLE, which becomes a member of the login.
+ * @param options - With `keepsRole`, an existing login keeps its objects. It gets a new password, and its sessions are ended.
  */
-export async function createLogin(connection: string, role: string): Promise<TemporaryLogin> {
-  await dropLogin(connection, role)
+export async function createLogin(connection: string, role: string, { keepsRole = false } = {}): Promise<TemporaryLogin> {
+  if (!keepsRole) await dropLogin(connection, role)
   const name = quoteIdentifier(role)
   return withClient(connection, {}, async (client) => {
     const isSuperuser = (await queryValue(client, 'show is_superuser')) === 'on'
@@ -73,9 +74,11 @@ export async function createLogin(connection: string, role: string): Promise<Tem
     const findRole = `select oid, rolpassword from ${isSuperuser ? 'pg_authid' : 'pg_roles'} where rolname = $1`
     // The server generates the password, so that it is in no logged statement.
     const password = await queryValue(client, `select set_config('holdfast.password', gen_random_uuid()::text, false)`)
-    const create = `begin execute ${quoteLiteral(`create role ${name} login password `)} || quote_literal(current_setting('holdfast.password')); end`
+    const verb = keepsRole && (await queryRows(client, findRole, role)).length > 0 ? 'alter' : 'create'
+    const create = `begin execute ${quoteLiteral(`${verb} role ${name} login password `)} || quote_literal(current_setting('holdfast.password')); end`
     const join = isSuperuser ? '' : `grant ${name} to current_user`
     await client.query(`set password_encryption = 'scram-sha-256'; do ${quoteLiteral(create)}; ${join}`)
+    if (keepsRole) await client.query('select pg_terminate_backend(pid) from pg_stat_activity where usename = $1', [role])
     // The login may not choose these settings itself.
     const reserved = await queryColumn(client, `select name from pg_settings where source = 'client' and context ~ '^superuser'`)
     for (const setting of reserved) await client.query(`alter role ${name} set ${setting} from current`)

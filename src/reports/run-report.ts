@@ -72,6 +72,7 @@ export function buildRunReport(run: RecordedRun, gaps: string[] = []): RunReport
 
 const DRILL_TITLES = {
   restore: 'Restore drill of',
+  'warm-standby': 'Warm standby drill of',
   rehearsal: 'Failover rehearsal of',
   failover: 'Failover drill of',
   tabletop: 'Tabletop exercise:',

@@ -43,6 +43,7 @@ export const drillSchema = z.discriminatedUnion('scope', [
     host: name.optional().describe('host that restores the sources whose own host is in the site that the scenario loses'),
     ...common,
   }),
+  z.strictObject({ scope: z.literal('warm-standby'), source: name.describe('source whose warm standby is tested'), ...common }),
   z.strictObject({ scope: z.literal('rehearsal'), group, host: taskHost.optional(), ...common }),
   z.strictObject({
     scope: z.literal('failover'),

@@ -113,3 +113,21 @@ export const planStepsSchema = z.strictObject({
   before: stepList.describe('steps before the old primary is fenced. A rollback undoes them in reverse order'),
   after: stepList.describe('steps after the promotion and the DNS change, before the checks'),
 })
+
+const SWITCH_KEYS = { to: true, mode: true } as const
+const standbyDns = dns
+  .omit({ ...SWITCH_KEYS, addresses: true })
+  .extend({ address: z.string().min(1).describe("new value of the record: the address or host name of the standby's server") })
+
+/** The user's steps after the promotion of a warm standby. */
+export const standbyStepsSchema = z
+  .array(
+    z.discriminatedUnion('type', [
+      application.omit(SWITCH_KEYS),
+      http.omit({ ...SWITCH_KEYS, undo: true, precheck: true }),
+      standbyDns,
+      manual.omit({ ...SWITCH_KEYS, undo: true }),
+    ]),
+  )
+  .default([])
+  .describe('steps that run in this order when the promoted database is open, such as a DNS change')

@@ -34,6 +34,12 @@ const SOURCE_METRICS: Metric<SourceOverview>[] = [
   ['holdfast_rto_seconds', 'Allowed duration of a restore: objectives.rto', (source) => source.rtoSeconds],
   ['holdfast_potential_data_loss_seconds', 'Maximum data loss if the source failed now', (source) => source.lossSeconds],
   ['holdfast_rpo_seconds', 'Allowed data loss: objectives.rpo', (source) => source.rpoSeconds],
+  [
+    'holdfast_warm_standby_timestamp_seconds',
+    'Time of the data in the warm standby',
+    ({ warmStandby }) => (warmStandby?.state?.isPromoted ? undefined : toEpochSeconds(warmStandby?.state?.dataTime)),
+  ],
+  ['holdfast_warm_standby_promotion_seconds', 'Estimated duration of a promotion', (source) => source.warmStandby?.state?.promotionSeconds],
   ['holdfast_recovery_points', 'Number of recovery points', (source) => source.points],
   ['holdfast_wal_gaps', 'Number of unrecoverable gaps in the archived WAL', (source) => source.walGaps],
 ]

@@ -23,6 +23,7 @@ import { createTemporalInspector, emptyTemporalState } from './read-temporal.ts'
 import { createMissingRecordFinder } from './missing-records.ts'
 import { createUnlistedDatabaseFinder } from './unlisted-databases.ts'
 import { createKeyedCache } from '../concurrency/cache.ts'
+import { describeWarmStandby } from './warm-standbys.ts'
 
 export type { CollectorOptions }
 
@@ -51,7 +52,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
     const idFailures = checkRepositoryIds({ config, services, client })
     const unlistedDatabases = client && findUnlisted()
     // Temporal is read first, so that the listing includes the changes of every run that the overview shows as ended.
-    const [{ next, firstDrillStarts, ...temporalState }, certificates] = await Promise.all([
+    const [{ next, firstDrillStarts, standbyRuns, ...temporalState }, certificates] = await Promise.all([
       inspectTemporal(now),
       readCertificateExpiries(config),
     ])
@@ -99,6 +100,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
         ...buildSourceFacts(source, { ...input, next: next.get(source), wal, restoreSeconds, now }),
         // Without the WAL, the age of the recovery point would be mistaken for a missed objective.
         ...(problem !== undefined && !wal && { lossSeconds: undefined, defaultLossSeconds: undefined }),
+        ...describeWarmStandby(settings, standbyRuns.get(source), points, now),
         withoutSite: assessSiteLoss(config, source, { listing, inspections, unusable, now }),
         repositories,
         dropped: describeDrop(config, source),

@@ -46,7 +46,7 @@ export function listUnprotectedSources({ runs, sources, at }: FailedRunsInput): 
 }
 
 /** Workflow types whose failures are reported in the state of their source or failover group. */
-const SEPARATELY_REPORTED_TYPES = ['backup', 'evaluateReadiness', ...SWITCH_WORKFLOWS]
+const SEPARATELY_REPORTED_TYPES = ['backup', 'evaluateReadiness', 'updateWarmStandby', ...SWITCH_WORKFLOWS]
 /** The time for which a failed manual run is reported: one day. */
 const MANUAL_FAILURE_TTL_MS = 86_400_000
 

@@ -20,6 +20,7 @@ import { describeObservedSites, hasObservedProblem, isGroupReady } from './failo
 import type { Observations, Remedy, SourceFacts } from './overview.ts'
 import { failedRuns, getRunSeriesKey, isManualRun, listUnprotectedSources } from './failed-runs.ts'
 import { describeMissedObjective, missesRpo } from './recovery-objectives.ts'
+import { warmStandbyReasons } from './warm-standbys.ts'
 
 /**
  * The health states, from worst to best. Only `recoverable` is healthy. `missed` means that recovery is possible but misses the recovery
@@ -67,6 +68,9 @@ export const REASONS = {
   replicaMissing: { health: 'degraded', kind: 'run', topic: 'replica' },
   replicaStale: { health: 'degraded', kind: 'stale', topic: 'replica' },
   replicaFailed: { health: 'degraded', kind: 'failing', topic: 'replica' },
+  warmStandbyFailed: { health: 'degraded', kind: 'run', topic: 'warm-standby' },
+  warmStandbyBehind: { health: 'degraded', kind: 'lag', topic: 'warm-standby' },
+  warmStandbyPromoted: { health: 'degraded', kind: 'run', topic: 'warm-standby' },
   lostWithSite: { health: 'degraded', kind: 'run', topic: 'site' },
   objectiveMissedWithoutSite: { health: 'degraded', kind: 'run', topic: 'site' },
   repositoryUnreachable: { health: 'unknown', kind: 'repository', topic: 'repository' },
@@ -219,7 +223,9 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
     points === 0 &&
     (mismatched.some(({ repository }) => repository === repositories?.[0]) || missingRecords.some(({ scope }) => scope === source))
   for (const facts of observed.sources.filter((source) => !source.isUnknown && !isInWrongRepository(source)))
-    for (const find of facts.dropped ? [dropReasons] : [backupReasons, contentReasons, walReasons, replicaReasons, siteReasons])
+    for (const find of facts.dropped
+      ? [dropReasons]
+      : [backupReasons, contentReasons, walReasons, replicaReasons, siteReasons, warmStandbyReasons])
       for (const reason of find(facts, observedAt)) yield { ...reason, subject: facts.source, isAboutSource: true, affects: [facts.source] }
   yield* repositoryReasons(observed)
   yield* temporalReasons(observed, all)
@@ -286,8 +292,15 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
     const detail = 'repair its replication, or back up the primary'
     yield { code: 'backupStale', text: `The newest backup read a replica whose data is ${age} old`, detail, command: showPoint(newest) }
   } else if (fresh === false) yield { ...backUp, code: 'backupStale', text: `The newest recovery point is ${age} old` }
-  else if (verified && now - Date.parse(verified.at) > 1000 * (facts.maxVerifiedAgeSeconds ?? Number.POSITIVE_INFINITY))
-    yield { ...verify, code: 'verificationStale', text: 'The newest recovery points are not verified' }
+  else if (
+    verified &&
+    now - Date.parse(verified.fromScratchAt ?? verified.at) > 1000 * (facts.maxVerifiedAgeSeconds ?? Number.POSITIVE_INFINITY)
+  )
+    yield {
+      ...verify,
+      code: 'verificationStale',
+      text: `The newest recovery points are not verified${verified.fromScratchAt ? ' from scratch' : ''}`,
+    }
   const text = describeMissedObjective(facts)
   if (!verified || text === undefined) return
   const missed = { code: 'objectiveMissed', text } as const

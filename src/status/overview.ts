@@ -2,7 +2,7 @@
 import { findVerificationInterval } from '../config/merge-retention-settings.ts'
 import type { SourceConfig } from '../config/schema.ts'
 import { parseDurationSeconds } from '../core/format.ts'
-import { findNewestPoint, findNewestVerified, isFutureDated } from '../core/select-point.ts'
+import { findNewestPoint, findNewestVerified, isFutureDated, findNewestVerifiedOrApplied } from '../core/select-point.ts'
 import { chooseForRestore } from '../core/shrink.ts'
 import type { PointSummary } from '../core/records.ts'
 import type { RepositoryUsage } from '../core/quota.ts'
@@ -21,6 +21,7 @@ import type { RunListing } from '../temporal/runs/describe.ts'
 import { findUnresolvedBackupFailure } from './failed-runs.ts'
 import type { SiteLoss } from './site-loss.ts'
 import type { UnlistedDatabases } from './unlisted-databases.ts'
+import type { WarmStandbyStatus } from '../contract/warm-standby.ts'
 
 /** The backup activity of one day. If several states apply, the precedence is `failed`, `verified`, `backup`, `none`. */
 export type DayState = 'none' | 'backup' | 'verified' | 'failed'
@@ -62,8 +63,9 @@ export interface SourceFacts extends SourceStatus {
   failedBackup?: string
   /** The workflow ID of the last verification, if it failed. Its error says why, even if it could not check the recovery point. */
   failedVerification?: string
-  /** The newest verified recovery point, with its creation time. */
-  verified?: { id: string; at: string }
+  /** The newest verified recovery point, with its creation time. If a warm standby has verified it, `fromScratchAt` is the time of the newest one that a verification from scratch has passed. */
+  verified?: { id: string; at: string; fromScratchAt?: string }
+  warmStandby?: WarmStandbyStatus
   /** The creation time of the newest recovery point, verified or not. */
   newestAt?: string
   sizeBytes?: number
@@ -155,7 +157,7 @@ function computeMaxVerifiedAge({ freshness, settings, restoreSeconds = 0 }: Sour
 export function buildSourceFacts(source: string, input: SourceFactsInput): SourceFacts {
   const { driver, freshness, points, runs, next, wal, now } = input
   const newest = findNewestPoint(points)
-  const verified = findNewestVerified(points)
+  const verified = findNewestVerifiedOrApplied(points)
   const choice = chooseForRestore(points, now)
   const sourceRuns = runs.filter(({ subject }) => subject === source)
   const lastVerification = sourceRuns.find(({ type, endedAt }) => type === 'verifyRestore' && endedAt !== undefined)
@@ -170,7 +172,11 @@ export function buildSourceFacts(source: string, input: SourceFactsInput): Sourc
     failedVerification: lastVerification?.outcome === 'failed' ? lastVerification.workflowId : undefined,
     unavailable: newest?.unavailable || undefined,
     futureDated: futureDated.length > 0 ? futureDated : undefined,
-    verified: verified && { id: verified.id, at: verified.createdAt },
+    verified: verified && {
+      id: verified.id,
+      at: verified.createdAt,
+      ...(!verified.verified && { fromScratchAt: findNewestVerified(points)?.createdAt }),
+    },
     ...(newest && { newestAt: newest.createdAt, sizeBytes: newest.sizeBytes, backupSeconds: getBackupSeconds(newest) }),
     ...(wal && { walGaps: countWalGaps(wal), window: { windows: wal.windows, gaps: wal.gaps } }),
     days: buildDayHistory(points, sourceRuns, now),

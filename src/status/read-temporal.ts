@@ -24,13 +24,16 @@ import { planSchedules } from '../temporal/schedules.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
 import { inspectQueues } from '../temporal/task-queues.ts'
 import { inspectSchedules } from './schedule-health.ts'
+import { WARM_STANDBY_TYPES } from '../contract/warm-standby.ts'
+import { findWarmStandby } from '../config/lookup.ts'
+import { mapConcurrently } from '../concurrency/parallel.ts'
 
 /** The workflow types that users see in run listings. `notify` is excluded, because it runs every minute and only reports on other runs. */
 export const VISIBLE_TYPES = Object.keys(WORKFLOWS).filter((type) => type !== 'notify')
 /** The Temporal list filter for the runs that users see. */
 export const VISIBLE_RUNS_QUERY = typesQuery(VISIBLE_TYPES)
 /** Workflow types that run very often. They are listed with a separate query, so that their runs do not displace all other runs. */
-export const FREQUENT_TYPES = ['walSwitch', 'backupWhenDue']
+export const FREQUENT_TYPES = ['walSwitch', 'backupWhenDue', 'updateWarmStandby']
 const RUN_QUERIES = [VISIBLE_TYPES.filter((type) => !FREQUENT_TYPES.includes(type)), FREQUENT_TYPES].map(typesQuery)
 /** The maximum number of runs per query. */
 const MAX_RUNS = 500
@@ -66,12 +69,24 @@ interface TemporalState
   next: Map<string, string>
   /** The earliest start that the schedule of each drill remembers, by the name of the drill. */
   firstDrillStarts: Map<string, string>
+  /** The last runs on the warm standby of each source that has one. */
+  standbyRuns: Map<string, RunListing[]>
 }
 
 /** Returns a state without runs, schedules or task queues, for use if Temporal was not queried or did not answer. */
 export function emptyTemporalState({ failoverGroups }: Config): TemporalState {
   const groups = Object.keys(failoverGroups).map((group) => buildGroupOverview(group, []))
-  return { runs: [], failures: [], next: new Map(), firstDrillStarts: new Map(), schedules: [], queues: [], groups, waiting: [] }
+  return {
+    runs: [],
+    failures: [],
+    next: new Map(),
+    firstDrillStarts: new Map(),
+    standbyRuns: new Map(),
+    schedules: [],
+    queues: [],
+    groups,
+    waiting: [],
+  }
 }
 
 /**
@@ -121,6 +136,7 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
       failures,
       next: nextBackups(summaries),
       firstDrillStarts,
+      standbyRuns: await listStandbyRuns(client, config, runs),
       schedules,
       queues,
       keys,
@@ -143,6 +159,19 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
       return { ...emptyTemporalState(config), temporal: messageOf(error) }
     }
   }
+}
+
+/** Selects the runs of each warm standby from `recent`. Asks Temporal for older ones if none of them has its state. */
+async function listStandbyRuns(client: Client, { sources }: Config, recent: readonly RunListing[]): Promise<Map<string, RunListing[]>> {
+  const list = async (source: string): Promise<[string, RunListing[]]> => {
+    const runs = recent.filter(({ type, subject }) => subject === source && WARM_STANDBY_TYPES.includes(type))
+    if (runs.some(({ warmStandby }) => warmStandby)) return [source, runs]
+    const query = `${typesQuery(WARM_STANDBY_TYPES)} AND ${SEARCH_ATTRIBUTES.source.name} = '${source}'`
+    const older = await Promise.all([query, `${query} AND ExecutionStatus = 'Completed'`].map((filter) => listRuns(client, filter, 2)))
+    return [source, [...runs, ...older.flat()]]
+  }
+  const names = Object.keys(sources).filter((name) => findWarmStandby(sources[name]))
+  return new Map(await mapConcurrently(names, list))
 }
 
 function sitesAndApprovals(result: WorkflowResult<'failover' | 'failback'>): Partial<LastSwitch> {
@@ -180,6 +209,7 @@ function toRunListing({ workflowId, type, status, startTime, closeTime, typedSea
     ...(target === 'in-place' && { isInPlace: true }),
     ...(restore && { restore }),
     ...(memo?.['unprotected'] !== undefined && { unprotected: memo['unprotected'] as RunListing['unprotected'] }),
+    ...(memo?.['warmStandby'] !== undefined && { warmStandby: memo['warmStandby'] as RunListing['warmStandby'] }),
     startedAt: startTime.toISOString(),
     endedAt: closeTime?.toISOString(),
     outcome: deriveOutcome(status.name, typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome), phase),

@@ -7,7 +7,7 @@ import { formatDuration, parseDurationSeconds } from '../core/format.ts'
 import { canBeBase } from '../core/delta-policy.ts'
 import type { PageViolation } from '../core/page-report.ts'
 import { getWindowEnd, type RecoveryWindows } from '../core/pitr-plan.ts'
-import { findNewestPoint, findNewestVerified, newestFirst } from '../core/select-point.ts'
+import { findNewestPoint, newestFirst, findNewestVerifiedOrApplied } from '../core/select-point.ts'
 import { findUnclearedFailures } from '../core/verification-failures.ts'
 import { getDataTime, type PointSummary, type Shrink, type TableShrink } from '../core/records.ts'
 import { findUnacceptedShrink, listOtherTableShrinks } from '../core/shrink.ts'
@@ -47,7 +47,7 @@ export function computeSourceStatus(source: string, all: readonly PointSummary[]
     points: points.length,
     newest: newest?.id,
     ageHours: age === undefined ? undefined : age / 3600,
-    newestVerified: findNewestVerified(points)?.id,
+    newestVerified: findNewestVerifiedOrApplied(points)?.id,
     failed: failed.length > 0 ? failed : undefined,
     shrink: findUnacceptedShrink(points),
     tableShrinks: tableShrinks.length > 0 ? tableShrinks : undefined,
@@ -64,6 +64,8 @@ interface ObjectiveStatus {
   defaultLossSeconds?: number
   /** The time that the test restore of the newest verified recovery point took, including its checks. */
   restoreSeconds?: number
+  /** The estimated time to promote the warm standby, if the source has one that is up to date. */
+  promotionSeconds?: number
   /** The configured recovery point objective. `rtoSeconds` is the recovery time objective. */
   rpoSeconds?: number
   rtoSeconds?: number
@@ -118,9 +120,12 @@ export const countWalGaps = ({ gaps }: Pick<RecoveryWindows, 'gaps'>): number =>
 
 /** Returns true if the potential data loss exceeds the recovery point objective. */
 export const missesRpo = ({ lossSeconds = 0, rpoSeconds = Number.POSITIVE_INFINITY }: ObjectiveStatus): boolean => lossSeconds > rpoSeconds
-/** Returns true if the last verified restore took longer than the recovery time objective. */
-export const missesRto = ({ restoreSeconds = 0, rtoSeconds = Number.POSITIVE_INFINITY }: ObjectiveStatus): boolean =>
-  restoreSeconds > rtoSeconds
+/** Returns true if the last verified restore took longer than the recovery time objective, and so would a promotion. */
+export const missesRto = ({
+  restoreSeconds = 0,
+  promotionSeconds = restoreSeconds,
+  rtoSeconds = Number.POSITIVE_INFINITY,
+}: ObjectiveStatus): boolean => Math.min(restoreSeconds, promotionSeconds) > rtoSeconds
 
 /**
  * Returns a message if the source misses its recovery point objective or recovery time objective. The message contains no measured value,

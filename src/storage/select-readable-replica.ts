@@ -22,17 +22,14 @@ import type { FetchableWalArchive } from '../repository/wal/layout.ts'
 const REPOSITORY_TIMEOUT_SECONDS = 45
 
 /**
- * Waits up to 45 seconds for a request to a repository. The request itself is not cancelled.
+ * Waits for a request to a repository, by default up to 45 seconds. The request itself is not cancelled.
  *
  * @throws STORE_UNREACHABLE on timeout.
  */
-export function withRepositoryTimeout<T>(request: Promise<T>, repository: string): Promise<T> {
-  const message = `the repository ${repository} did not answer within ${REPOSITORY_TIMEOUT_SECONDS} s`
+export function withRepositoryTimeout<T>(request: Promise<T>, repository: string, seconds = REPOSITORY_TIMEOUT_SECONDS): Promise<T> {
+  const message = `the repository ${repository} did not answer within ${seconds} s`
   const timeout = Promise.withResolvers<never>()
-  const timer = setTimeout(
-    () => timeout.reject(errors.storeUnreachable(message, { object: repository })),
-    REPOSITORY_TIMEOUT_SECONDS * 1000,
-  )
+  const timer = setTimeout(() => timeout.reject(errors.storeUnreachable(message, { object: repository })), seconds * 1000)
   return Promise.race([request, timeout.promise]).finally(() => clearTimeout(timer))
 }
 

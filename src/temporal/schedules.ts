@@ -3,7 +3,7 @@ import { hash } from 'node:crypto'
 import type { Duration, Workflow } from '@temporalio/common'
 import type { Client, ScheduleDescription, ScheduleOptions, ScheduleOptionsStartWorkflowAction, ScheduleSummary } from '@temporalio/client'
 import canonicalize from 'canonicalize'
-import { listReplicaTargets } from '../config/lookup.ts'
+import { listReplicaTargets, findWarmStandby } from '../config/lookup.ts'
 import type { Config, SourceConfig } from '../config/schema.ts'
 import { isDropped } from '../config/server-sources.ts'
 import { type Calendar, parseCalendar, findClockChanges, findMovedRuns, longestInterval } from '../core/schedule-calendar.ts'
@@ -56,6 +56,7 @@ const POLICY = {
   backupWhenDue: { catchupWindow: '1 minute', jitter: '10 seconds' },
   backupSet: { catchupWindow: '1 day', jitter: '1 minute' },
   verifyRestore: { catchupWindow: '7 days', jitter: '10 minutes' },
+  updateWarmStandby: { catchupWindow: '7 days', jitter: '10 minutes' },
   replicate: { catchupWindow: '7 days', jitter: '10 minutes' },
   retention: { catchupWindow: '1 day', jitter: '10 minutes' },
   walSwitch: { catchupWindow: '5 minutes', jitter: '10 seconds' },
@@ -74,6 +75,8 @@ const READINESS_CALENDAR = 'every 30m'
 const DUE_CHECK_CALENDAR = 'every 1m'
 /** The default `walSwitch` schedule of a source with several pgBackRest repositories, where that workflow also copies missed WAL. */
 const CATCH_UP_CALENDAR = 'every 5m'
+/** Compares all rows of a warm standby once a day, even if the backups are less frequent. */
+const STANDBY_CALENDAR = 'daily 05:00'
 /** How often incidents are evaluated and notifications are sent. */
 const NOTIFY_CALENDAR = 'every 1m'
 /** How long one quiet `notify` run repeats its check. Must be shorter than the hour after which a schedule counts as blocked. */
@@ -140,6 +143,8 @@ function* draftSourceSchedules(source: string, config: SourceConfig): Generator<
     for (const { to: repository, pgbackrestConfig } of listReplicaTargets(config))
       if (pgbackrestConfig) yield { ...verification, name: `verify-${depth}-${repository}`, input: { source, depth, repository } }
   }
+  if (findWarmStandby(config))
+    yield { subject, name: 'warm-standby', workflowType: 'updateWarmStandby', input: { source }, calendar: STANDBY_CALENDAR }
   for (const { to, schedule } of listReplicaTargets(config))
     if (schedule) yield { subject, name: `replicate-${to}`, workflowType: 'replicate', input: { source, to }, ...schedule }
 }

@@ -10,6 +10,7 @@ import { drills } from './drills.ts'
 import { fail, failovers, lock, viewed } from './failovers.ts'
 import { importScenario } from './import.ts'
 import { notification } from './notification.ts'
+import { warmStandbys } from './warm-standby.ts'
 import { createGate, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import type { Fakes, Scenario } from '../support/workflows/stage.ts'
 
@@ -378,5 +379,6 @@ export const scenarios = (): Scenario[] => [
   ...points(),
   ...failovers(),
   ...drills(),
+  ...warmStandbys(),
   lock(),
 ]

@@ -78,6 +78,12 @@ const SCHEDULES: Record<string, [string, string, string][]> = {
     ['failover-test/drill', 'Mar,Sep 15 15:00', 'drill'],
     ['full-dr-drill/drill', 'Jun 15 15:00', 'drill'],
   ],
+  'resonant-genesis/holdfast.managed.yaml': [
+    ['database/logical', 'every 10m', 'backup scheduled'],
+    ['database/verify', 'daily 03:30', 'verifyRestore full'],
+    ['database/warmStandby', 'daily 05:00', 'updateWarmStandby'],
+    ['promotion/drill', 'monthly 3 06:00', 'drill'],
+  ],
   'meridian/holdfast.yaml': [
     ['meridian/incremental', 'every 6h', 'backup incremental'],
     ['meridian/scheduled', 'daily 02:00', 'backup scheduled'],

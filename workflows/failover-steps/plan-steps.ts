@@ -7,7 +7,12 @@ import { isActivityTimeout, tolerate } from '../lib/failure.ts'
 import type { SwitchJob } from './step-runner.ts'
 
 type SwitchMode = SwitchJob['mode']
-type SwitchDirection = Pick<FailoverPlan, 'group' | 'from' | 'to'>
+type SwitchDirection = Pick<FailoverPlan, 'group' | 'from' | 'to'> & { isWarmStandby?: true }
+
+/** A switch of a failover group, or the promotion of a warm standby. */
+interface StepsJob extends Pick<SwitchJob, 'run' | 'operator' | 'steps' | 'mode' | 'isOldHostLost'> {
+  plan: SwitchDirection & { steps?: readonly PlanStep[]; fromHost?: string }
+}
 
 /** A task of the timeline. `action` returns the text to show when it has succeeded. */
 interface StepTask {
@@ -33,11 +38,18 @@ const stepWorker = ({ host, timeoutSeconds }: PlanStep, overrides: ActivityOptio
   return host ? siteWorker(host, options as ActivityOptions) : controlWith(options as ActivityOptions)
 }
 
-const toStepRef = ({ group, from, to }: SwitchDirection, { name }: PlanStep, mode: SwitchMode) => ({ group, from, to, mode, name })
+const toStepRef = ({ group, from, to, isWarmStandby }: SwitchDirection, { name }: PlanStep, mode: SwitchMode) => ({
+  group,
+  from,
+  to,
+  isWarmStandby,
+  mode,
+  name,
+})
 
 type StepRef = ReturnType<typeof toStepRef>
 
-const selectSteps = ({ steps = [] }: FailoverPlan, mode: SwitchMode) => steps.filter((step) => (step.mode ?? mode) === mode)
+const selectSteps = ({ steps = [] }: StepsJob['plan'], mode: SwitchMode) => steps.filter((step) => (step.mode ?? mode) === mode)
 
 /** Runs the precheck of a step, which changes nothing. `mode` applies unless the step runs in only one mode. */
 export async function precheckStep(
@@ -85,11 +97,11 @@ export async function addStepChecks(plan: FailoverPlan, mode: SwitchMode, hasBot
 
 /** The user's steps in one switch. */
 export class PlanSteps {
-  readonly #job: SwitchJob
+  readonly #job: StepsJob
   readonly #holds = new Map<PlanStep, ClientHold>()
   readonly #started = new Set<string>()
 
-  constructor(job: SwitchJob) {
+  constructor(job: StepsJob) {
     this.#job = job
   }
 

@@ -37,6 +37,7 @@ import {
 } from '../../src/contract/queues-and-roles.ts'
 import type { SiteOutage } from '../../src/contract/drills.ts'
 import { recordFailedHost, rootFailure, workflowFailure } from './failure.ts'
+import type { WarmStandbyActivities } from '../../activities/restore/warm-standby.ts'
 
 type DataActivities = ApplicationActivities &
   BackupActivities &
@@ -53,7 +54,8 @@ type DataActivities = ApplicationActivities &
   RestoreActivities &
   RetentionActivities &
   SetActivities &
-  VerifyActivities
+  VerifyActivities &
+  WarmStandbyActivities
 type ControlActivities = DataActivities & AuditActivities & DrillActivities & FailoverActivities & LockActivities & NotifyActivities
 
 /**
@@ -182,7 +184,9 @@ export const control = controlWith({})
  * The proxy for read-only lookups in the configuration. They run as local activities, inside the workflow task and without a round trip to
  * Temporal. Not for rehearsals, because it ignores the confinement to a scratch group.
  */
-export const lookup = proxyLocalActivities<Pick<BackupActivities, 'checkBackupWindow' | 'resolveSource'>>({
+export const lookup = proxyLocalActivities<
+  Pick<BackupActivities, 'checkBackupWindow' | 'resolveSource'> & Pick<WarmStandbyActivities, 'resolveWarmStandby'>
+>({
   startToCloseTimeout: '2m',
   retry: CONTROL_RETRY,
 })

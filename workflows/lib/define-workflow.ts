@@ -92,7 +92,7 @@ export async function startChildRun<T extends WorkflowType>(
   type: T,
   name: string,
   input: WorkflowInput<T>,
-  options: Pick<ChildWorkflowOptions, 'memo' | 'parentClosePolicy'> = {},
+  options: Pick<ChildWorkflowOptions, 'memo' | 'parentClosePolicy' | 'cancellationType'> = {},
 ) {
   // A child would not inherit the confinement to the scratch group, and could reach production.
   if (isRehearsal()) throw workflowFailure('CHECK_FAILED', `A rehearsal cannot start the workflow ${type}`)

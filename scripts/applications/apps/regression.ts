@@ -27,6 +27,7 @@ async function download(folder: string, signal: AbortSignal): Promise<void> {
 export const regression: Application = {
   name: 'regression',
   title: `PostgreSQL ${VERSION} regression database`,
+  skipUnrestorable: true,
   install: (signal) => installOnce([ARCHIVE], (folder) => download(folder, signal)),
   async create(deployment) {
     const { packageDir, dir, cluster, signal } = deployment

@@ -208,7 +208,10 @@ async function requireSigningKey(context: CommandContext, id: string): Promise<v
 }
 
 function formatPointTable(points: PointWithCost[]): string[] {
-  const verification = ({ verification: last }: PointSummary) => (last ? `${last.depth} ${last.ok ? 'passed' : 'FAILED'}` : 'unverified')
+  const verification = ({ verification: last, verified, applied }: PointSummary) => {
+    if (applied?.isVerified && !verified) return 'applied to standby'
+    return last ? `${last.depth} ${last.ok ? 'passed' : 'FAILED'}` : 'unverified'
+  }
   const rows = points.map((point) => [
     point.source,
     point.id,
@@ -261,7 +264,9 @@ function formatArtifact({ key, part, role, storedBytes, blake3, bases = [] }: Ar
   return `artifact ${part} (${role}): ${formatBytes(storedBytes)}${origin}, blake3 ${blake3.slice(0, 16)}…`
 }
 
-function formatVerificationRecord({ depth, ok, completedAt, checks }: VerificationRecord): string[] {
+function formatVerificationRecord({ depth, ok, completedAt, checks, method, schemaVerifiedIn }: VerificationRecord): string[] {
+  const schema = schemaVerifiedIn ? `${schemaVerifiedIn} has the same schema, and was` : 'no recovery point with this schema was'
+  if (method) return [`applied to the warm standby at ${completedAt}: its digests match; ${schema} verified from scratch`]
   const failed = checks.filter((check) => !check.ok)
   return [
     `verification (${depth}) ${ok ? 'passed' : 'FAILED'} at ${completedAt}: ${checks.length - failed.length} of ${checks.length} checks`,

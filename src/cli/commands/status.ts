@@ -25,6 +25,7 @@ import {
   formatSourceTable,
   formatVerdict,
   formatRecoveryWindows,
+  formatWarmStandby,
 } from '../format-status.ts'
 
 /**
@@ -100,6 +101,7 @@ export function showStatus({ output }: Pick<CommandContext, 'output'>, overview:
     formatRetiredSources(overview.retiredSources),
     ...sources.flatMap(formatObjectives),
     ...sources.flatMap(formatReplicas),
+    ...overview.sources.flatMap(formatWarmStandby),
     ...formatSiteLosses(overview.sources),
     ...sources.flatMap(({ source, tableShrinks = [] }) => describeTableShrinks(source, tableShrinks).map((line) => `${source}: ${line}`)),
     ...repositories.flatMap((usage) => [formatRepositoryUsage(usage), formatProjection(usage)]),

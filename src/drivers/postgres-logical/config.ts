@@ -4,6 +4,7 @@ import { buildSchedulesSchema, buildVerifySchema, checkNameSchema } from '../../
 import { command, duration, name, verbatim } from '../../schema/values.ts'
 import { postgresSourceFields, getPostgresTraits } from '../../postgres/config.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
+import { standbyStepsSchema } from '../../schema/plan-steps.ts'
 
 const IDENTIFIER = '[a-z_][a-z0-9_]*'
 const identifier = z.string().regex(new RegExp(`^${IDENTIFIER}$`), 'use lower case letters, digits and "_", like global_seq')
@@ -97,6 +98,17 @@ const userCheck = z
     when: ({ value }) => typeof value === 'object' && value !== null,
   })
 
+const warmStandbySchema = z.strictObject({
+  server: name.describe('entry of servers that has the standby'),
+  database: verbatim
+    .refine((value) => value !== '' && Buffer.byteLength(value) <= 63, 'write a name of 1 to 63 bytes')
+    .optional()
+    .describe("name that the promotion gives to the database; by default that of the source's database"),
+  skipUnrestorable: z.boolean().default(false).describe('keep a standby even if its server rejects objects, such as an extension'),
+  steps: standbyStepsSchema,
+})
+export type WarmStandbyConfig = z.infer<typeof warmStandbySchema>
+
 const logicalFields = {
   ...postgresSourceFields,
   verify: buildVerifySchema(userCheck),
@@ -125,6 +137,7 @@ const logicalFields = {
       "whether a delta reads only the pages that have changed. By default it does, except in other roles' tables if the login is a superuser",
     ),
   compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),
+  warmStandby: warmStandbySchema.optional().describe('keeps a database on another server equal to the newest backup, ready to be promoted'),
   events: eventsSchema
     .optional()
     .describe('treats the source as an event store, which can be restored up to an event or one lens at a time'),
@@ -159,6 +172,8 @@ export const logicalSource = z
     const refuseAt = (path: string[]) => (key: string, message: string) =>
       context.addIssue({ code: 'custom', path: [...path, key], message })
     checkParts(source, refuseAt([]))
+    if (source.allDatabases && source.warmStandby?.database)
+      refuseAt(['warmStandby'])('database', 'move it to allDatabases.settings: each database needs a name of its own')
     for (const [database, overrides] of Object.entries(source.allDatabases?.settings ?? {}))
       checkParts({ ...source, ...overrides }, refuseAt(['allDatabases', 'settings', database]))
   })
@@ -167,6 +182,7 @@ export const logicalSource = z
 function checkParts(source: LogicalSettings, refuse: (key: string, message: string) => void): void {
   if (source.parts?.includes('database') === false) refuse('parts', 'add "database": no other part can be restored without it')
   if (source.events) {
+    if (source.warmStandby) refuse('warmStandby', 'remove it: an event store cannot have a warm standby')
     for (const key of ['schemas', 'tables', 'excludeTables'] as const)
       if (source[key]) refuse(key, 'remove it: an event store is always backed up as a whole')
     return

@@ -76,12 +76,22 @@ export function applyDatabaseSettings(target: LoadTarget, settings: readonly Dat
   })
 }
 
-/** Applies all properties to a database that PUBLIC cannot connect to yet. Returns the warnings about its settings. */
-export async function applyDatabaseProperties(target: LoadJob, properties: DatabaseProperties, finalName: string): Promise<string[]> {
+/**
+ * Applies all properties to a database that PUBLIC cannot connect to yet. Returns the warnings about its settings.
+ *
+ * @param firstSql - A statement that runs in the transaction that grants the privileges.
+ */
+export async function applyDatabaseProperties(
+  target: LoadTarget & Pick<LoadJob, 'isSuperuser'>,
+  properties: DatabaseProperties,
+  finalName: string,
+  firstSql = '',
+): Promise<string[]> {
   const { connectionLimit, isTemplate, comment, grants } = properties
   const database = `database ${quoteIdentifier(target.database)}`
   const owner = quoteIdentifier(properties.owner)
   const statements = [
+    firstSql,
     // Only a superuser can return to the implicit privileges. The explicit ones are equivalent.
     target.isSuperuser
       ? 'update pg_database set datacl = null where datname = current_database()'

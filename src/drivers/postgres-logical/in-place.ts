@@ -34,11 +34,13 @@ import {
   findDatabaseOid,
   identifyDatabase,
   locateTarget,
+  type TargetJob,
 } from './restore-target.ts'
 import { describeReplicaSessions, endReplicaSessions } from './replica-sessions.ts'
 import { formatNewInstanceHint } from './require-complete.ts'
 import { describeOmittedData, LIVE_PROPERTIES, prepareStaging, stageDatabase, stagingReplacedError } from './stage-database.ts'
 import { toProblemWarning } from './load/load-problems.ts'
+import type { LoginRights } from '../../postgres/login-rights.ts'
 
 type CheckJob = Omit<ConfirmedJob<LogicalSourceConfig>, 'dir'>
 
@@ -64,22 +66,12 @@ export const databaseInPlace = {
 
 /** Throws if the restore cannot succeed or is not confirmed. Returns the limits of the restore. */
 async function checkTarget(job: CheckJob): Promise<string[]> {
-  const { config, connection, manifest } = job
+  const { config, manifest } = job
   const { server } = job.options
   if (!(await identifyDatabase(job)).isMissing) requireFullBackup(manifest)
   const { target, rights, plan, exists, ownLoginReason } = await prepareStaging(job)
   const { bytes, name } = readRecordedSource(manifest).database
-  const from = parseMajorVersion(manifest.versions['postgresql'] ?? '0')
-  const to = Math.floor(rights.versionNumber / 10_000)
-  if (server && to < from)
-    throw errors.versionUnfit(`Cannot restore a backup of PostgreSQL ${from} to ${server.name}, which runs the older version ${to}`, {
-      object: server.name,
-      next: `choose a server of version ${from} or newer`,
-    })
-  await withClient(connection, {}, async (client) => {
-    if (!job.options.skipUnrestorable) await requirePreloadedLibraries(client, job)
-    if (rights.isSuperuser) await requireServerSpace(client, bytes)
-  })
+  await requireCompatibleServer(job, rights)
   await findLoadBinDir(job)
   if (server?.script !== undefined) await readCopyScript(server.script)
   await requireFreeSpace(config.scratchDir ?? tmpdir(), manifest.sizeBytes, 'download the dump to the worker')
@@ -95,6 +87,23 @@ async function checkTarget(job: CheckJob): Promise<string[]> {
     ownLoginReason && `functions in the backup can run with the rights of ${rights.user} during the load, because ${ownLoginReason}`,
     !rights.isSuperuser && `the server needs about ${formatBytes(bytes)} of free space, plus WAL. Only a superuser could check that`,
   ].flatMap((limit) => limit || [])
+}
+
+/** Throws VERSION_UNFIT, SOURCE_UNFIT or SPACE_SHORT unless the server has the version, the libraries and the space for the backup. */
+export async function requireCompatibleServer(job: TargetJob, rights: LoginRights): Promise<void> {
+  const { connection, manifest } = job
+  const { server } = job.options
+  const from = parseMajorVersion(manifest.versions['postgresql'] ?? '0')
+  const to = Math.floor(rights.versionNumber / 10_000)
+  if (server && to < from)
+    throw errors.versionUnfit(`Cannot restore a backup of PostgreSQL ${from} to ${server.name}, which runs the older version ${to}`, {
+      object: server.name,
+      next: `choose a server of version ${from} or newer`,
+    })
+  await withClient(connection, {}, async (client) => {
+    if (!job.options.skipUnrestorable) await requirePreloadedLibraries(client, job)
+    if (rights.isSuperuser) await requireServerSpace(client, readRecordedSource(manifest).database.bytes)
+  })
 }
 
 /** Throws unless the user has confirmed the replacement of this database. The error describes the effects of the replacement. */

@@ -117,6 +117,7 @@ export function requireComplete(
   const object = `${manifest.source}/${manifest.id}`
   throw errors.verifyFailed(`Cannot restore ${object}: it is incomplete on this server: ${reasons.slice(0, 5).join('; ')}`, {
     object,
+    details: { reasons: reasons.slice(0, 5).join('; ') },
     next: `fix these problems, ${verdict === 'skippable' ? `${SKIP_HINT}, ` : ''}or ${formatNewInstanceHint(manifest)}`,
   })
 }

@@ -5,7 +5,7 @@ import { errors, hasErrorCode, type HoldfastError } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { omittedNames } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
-import { toWarnings } from '../../core/warnings.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { queryColumn, queryValue } from '../../postgres/client.ts'
 import { formatConnection, parseConnection, withDatabase } from '../../postgres/conninfo.ts'
 import type { TocEntry } from '../../postgres/dump-toc.ts'
@@ -53,7 +53,12 @@ export const LIVE_PROPERTIES = 'the restored database has the owner, privileges 
  * @throws SOURCE_UNFIT if the login or the server cannot complete the restore.
  */
 export async function prepareStaging(job: TargetJob) {
-  const target = await locateTarget(job)
+  const planned = await planStaging(job, await locateTarget(job))
+  return { ...planned, ownLoginReason: await findOwnLoginReason(job, planned.target, planned.rights, planned.plan) }
+}
+
+/** Like {@link prepareStaging}, without the choice of a login. */
+export async function planStaging(job: TargetJob, target: DatabaseTarget) {
   const rights = await readLoginRights(job.connection)
   await requireReplaceable(job, target, rights)
   const recorded = await readRecordedSettings(job)
@@ -61,7 +66,7 @@ export async function prepareStaging(job: TargetJob) {
   const defaults = { owner: rights.user, connectionLimit: -1, isTemplate: false, comment: null, grants: null, settings: [] }
   const properties = recorded.database ?? (exists ? await readDatabaseProperties(withDatabase(target.server, target.live)) : defaults)
   const plan = await planLoad({ job, target, rights, properties })
-  return { target, rights, recorded, exists, properties, plan, ownLoginReason: await findOwnLoginReason(job, target, rights, plan) }
+  return { target, rights, recorded, exists, properties, plan }
 }
 
 /**
@@ -69,7 +74,7 @@ export async function prepareStaging(job: TargetJob) {
  *
  * @throws SOURCE_UNFIT if the login is a superuser, and the server allows no temporary login.
  */
-async function findOwnLoginReason({ manifest }: TargetJob, target: DatabaseTarget, rights: LoginRights, plan: LoadPlan) {
+export async function findOwnLoginReason({ manifest }: TargetJob, target: DatabaseTarget, rights: LoginRights, plan: LoadPlan) {
   const requireAllowed = () => requireLoginAllowed(withDatabase(target.server, target.staging), target.role)
   if (rights.isSuperuser) return requireAllowed().then(() => undefined)
   if (!rights.canCreateRoles) return 'it may not create a temporary role'
@@ -113,9 +118,7 @@ export async function stageDatabase(
   const onCreated = async () => {
     oid = await findDatabaseOid(server, staging)
     await copyTablespace(server, live, staging)
-    // Retried statements and materialized views need the search path. Other settings could break the load, so they are applied afterwards.
-    const searchPaths = plan.properties.settings.filter(({ name }) => name === 'search_path')
-    await applyDatabaseSettings(load, searchPaths, live)
+    await applySearchPaths(load, plan, live)
   }
 
   // An earlier attempt may have left its files and its database.
@@ -174,10 +177,16 @@ export async function stageDatabase(
   }
 }
 
-type PreparedStaging = Awaited<ReturnType<typeof prepareStaging>>
+export type PreparedStaging = Awaited<ReturnType<typeof prepareStaging>>
+
+/** Retried statements and materialized views need the search path. Other settings could break the load, so they are applied afterwards. */
+export async function applySearchPaths(load: LoadJob, plan: LoadPlan, finalName: string): Promise<void> {
+  const searchPaths = plan.properties.settings.filter(({ name }) => name === 'search_path')
+  await applyDatabaseSettings(load, searchPaths, finalName)
+}
 
 /** Describes the load into the staging database, without the entries that the plan leaves out. */
-async function createLoadJob(
+export async function createLoadJob(
   job: RestoreJob<LogicalSourceConfig>,
   { target, rights, plan }: PreparedStaging,
   connection: string,
@@ -200,11 +209,12 @@ async function createLoadJob(
 }
 
 /** Returns the login that runs the dump: a new temporary role if possible, otherwise the configured login. */
-async function openLoadLogin(
+export async function openLoadLogin(
   { connection, manifest }: LoadJob,
   { target, rights, plan, ownLoginReason }: PreparedStaging,
+  options?: { keepsRole: boolean },
 ): Promise<LoadLogin> {
-  const session = ownLoginReason ? useOwnLogin(connection, rights.user) : await createLogin(connection, target.role)
+  const session = ownLoginReason ? useOwnLogin(connection, rights.user) : await createLogin(connection, target.role, options)
   const remaining = { prepare: [], handOver: [], eventTriggers: [], views: [], restrictivePolicies: new Set<string>() }
   return { ...session, ...remaining, mapping: plan.mapping, isImported: manifest.imported !== undefined }
 }
@@ -234,7 +244,7 @@ interface LoadedDatabase {
  * @throws VERIFY_FAILED if the database differs from the backup in a way that the plan does not explain.
  */
 async function checkAndHandOver(loaded: LoadedDatabase) {
-  const { job, load, plan, owner, problems, isCopy, contents } = loaded
+  const { job, load, plan, isCopy } = loaded
   const script = job.options.server?.script
 
   // The login must see every row to compare, mask and analyze the tables.
@@ -254,12 +264,19 @@ async function checkAndHandOver(loaded: LoadedDatabase) {
     return result
   })
 
+  return { warnings: [...warnings, ...(await handOverAndCheck(loaded))], notes }
+}
+
+/** Assigns the owners and privileges, and compares them with the backup. Returns the warnings. */
+export async function handOverAndCheck({ job, load, plan, owner, problems, contents }: LoadedDatabase): Promise<Warning[]> {
+  const script = job.options.server?.script
+
   // The dump also has privileges on the objects that the script has dropped, or that the load has skipped.
   load.login.handOver.unshift(...plan.firstGrants.map((statement) => ({ statement })))
   const hasLosses = problems.some(isLoss)
   const handedOver = await handOver(load, owner, { allowsDropped: script !== undefined || (hasLosses && job.options.skipUnrestorable) })
   await load.login.drop()
-  warnings.push(...requireComplete(job, plan, handedOver.problems, []), ...handedOver.warnings)
+  const warnings = [...requireComplete(job, plan, handedOver.problems, []), ...handedOver.warnings]
 
   // The server merges and orders privileges by role, and each major version has its own, so only an unchanged set can be compared.
   const { roles, dropped } = plan.mapping
@@ -270,7 +287,7 @@ async function checkAndHandOver(loaded: LoadedDatabase) {
   const isSameDump = isSameMajorVersion(versions['pg_dump'], await readProgramVersion(join(load.binDir, 'pg_dump'), load.signal))
   if (contents && content && isSameServer && isSameDump && !isChanged && !isIncomplete)
     warnings.push(...requireComplete(job, plan, [], await checkHandedOverDefinitions({ load, plan, contents })))
-  return { warnings, notes }
+  return warnings
 }
 
 /** Compares the rows and definitions of the loaded database with the backup, and makes sure that no table has lost its row security. */
@@ -286,23 +303,34 @@ async function compareWithBackup({ job, load, plan, problems, contents }: Loaded
   const tables = checks.filter(({ id, ok }) => ok && id === 'table').length
   if (job.options.server && job.manifest.content) notes.push(`the rows of ${plural(tables, 'table')} match the backup`)
 
-  // A reduced table, or a constraint that became NOT VALID, is a known difference in the text. Only missing objects are then listed.
-  const hasLosses = problems.some(isLoss)
-  const hasKnownDifference = (hasLosses && job.options.skipUnrestorable) || problems.some(({ kind }) => kind === 'not-valid')
-  if (contents && entries) {
-    const staged = { load, plan, contents }
-    if (!hasKnownDifference) warnings.push(...requireComplete(job, plan, [], await checkLoadedDefinitions(staged, entries)))
-    else if (job.options.skipUnrestorable) {
-      const missing = await listMissingObjects(staged, entries)
-      if (missing.length > 0)
-        warnings.push({ id: 'not-restored', message: `the restored database lacks these objects: ${missing.join(', ')}` })
-    }
-  }
+  warnings.push(...(await compareDefinitions({ job, load, plan, problems, contents }, entries)))
 
   // A missing restrictive policy would let its roles see more rows than on the source.
-  if (hasLosses || plan.leftOut.size > 0 || readRecordedSource(job.manifest).unrestorable)
+  if (problems.some(isLoss) || plan.leftOut.size > 0 || readRecordedSource(job.manifest).unrestorable)
     warnings.push(...toWarnings('privileges', ...(await replaceMissingPolicies(load))))
   return { warnings, notes }
+}
+
+/**
+ * Compares the definitions of the loaded database with the backup. Returns the warnings.
+ *
+ * @param found - The entries of a dump of the loaded database.
+ * @param kinds - If given, only entries of these kinds are compared.
+ */
+export async function compareDefinitions(
+  { job, load, plan, problems, contents }: Omit<LoadedDatabase, 'owner' | 'isCopy'>,
+  found: readonly TocEntry[] | undefined,
+  kinds?: ReadonlySet<string>,
+): Promise<Warning[]> {
+  if (!contents || !found) return []
+  const staged = { load, plan, contents, kinds }
+
+  // A reduced table, or a constraint that became NOT VALID, is a known difference in the text. Only missing objects are then listed.
+  const { skipUnrestorable } = job.options
+  const hasKnownDifference = (problems.some(isLoss) && skipUnrestorable) || problems.some(({ kind }) => kind === 'not-valid')
+  if (!hasKnownDifference) return requireComplete(job, plan, [], await checkLoadedDefinitions(staged, found))
+  const missing = skipUnrestorable ? await listMissingObjects(staged, found) : []
+  return toWarnings('not-restored', missing.length > 0 ? `the restored database lacks these objects: ${missing.join(', ')}` : undefined)
 }
 
 /** Describes the data that the backup unexpectedly lacks. Role passwords are left out, because existing roles keep theirs. */

@@ -14,6 +14,9 @@ import { formatDnsChange } from '../steps/dns.ts'
 import { getStepHost, getStepType, listSteps } from '../steps/registry.ts'
 import type { SwitchContext } from '../steps/step-type.ts'
 import { formatCommand, formatPsql, formatSecret, formatTemplate } from './shell.ts'
+import type { FailoverGroupConfig } from '../../schema/failover-groups.ts'
+
+type GroupSwitch = SwitchContext & { group: FailoverGroupConfig }
 
 /** One step of a procedure. Each of `commands` may only run if the previous one has succeeded. */
 export interface RunbookStep {
@@ -26,13 +29,13 @@ export interface RunbookStep {
 
 /** The steps of a switch, and the steps that abandon it before the promotion. */
 export interface Procedure {
-  mode: SwitchContext['mode']
+  mode: GroupSwitch['mode']
   steps: RunbookStep[]
   rollback: RunbookStep[]
 }
 
 /** Builds the procedure for one direction and mode. It has the order of the workflow, but keeps to steps that a person can do by hand. */
-export function buildProcedure(context: SwitchContext): Procedure {
+export function buildProcedure(context: GroupSwitch): Procedure {
   const { from, to, mode } = context
   const before = listOwnSteps(context, 'before')
   const after = listOwnSteps(context, 'after')
@@ -55,7 +58,7 @@ export function buildProcedure(context: SwitchContext): Procedure {
   return { mode, steps, rollback: [...unfence(context, from), ...undone] }
 }
 
-function listOwnSteps(context: SwitchContext, phase: 'before' | 'after') {
+function listOwnSteps(context: GroupSwitch, phase: 'before' | 'after') {
   const { group, to, mode } = context
   const selected = listSteps(group).filter(
     ({ step, ...entry }) => entry.phase === phase && (step.to ?? to) === to && (step.mode ?? mode) === mode,
@@ -73,19 +76,18 @@ function listOwnSteps(context: SwitchContext, phase: 'before' | 'after') {
   })
 }
 
-const getSite = ({ group }: SwitchContext, name: string) => group.sites[name] as SiteConfig
+const getSite = ({ group }: GroupSwitch, name: string) => group.sites[name] as SiteConfig
 
 /** Returns a psql command for a site. `sql` is a shell word. */
-function formatSiteQuery(context: SwitchContext, name: string, sql: string): string {
+function formatSiteQuery(context: GroupSwitch, name: string, sql: string): string {
   const { user, dbname, sslmode, password } = context.group.database
   const { address, port } = getSite(context, name)
   const environment = password ? `PGPASSWORD=${formatSecret(password, 'database_password')} ` : ''
   return `${environment}${formatPsql(formatConnection({ host: address, port: String(port), user, dbname, sslmode }), 'database', sql)}`
 }
 
-const query = (context: SwitchContext, site: string, sql: string) => formatSiteQuery(context, site, doubleQuote(sql))
-const requireTrue = (context: SwitchContext, site: string, condition: string) =>
-  `${query(context, site, `select ${condition}`)} | grep -x t`
+const query = (context: GroupSwitch, site: string, sql: string) => formatSiteQuery(context, site, doubleQuote(sql))
+const requireTrue = (context: GroupSwitch, site: string, condition: string) => `${query(context, site, `select ${condition}`)} | grep -x t`
 
 const blockStart = (site: SiteConfig) => formatCommand(['mv', controlFile(site), blockedControlFile(site)])
 const unblockStart = (site: SiteConfig) => formatCommand(['mv', blockedControlFile(site), controlFile(site)])
@@ -94,7 +96,7 @@ const requireClosedPort = ({ address, port }: SiteConfig) =>
 const supervise = ({ supervisor }: SiteConfig, ...verbs: (keyof SiteConfig['supervisor'])[]) =>
   verbs.map((verb) => formatCommand(supervisor[verb]))
 
-function stopCleanly(context: SwitchContext): RunbookStep[] {
+function stopCleanly(context: GroupSwitch): RunbookStep[] {
   const { from, to } = context
   const site = getSite(context, from)
   const binDir = site.binDir
@@ -123,7 +125,7 @@ function stopCleanly(context: SwitchContext): RunbookStep[] {
   ]
 }
 
-function fenceFailedSite(context: SwitchContext): RunbookStep[] {
+function fenceFailedSite(context: GroupSwitch): RunbookStep[] {
   const { from, to } = context
   const site = getSite(context, from)
   const fence = findFenceCommand(context.group, from)
@@ -146,7 +148,7 @@ function fenceFailedSite(context: SwitchContext): RunbookStep[] {
   ]
 }
 
-function promote(context: SwitchContext): RunbookStep {
+function promote(context: GroupSwitch): RunbookStep {
   const { to, group, mode } = context
   const slot = quoteLiteral(group.database.slot)
   // The slot retains the WAL that the old primary needs to rejoin.
@@ -157,7 +159,7 @@ function promote(context: SwitchContext): RunbookStep {
   }
 }
 
-function changeDns(context: SwitchContext): RunbookStep[] {
+function changeDns(context: GroupSwitch): RunbookStep[] {
   const { group, to } = context
   const changes = group.traffic.map((traffic) => ({
     title: `point ${traffic.record} to ${to}`,
@@ -168,7 +170,7 @@ function changeDns(context: SwitchContext): RunbookStep[] {
   return changes.length > 0 ? [...changes, { title: 'wait until the old DNS answers have expired', commands: [`sleep ${ttl}`] }] : []
 }
 
-function rejoin(context: SwitchContext): RunbookStep {
+function rejoin(context: GroupSwitch): RunbookStep {
   const { from, to, group } = context
   const { replicationUser: user, replicationPassword: password, dbname, sslmode, slot } = group.database
   const site = getSite(context, from)
@@ -198,7 +200,7 @@ function rejoin(context: SwitchContext): RunbookStep {
 }
 
 /** Removes the rules that a recent or terminated switch has left in pg_hba.conf. After a crash, also lifts synchronous replication. */
-function admitClients(context: SwitchContext): RunbookStep {
+function admitClients(context: GroupSwitch): RunbookStep {
   const { to, mode } = context
   const site = getSite(context, to)
   const script = quoteShellArg(REMOVE_RULES_SCRIPT)
@@ -220,7 +222,7 @@ function admitClients(context: SwitchContext): RunbookStep {
   }
 }
 
-function testService(context: SwitchContext): RunbookStep {
+function testService(context: GroupSwitch): RunbookStep {
   const { group, to } = context
   // A standby refuses to assign a transaction ID, and the function needs no privilege.
   const write = 'select txid_current()'
@@ -242,7 +244,7 @@ function testService(context: SwitchContext): RunbookStep {
   }
 }
 
-function unfence(context: SwitchContext, name: string): RunbookStep[] {
+function unfence(context: GroupSwitch, name: string): RunbookStep[] {
   const site = getSite(context, name)
   const release = context.mode === 'unplanned' ? findFenceCommand(context.group, name)?.release : undefined
   const restoreControlFile = `{ test -e ${quoteShellArg(controlFile(site))} || ${unblockStart(site)}; }`

@@ -1,5 +1,5 @@
 /** Lists the step types, and selects the steps of a switch from the configuration. */
-import type { FailoverGroupConfig, StepConfig } from '../../config/schema.ts'
+import type { StepConfig } from '../../config/schema.ts'
 import type { PlanStep } from '../../contract/failover.ts'
 import { errors } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
@@ -10,6 +10,8 @@ import { manualStep } from './manual.ts'
 import { pgbouncerStep } from './pgbouncer.ts'
 import { redisStep } from './redis.ts'
 import type { StepType, SwitchContext } from './step-type.ts'
+import type { Config } from '../../config/schema.ts'
+import { getWarmStandby } from '../../config/lookup.ts'
 
 const STEP_TYPES: { [Type in StepConfig['type']]: StepType<Extract<StepConfig, { type: Type }>> } = {
   application: applicationStep,
@@ -28,7 +30,7 @@ export const getStepHost = (step: StepConfig, { config }: SwitchContext): string
   step.host ?? (step.type === 'application' ? config.applications[step.application]?.host : undefined)
 
 /** Returns all steps of a group in their order. Steps with the same `phase` and `stage` run in parallel. */
-export function listSteps({ steps }: FailoverGroupConfig): (Pick<PlanStep, 'phase' | 'stage'> & { step: StepConfig })[] {
+export function listSteps({ steps }: SwitchContext['group']): (Pick<PlanStep, 'phase' | 'stage'> & { step: StepConfig })[] {
   return (['before', 'after'] as const).flatMap((phase) =>
     steps[phase].flatMap((entry, stage) => (entry.type === 'parallel' ? entry.steps : [entry]).map((step) => ({ phase, stage, step }))),
   )
@@ -69,4 +71,11 @@ export function describeSteps(steps: PlanStep[], phase: PlanStep['phase'], mode:
   const selected = steps.filter((step) => step.phase === phase && (step.mode ?? mode) === mode)
   const stages = [...Map.groupBy(selected, ({ stage }) => stage).values()]
   return stages.map((stage) => stage.map(({ name, text }) => `${name}: ${text}`).join('; at the same time, '))
+}
+
+/** Describes the promotion of a warm standby as an unplanned switch from the source to the standby's server. */
+export function getStandbySwitch(config: Config, source: string): SwitchContext {
+  const { server, steps } = getWarmStandby(config, source).standby
+  const after = steps.map((step) => (step.type === 'dns' ? { ...step, addresses: { [server]: step.address } } : step))
+  return { config, group: { sites: {}, traffic: [], steps: { before: [], after } }, from: source, to: server, mode: 'unplanned' }
 }

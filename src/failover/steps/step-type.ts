@@ -4,7 +4,7 @@ import type { Config, FailoverGroupConfig, StepConfig } from '../../config/schem
 /** The switch that a step is part of. */
 export interface SwitchContext {
   config: Config
-  group: FailoverGroupConfig
+  group: Pick<FailoverGroupConfig, 'sites' | 'traffic' | 'clientConnection' | 'steps'>
   from: string
   to: string
   mode: 'planned' | 'unplanned'

@@ -140,7 +140,7 @@ export async function rebuildIndex(context: CatalogContext): Promise<CatalogList
 }
 
 /** The version of the summary format. Increment it whenever the output of `summarizePoint` changes, to invalidate existing indexes. */
-const SUMMARY_VERSION = 11
+const SUMMARY_VERSION = 12
 
 async function findPoints(objects: ObjectListing['objects']): Promise<{ points: ListedPoint[]; reservations: PointObject[] }> {
   const folders = new Map<string, { records: PointObject[]; classes: Set<string | undefined> }>()

@@ -15,7 +15,8 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
   const sightings = [rival, ...holds.map(({ sighting }) => sighting)].filter((sighting) => sighting !== undefined)
   const repairs = [...(manifest.repairs ?? []), ...holds.flatMap(({ repair }) => repair ?? [])]
   const tableShrinks = selectHoldingShrinks(manifest.tableWatch?.shrinks ?? [])
-  const verification = combineVerifications(verifications)
+  const verification = combineVerifications(verifications.filter(({ method }) => !method))
+  const applied = verifications.findLast(({ method }) => method)
   return {
     source: manifest.source,
     id: manifest.id,
@@ -52,6 +53,7 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     held: hasManualHold(holds),
     verification,
     verified: verification?.ok === true && isRestoreDepth(verification.depth),
+    applied: applied && { at: applied.completedAt, isVerified: applied.schemaVerifiedIn !== undefined && verification?.ok !== false },
     signers: [...new Set([manifest, ...verifications, ...holds].flatMap(({ signature }) => signature?.keyId ?? []))].sort(),
   }
 }

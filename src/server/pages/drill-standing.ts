@@ -17,6 +17,7 @@ const STATE_BADGES: Record<DrillState, readonly [Tone, label: string]> = {
 
 const EFFECTS: Record<DrillScope, string> = {
   restore: 'Restores a backup to a temporary instance or database, and checks it. Production does not change.',
+  'warm-standby': 'Promotes a copy of the warm standby, checks it, and drops it. Production and the standby do not change.',
   rehearsal: 'Fails a scratch copy over and back. Production does not change.',
   failover: 'Fails PRODUCTION over to the other site, and back. Clients are disconnected at each switch.',
   tabletop: 'Asks the participants the questions of the scenario. They reply with holdfast drill answer.',

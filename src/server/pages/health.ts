@@ -8,6 +8,7 @@ import { describeMissingSandboxes, type QueueStatus } from '../../temporal/task-
 import { runPagePath } from '../../contract/urls.ts'
 import { actionBar, commandSnippet, linkButton, notice, renderTime } from './components.ts'
 import { type FormContext, startForm } from './forms.ts'
+import { formatStandbyStatus } from '../../status/warm-standbys.ts'
 
 /** Returns the key figures of a source as terms and HTML values. `now` is in epoch milliseconds. */
 export function listSourceFigures(source: SourceOverview, now: number): [term: string, value: string][] {
@@ -17,11 +18,13 @@ export function listSourceFigures(source: SourceOverview, now: number): [term: s
   const restore = restoreSeconds === undefined ? 'unknown' : formatDuration(restoreSeconds)
   const unscheduled = source.reasons.some(({ code }) => code === 'temporalUnreachable') ? 'unknown' : 'not scheduled'
   const unverified: [string, string][] = newestAt && newest !== verified?.id ? [['Newest backup', renderTime(newestAt)]] : []
+  const standby: [string, string][] = source.warmStandby ? [['Warm standby', html`${formatStandbyStatus(source.warmStandby, now)}`]] : []
   return [
     ...unverified,
     ['Verified up to', verified ? renderTime(verified.at) : 'nothing verified'],
     ['Would lose at most', renderWithObjective(loss, rpoSeconds, missesRpo(source))],
     ['Restore takes', renderWithObjective(restore, rtoSeconds, missesRto(source))],
+    ...standby,
     ['Size', sizeBytes === undefined ? '–' : formatBytes(sizeBytes)],
     ['Next backup', next === undefined ? unscheduled : `in ${formatTimeSpan(now, next)}`],
   ]

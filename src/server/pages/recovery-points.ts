@@ -90,9 +90,10 @@ export function renderKind({ kind, parents, fork }: LocatedPoint): string {
 }
 
 /** Renders the verification state of a recovery point. Only a test restore counts as verified. */
-export function verificationBadge({ verified, verification }: LocatedPoint): string {
+export function verificationBadge({ verified, verification, applied }: LocatedPoint): string {
   if (verified) return badge('good', 'Verified')
   if (verification?.ok === false) return badge('bad', 'Failed')
+  if (applied?.isVerified) return badge('good', 'Applied to the standby')
   return badge('neutral', verification ? 'Checked, not restored' : 'Not verified')
 }
 

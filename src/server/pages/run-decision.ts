@@ -47,6 +47,7 @@ function renderRequest(decision: PendingDecision): string {
 const CONFIRM_BUTTONS: Partial<Record<WorkflowType, string>> = {
   deleteRecoveryPoint: 'Yes, delete it',
   dropKeptDatabase: 'Yes, drop it',
+  promoteWarmStandby: 'Yes, promote it',
   copyBack: 'Yes, copy it back',
   recoverSite: 'Yes, replace them',
 }

@@ -5,12 +5,18 @@ import type { LostWrites, SwitchReport } from '../../contract/failover.ts'
 import type { WorkflowType } from '../../contract/inputs.ts'
 import type { RecoveryReport, RestoreReport, WorkflowResults } from '../../contract/results.ts'
 import type { RunCompletion } from '../../contract/updates-and-signals.ts'
-import { formatBytes, formatLocalTime, formatShortList, formatStopPosition, plural } from '../../core/format.ts'
+import { formatBytes, formatLocalTime, formatShortList, formatStopPosition, plural, capitalize } from '../../core/format.ts'
 import { formatMeasurement, type RecoveryMeasurement } from '../../core/measurement.ts'
 import { omissionWarnings } from '../../core/omissions.ts'
 import { formatWarning, type Warning } from '../../core/warnings.ts'
 import type { RunDescription } from '../../temporal/runs/describe.ts'
-import { describeCopiedObjects, describeDestination, formatWorkflowResult, type Lines } from '../../temporal/runs/format.ts'
+import {
+  describeCopiedObjects,
+  describeDestination,
+  formatWorkflowResult,
+  type Lines,
+  describeStandbyUpdate,
+} from '../../temporal/runs/format.ts'
 import { bulletList, commandSnippet, foldDetails, notice, type Tone } from './components.ts'
 
 /** The sentence about a result, without a full stop, followed by the problems that the result's `warnings` field does not have. */
@@ -43,6 +49,8 @@ const SUMMARIES: { [T in WorkflowType]: (result: WorkflowResults[T]) => ResultSu
   discardInstance: ({ discarded }) => [`The instance ${discarded} was removed`],
   keepInstance: ({ instance }) => [`The instance ${instance} no longer expires`],
   dropKeptDatabase: ({ database }) => [`The database ${database} was dropped`],
+  updateWarmStandby: (update) => [capitalize(describeStandbyUpdate(update))],
+  promoteWarmStandby: ({ database, server, recoveryPoint }) => [`${database} on ${server} is open, with the data of ${recoveryPoint}`],
   failover: (report) => [`${report.to} is the primary of ${report.group}`, ...listSwitchProblems(report)],
   failback: (report) => [
     `${report.to} is the primary of ${report.group} again`,

@@ -122,13 +122,15 @@ function sourcePage(data: SourcePageData, context: FormContext): string {
 }
 
 /** Renders action buttons, or the equivalent commands if the user lacks the role. */
-function renderActions({ source, newest, reasons }: SourceOverview, context: FormContext): string[] {
+function renderActions({ source, newest, reasons, warmStandby }: SourceOverview, context: FormContext): string[] {
   const backUp = startForm(context, 'backup', 'Back up now', { source }, '', 'second')
   if (backUp === '') return [`holdfast backup ${source}`, `holdfast restore ${source}`].map(commandSnippet)
   const restore = newest === undefined ? '' : linkButton('Restore', `${sourcePagePath(source)}/restore`, 'primary')
+  const canPromote = warmStandby && !warmStandby.state?.isPromoted
   // Omit the backup button if the first reason already shows it.
   return [
     restore && drillDialog({ scope: 'restore', target: source }, context),
+    canPromote ? startForm(context, 'promoteWarmStandby', 'Promote the standby…', { source }, '', 'second') : '',
     reasons[0]?.remedy?.type === 'backup' ? '' : backUp,
     restore,
   ]

@@ -3,7 +3,7 @@
  * the API, the web UI and MCP all use it. The run checks everything again, so a check that cannot be made here is skipped.
  */
 import { mapConcurrently } from '../../concurrency/parallel.ts'
-import { getConfigEntry, getDrillConfig, getSourceConfig, selectRepositories } from '../../config/lookup.ts'
+import { getConfigEntry, getDrillConfig, getSourceConfig, selectRepositories, getWarmStandby } from '../../config/lookup.ts'
 import { type Config, isDump, isPostgres, type SourceConfig } from '../../config/schema.ts'
 import type { ParsedInput, WorkflowType } from '../../contract/inputs.ts'
 import { errors } from '../../core/errors.ts'
@@ -17,6 +17,7 @@ import { refuseUnsupportedOptions } from '../../drivers/source.ts'
 import type { Catalog } from '../../repository/catalog/catalog.ts'
 import { addRetiredSource, findRetiredSource, RETIRED_SOURCE_WORKFLOWS, retiredSourceError } from '../../storage/retired-sources.ts'
 import { listSourceNodes } from '../../config/sites.ts'
+import { WARM_STANDBY_TYPES } from '../../contract/warm-standby.ts'
 
 type CatalogOpener = { catalog(repository: string): Promise<Catalog> }
 
@@ -39,6 +40,8 @@ export async function checkRunRequest(services: CatalogOpener, config: Config, t
   requireConfiguredNames(config, type, request)
   const { source } = request
   if (source === undefined) return
+  // A promotion must not wait for a repository, and its standby may have a recovery point that no repository has.
+  if (WARM_STANDBY_TYPES.includes(type)) return void getWarmStandby(config, source)
 
   const timeLimit = AbortSignal.timeout(TIME_LIMIT_MS)
   const expired = new Promise<undefined>((resolve) => timeLimit.addEventListener('abort', () => resolve(undefined)))
@@ -91,6 +94,7 @@ function requireConfiguredNames(config: Config, type: WorkflowType, request: Run
   ]
   if (request.drill !== undefined) getDrillConfig(config, request.drill)
   else if (request.scope === 'restore') references.push(['source or set', { ...config.sources, ...config.sets }, request.target])
+  else if (request.scope === 'warm-standby') getWarmStandby(config, String(request.target))
   else if (request.scope === 'tabletop') references.push(['scenario', config.scenarios, request.target])
   else if (type === 'drill') references.push(['failover group', config.failoverGroups, request.target])
   for (const [noun, section, name] of references) if (typeof name === 'string') getConfigEntry(noun, section, name)

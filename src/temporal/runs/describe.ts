@@ -11,6 +11,7 @@ import { formatBytes, formatDuration } from '../../core/format.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import type { Progress } from '../../core/progress.ts'
 import { type Failure, toFailure } from './convert-failure.ts'
+import type { WarmStandbyState } from '../../contract/warm-standby.ts'
 
 /** A run as Temporal lists it. */
 export interface RunListing {
@@ -26,6 +27,8 @@ export interface RunListing {
   restore?: RestoreScope
   /** Set by a switch whose new primary has no standby. */
   unprotected?: UnprotectedSource
+  /** Set by a run that has updated or promoted a warm standby. */
+  warmStandby?: WarmStandbyState
   startedAt: string
   endedAt?: string
   outcome: 'running' | 'waiting' | 'success' | 'degraded' | 'failed' | 'cancelled' | 'skipped'

@@ -16,13 +16,23 @@ import type {
   VerificationResult,
   WorkflowResults,
 } from '../../contract/results.ts'
-import { capitalize, formatBytes, formatDuration, formatLocalTime, formatStopPosition, plural, printable } from '../../core/format.ts'
+import {
+  capitalize,
+  formatBytes,
+  formatDuration,
+  formatLocalTime,
+  formatStopPosition,
+  plural,
+  printable,
+  formatRowCount,
+} from '../../core/format.ts'
 import { formatMeasurement, type RecoveryMeasurement } from '../../core/measurement.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import { formatConnectCommand, formatCopyBackCommand } from '../../core/shell.ts'
 import { formatWarning, type Warning } from '../../core/warnings.ts'
 import type { RunListing } from './describe.ts'
 import { formatDrillReport } from './format-drill.ts'
+import type { WarmStandbyUpdate } from '../../contract/warm-standby.ts'
 
 /** Lines of output. Undefined entries are skipped. */
 export type Lines = (string | undefined)[]
@@ -38,6 +48,16 @@ const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) =>
   discardInstance: ({ discarded, host }) => [`discarded ${discarded}${formatHostSuffix(host)}`],
   keepInstance: (result) => [`${result.instance} no longer expires`, formatDiscardHint(result)],
   dropKeptDatabase: ({ database }) => [`dropped the database ${database}`],
+  updateWarmStandby: (update) => [
+    describeStandbyUpdate(update),
+    ...update.notes.map((note) => `  ${note}`),
+    ...formatWarnings(update.warnings),
+  ],
+  promoteWarmStandby: ({ address, recoveryPoint, notes, warnings }) => [
+    `promoted ${address}, with the data of ${recoveryPoint}`,
+    ...notes.map((note) => `  ${note}`),
+    ...formatWarnings(warnings),
+  ],
   failover: formatFailoverReport,
   failback: formatFailbackReport,
   rebuildStandby: formatStandbyReport,
@@ -52,6 +72,24 @@ export function formatWorkflowResult(type: string, result: unknown): string[] {
   const isCopy = type === 'pointInTimeRecovery' || (type === 'restore' && target !== 'in-place')
   const measured = measurement ? formatMeasurement(measurement, isCopy) : []
   return [...format(result).filter((line) => line !== undefined), ...measured]
+}
+
+/** Says in one sentence what an update did to a warm standby. */
+export function describeStandbyUpdate({
+  server,
+  recoveryPoint,
+  method,
+  reason,
+  deleted = 0,
+  inserted = 0,
+  seconds,
+}: WarmStandbyUpdate): string {
+  const changes = {
+    none: 'no backup had to be applied',
+    difference: `${formatRowCount(deleted)} deleted and ${formatRowCount(inserted)} inserted`,
+    rebuild: `rebuilt, because ${reason}`,
+  }
+  return `the warm standby on ${server} has ${recoveryPoint}: ${changes[method]} (${seconds.toFixed(1)} s)`
 }
 
 /** Formats one line per warning. */
@@ -224,8 +262,10 @@ const DISPLAY_NAMES: Record<string, string> = {
   evaluateReadiness: 'Readiness check',
   keepInstance: 'Keeping an instance',
   pointInTimeRecovery: 'Point-in-time recovery',
+  promoteWarmStandby: 'Promotion of the warm standby',
   recoverSite: 'Recovery of the site',
   rotateKeys: 'Key rotation',
+  updateWarmStandby: 'Update of the warm standby',
   verifyRestore: 'Verification',
   walSwitch: 'WAL switch',
 }

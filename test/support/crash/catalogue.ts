@@ -11,6 +11,7 @@ import { openSetsLane } from './scenarios/sets-lane.ts'
 import { stanzaScenarios } from './scenarios/postgres-physical.ts'
 import type { CrashStage } from './stage.ts'
 import { ALL_SAMPLES } from '../sources/index.ts'
+import { openWarmStandbyLane } from './scenarios/warm-standby.ts'
 
 const POSTGRES = [
   ['postgres-logical', 'backup'],
@@ -49,6 +50,10 @@ const SETS = [
   ['sets', 'migrate'],
   ['sets', 'rebuildProjection'],
 ] as const
+const WARM_STANDBY = [
+  ['warm-standby', 'updateWarmStandby'],
+  ['warm-standby', 'promoteWarmStandby'],
+] as const
 /** Maps each workflow that has no crash scenario to the reason why it needs none. */
 export const EXEMPT_WORKFLOWS: Readonly<Record<string, string>> = {
   backupWhenDue: 'only decides whether to start the backup workflow',
@@ -70,7 +75,7 @@ export const EXEMPT_WORKFLOWS: Readonly<Record<string, string>> = {
 const OTHERS = Object.keys(ALL_SAMPLES).flatMap((name) =>
   ['backup', 'verifyRestore', 'restore in-place'].map((workflow) => [name, `${workflow} ${name}`] as const),
 )
-export const SCENARIOS: readonly (readonly [lane: string, name: string])[] = [...POSTGRES, ...CATALOG, ...SETS, ...OTHERS]
+export const SCENARIOS: readonly (readonly [lane: string, name: string])[] = [...POSTGRES, ...CATALOG, ...SETS, ...WARM_STANDBY, ...OTHERS]
 
 /** Starts the servers of a lane (an isolated test environment) and returns the scenarios that run in it. */
 export async function openScenarios(stage: CrashStage, lane: string): Promise<Scenario[]> {
@@ -79,6 +84,7 @@ export async function openScenarios(stage: CrashStage, lane: string): Promise<Sc
     return [backup, verifyRestore, restore, restoreInPlace, copyBack, discard, retention]
   }
   if (lane === 'catalog') return openCatalogLane(stage)
+  if (lane === 'warm-standby') return openWarmStandbyLane(stage)
   if (lane === 'sets') return openSetsLane(stage)
   if (lane in ALL_SAMPLES) {
     const { backup, verifyRestore, restoreInPlace } = await openSampleLane(stage, lane)

@@ -27,6 +27,8 @@ const fill = (state: 'warn' | 'full'): State => ({ repositories: [{ repository: 
 const drill = (state: DrillState): State => ({ drills: [{ drill: 'monthly', scope: 'restore', target: 'orders', state }] })
 const checked = { at: AT, ready: false, primary: 'east', standby: 'west', lag: '0', failing: [] }
 const SHRINK = { id: 'p2', at: AT, heldId: 'p1', unit: 'rows', before: 1000, after: 0 }
+const STANDBY = { server: 'dr', database: 'orders', recoveryPoint: 'p1', dataTime: AT }
+const standby = (facts: object): State => source({ warmStandby: { server: 'dr', state: STANDBY, ...facts } })
 const DROPPED = { database: 'Orders', at: AT, isAccepted: false }
 const FAILOVER = runOf('failover', { subject: 'shop', outcome: 'success', unprotected: { source: 'orders', since: minutesLater(-8) } })
 const afterFailover = (ageHours: number, ...runs: Observations['runs']): State => ({ ...source({ ageHours }), runs: [...runs, FAILOVER] })
@@ -37,6 +39,10 @@ const CASES: [HealthReason['code'] | 'none', State, Health, Health | undefined, 
   ['none', {}, 'recoverable', 'recoverable', 0],
   ['pagesViolated', source({ pageViolation: { base: 'p1', foundBy: 'p3', tables: ['public.t'] } }), 'failing', 'failing', 3],
   ['sourceShrank', source({ shrink: SHRINK }), 'failing', 'failing', 3],
+  ['none', standby({ behindSince: minutesLater(-1) }), 'recoverable', 'recoverable', 0],
+  ['warmStandbyBehind', standby({ behindSince: minutesLater(-3000) }), 'degraded', 'degraded', 3],
+  ['warmStandbyFailed', standby({ failedRun: 'backup/orders/1/warm-standby' }), 'degraded', 'degraded', 3],
+  ['warmStandbyPromoted', standby({ state: { ...STANDBY, isPromoted: true } }), 'degraded', 'degraded', 3],
   ['databaseDropped', source({ dropped: DROPPED, failedBackup: 'backup/orders/1', fresh: false }), 'failing', 'failing', 3],
   ['none', source({ dropped: { ...DROPPED, isAccepted: true }, failedBackup: 'backup/orders/1' }), 'recoverable', 'recoverable', 0],
   ['databasesUnlisted', { unlistedDatabases: [{ source: 'orders', databases: ['crm'] }] }, 'degraded', 'recoverable', 3],

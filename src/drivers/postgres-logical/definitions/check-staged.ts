@@ -5,7 +5,7 @@ import { parseContents, rewriteContents, type TocEntry } from '../../../postgres
 import { readDatabaseInfo, readRecordedSource } from '../database-info.ts'
 import { measureDump } from '../dump-stats.ts'
 import { restoredArchiveCommand } from '../dump/pg-dump.ts'
-import { type LoadJob, skipOutsideSelection } from '../load/load-job.ts'
+import { type LoadJob, skipOutsideSelection, STANDBY_SCHEMA } from '../load/load-job.ts'
 import type { LoadPlan } from '../load/load-plan.ts'
 import { createRewriter } from '../load/rewrite-dump.ts'
 import { type DefinitionDifference, diffDefinitions, FORCED_ROW_SECURITY, listDefinitions, toDefinitionsCheck } from './list-definitions.ts'
@@ -16,6 +16,8 @@ interface StagedLoad {
   load: LoadJob
   plan: LoadPlan
   contents: Buffer
+  /** If set, only the entries of these kinds are compared. */
+  kinds?: ReadonlySet<string> | undefined
 }
 
 /** The kinds of object that are complete only when the administrator has assigned the owners. */
@@ -31,13 +33,15 @@ function toChecks(differences: readonly DefinitionDifference[]): VerificationChe
   return [{ ...toDefinitionsCheck(security), id: 'row-security', name: 'row security' }, toDefinitionsCheck(others)]
 }
 
-async function diffWithBackup({ load, plan, contents }: StagedLoad, found: readonly TocEntry[]) {
+async function diffWithBackup({ load, plan, contents, kinds }: StagedLoad, dumped: readonly TocEntry[]) {
+  const isRecord = ({ schema, name }: TocEntry) => [schema, name.replace(/^SCHEMA /, '')].includes(STANDBY_SCHEMA)
+  const found = load.isStandby ? dumped.filter((entry) => !isRecord(entry)) : dumped
   const { shouldSkip } = skipOutsideSelection(load)
   const entries = parseContents(rewriteContents(contents, await createRewriter(load))).filter((entry) => !shouldSkip?.(entry))
   const optional = new Set([...plan.optional].map(({ id }) => id))
   // The name of a user mapping has its role, and only that role can read its options.
   const all = diffDefinitions(listDefinitions(entries), listDefinitions(found)).filter(
-    ({ definition }) => definition.kind !== 'USER MAPPING',
+    ({ definition }) => definition.kind !== 'USER MAPPING' && (kinds?.has(definition.entry.kind) ?? true),
   )
   const isRefused = ({ type, definition }: DefinitionDifference) => type === 'missing' && optional.has(definition.entry.id)
   const refused = new Set(all.filter(isRefused).map(({ definition }) => definition.entry))
@@ -65,10 +69,13 @@ export async function listMissingObjects(staged: StagedLoad, found: readonly Toc
 
 /** Compares the owners, privileges and comments. The server must have the source's major version, and the roles their own names. */
 export async function checkHandedOverDefinitions(staged: StagedLoad): Promise<VerificationCheck[]> {
-  const { load } = staged
+  return toChecks((await diffWithBackup(staged, await dumpDefinitions(staged.load))).differences.filter(isHandedOver))
+}
+
+/** Returns the entries of a dump of the loaded database, without its rows. */
+export async function dumpDefinitions(load: LoadJob): Promise<readonly TocEntry[]> {
   const connection = withDatabase(load.connection, load.database)
   const options = { ...load, connection, info: await readDatabaseInfo(connection), applicationName: 'holdfast verify' }
   const dump = await restoredArchiveCommand(options, readRecordedSource(load.manifest).selection)
-  const { entries } = await measureDump({ ...dump, args: [...dump.args, '--schema-only'] }, load.signal)
-  return toChecks((await diffWithBackup(staged, entries)).differences.filter(isHandedOver))
+  return (await measureDump({ ...dump, args: [...dump.args, '--schema-only'] }, load.signal)).entries
 }

@@ -211,11 +211,14 @@ async function dumpProgramCommand(options: PgDumpOptions, name: string, args: st
   }
 }
 
+/** The settings with which a session prints values as in a dump. */
+export const DUMP_TEXT_SETTINGS = { timezone: 'UTC', bytea_output: 'hex', extra_float_digits: '3', IntervalStyle: 'postgres' }
+
 /** Builds a psql command that prints the rows of a table in pg_dump's text format. `columns` overrides the column order. */
 export async function copyRowsCommand(table: string, columns: string | undefined, options: PgDumpOptions): Promise<Command> {
   const { binDir, info } = options
   const connection = await prepareConnection(options.connection)
-  const settings = { timezone: 'UTC', bytea_output: 'hex', extra_float_digits: '3', IntervalStyle: 'postgres', role: 'none' }
+  const settings = { ...DUMP_TEXT_SETTINGS, role: 'none' }
   const copy = `copy ${table} ${columns ? `(${columns})` : ''} to stdout (encoding '${info.encoding}')`
   const { env, args } = psqlSession(connection, { ...settings, ...mergeDumpSettings(Object.keys(info.extensions)) })
   return { program: join(binDir, 'psql'), args: ['-X', '-q', '-w', '-v', 'ON_ERROR_STOP=1', ...args, '-c', copy], env }

@@ -51,6 +51,8 @@ export interface LoadJob extends Pick<RestoreJob<LogicalSourceConfig>, 'config' 
    * connect to other servers.
    */
   isIsolated?: boolean
+  /** True for a warm standby, whose load ends with the indexes. Its promotion calls `finishArchive`. */
+  isStandby?: boolean
   /** The `maintenance_work_mem` of each job. Defaults to 128 MB. */
   indexMemory?: string | undefined
   /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
@@ -64,6 +66,9 @@ export interface LoadJob extends Pick<RestoreJob<LogicalSourceConfig>, 'config' 
   /** Filter that returns true for each archive entry that must not be restored. */
   shouldSkip?: (entry: TocEntry) => boolean
 }
+
+/** The schema in which a warm standby has its record. */
+export const STANDBY_SCHEMA = 'holdfast_standby'
 
 /** The advice of each refusal that the option `skipUnrestorable` overrides. */
 export const SKIP_HINT = 'add --skip-unrestorable to restore the rows and everything else that this server accepts'

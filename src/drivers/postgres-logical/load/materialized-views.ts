@@ -103,8 +103,13 @@ export interface IncompleteObject {
  * Lists the unpopulated materialized views and NOT VALID constraints of a database.
  *
  * @param backup - The entries of a dump. Objects that are just as incomplete there are left out.
+ * @param pending - The names of further constraints to leave out.
  */
-export async function listIncompleteObjects(connection: string, backup: readonly TocEntry[] = []): Promise<IncompleteObject[]> {
+export async function listIncompleteObjects(
+  connection: string,
+  backup: readonly TocEntry[] = [],
+  pending: readonly string[] = [],
+): Promise<IncompleteObject[]> {
   const listViews = (kind: string) => new Set(backup.flatMap((entry) => (entry.kind === kind ? `${entry.schema}.${entry.name}` : [])))
   const emptyViews = listViews('MATERIALIZED VIEW').difference(listViews('MATERIALIZED VIEW DATA'))
   const notValid = backup
@@ -112,7 +117,7 @@ export async function listIncompleteObjects(connection: string, backup: readonly
     .map(unquoteIdentifier)
   const list = (sql: string) => queryRows<{ name: string; sql: string }>(connection, sql)
   const views = (await list(EMPTY_VIEWS_SQL)).filter(({ name }) => !emptyViews.has(name))
-  const constraints = (await list(NOT_VALID_SQL)).filter(({ name }) => !notValid.includes(name))
+  const constraints = (await list(NOT_VALID_SQL)).filter(({ name }) => !notValid.includes(name) && !pending.includes(name))
   return [
     ...views.map(({ sql }): IncompleteObject => ({ kind: 'empty-view', name: sql })),
     ...constraints.map(({ sql }): IncompleteObject => ({ kind: 'not-valid', name: sql })),

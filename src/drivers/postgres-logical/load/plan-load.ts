@@ -61,7 +61,7 @@ export async function planLoad(request: PlanRequest): Promise<LoadPlan> {
 }
 
 /** Reads the table of contents of a recovery point. Returns no entries for an imported SQL script. */
-export async function readEntries({ manifest, artifacts }: TargetJob): Promise<TocEntry[]> {
+export async function readEntries({ manifest, artifacts }: Pick<TargetJob, 'manifest' | 'artifacts'>): Promise<TocEntry[]> {
   const split = findSplitArchive(manifest)
   if (split) return readTocEntries(split, artifacts)
   const whole = manifest.artifacts.find(({ role }) => role === 'database')
@@ -74,7 +74,7 @@ const PRIVILEGED_KINDS =
 const PRIVILEGED_SQL =
   /^CREATE (?:PUBLICATION .* FOR ALL TABLES|CAST .* WITHOUT FUNCTION|TYPE [^(]*;|AGGREGATE [^;]*\n {4}M?STYPE = internal|(?:FUNCTION|PROCEDURE) .*\n {4}LANGUAGE (?:c|internal|pl\w+u|\w+ .*LEAKPROOF)\b)/
 /** A subscription shares its slot with the source's, and a user mapping has the source's password for another server. */
-const PRODUCTION_KINDS = /^(?:SUBSCRIPTION|USER MAPPING)$/
+export const PRODUCTION_KINDS = /^(?:SUBSCRIPTION|USER MAPPING)$/
 const METADATA_KINDS = /^(?:ACL|COMMENT)$/
 
 const EXTENSIONS_SQL = `select name::text, superuser and not trusted as "isPrivileged" from pg_available_extensions

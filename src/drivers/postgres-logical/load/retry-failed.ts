@@ -133,7 +133,7 @@ function createAsSuperuser(load: LoadTarget, statement: string, owner: string): 
  * Adds a constraint as NOT VALID, and returns the server's error if that fails. Before PostgreSQL 18 a partitioned table cannot
  * have a NOT VALID foreign key, so the key is added to each partition instead.
  */
-async function addNotValid(client: Client, statement: string): Promise<ServerError | undefined> {
+export async function addNotValid(client: Client, statement: string): Promise<ServerError | undefined> {
   const notValid = statement.replace(/(?: NOT VALID)?;$/, ' NOT VALID;')
   const failure = await trySql(client, notValid)
   const [, table, addition] = /^ALTER TABLE (.+)(\n +ADD CONSTRAINT [\s\S]*)$/.exec(notValid) ?? []

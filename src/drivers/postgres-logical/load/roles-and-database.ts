@@ -81,6 +81,16 @@ export async function describeMissingPasswords(load: LoadJob, names: readonly st
   return roles.map(formatMissingPassword)
 }
 
+/** Returns notes about what the new roles `names` lack, if they were created as for a copy. */
+export async function describeNewRoles(load: LoadJob, names: readonly string[]): Promise<string[]> {
+  const superusers = (names.length > 0 ? await readGlobals(load) : []).flatMap((statement) => {
+    const [, , role = '', attributes = ''] = ROLE_ATTRIBUTES.exec(statement) ?? []
+    return / SUPERUSER\b/.test(attributes) && names.includes(unquoteIdentifier(role)) ? role : []
+  })
+  const notes = superusers.map((role) => `the role ${role} is a superuser on the source, but was created without that attribute`)
+  return [...notes, ...(await describeMissingPasswords(load, names))]
+}
+
 /** Returns the note about a role that was created without its password. */
 export const formatMissingPassword = (role: string): string =>
   `the role ${role} was created without a password. Set it in psql: \\password ${quoteIdentifier(role)}`
@@ -125,13 +135,20 @@ async function restoreArchive(load: LoadJob, archive: LocalArchive, creates: boo
   problems.push(...(await applyCorrections(load, CORRECTIONS_PART)))
   problems.push(...(await restoreContents(rest, archive)))
 
+  return load.isStandby ? problems : [...problems, ...(await finishArchive(load, archive.views))]
+}
+
+/** Runs the steps that follow the last entry of an archive. `views` has the REFRESH statements to run. */
+export async function finishArchive(load: LoadJob, views: readonly string[]): Promise<LoadProblem[]> {
+  const problems: LoadProblem[] = []
+
   // A constraint does not exist if it is outside the backup's selection, or has been reported as missing.
   const reportExisting = (failed: readonly MissingObject[]) => toLosses(failed.filter(({ error }) => !isUndefined(error)))
   if (!load.tables) problems.push(...(await applyCorrections(load, VALIDATIONS_PART, reportExisting)))
 
   // The query of a materialized view may use an extension.
   problems.push(...(await runExtensionSteps(load, 'afterLoad')))
-  if (!load.tables) problems.push(...(await refreshViews(load, archive.views)))
+  if (!load.tables) problems.push(...(await refreshViews(load, views)))
   return problems
 }
 
@@ -144,12 +161,17 @@ export async function loadDefinitions(job: LoadJob, contents: Buffer): Promise<L
   const load = { ...job, jobs: 1, tables: [] }
   await createDatabase(load)
   await restoreSearchPath(load)
-  const file = join(load.dir, 'database')
-  await writeFile(file, rewriteContents(contents, await createRewriter(load)), { flag: 'wx', mode: 0o600 })
-  const archive = await pinArchiveVersions(await prepareArchive(file), load.manifest)
+  const archive = await openDefinitions(load, contents)
   const prepared = await prepareUnprivilegedLoad(load, archive)
   const { problems } = await restoreDefinitions(load, archive, false)
   return [...prepared, ...problems, ...(await restoreContents(load, archive))]
+}
+
+/** Writes a header and table of contents into `load.dir`, as an archive without rows. */
+export async function openDefinitions(load: LoadJob, contents: Buffer): Promise<LocalArchive> {
+  const file = join(load.dir, 'database')
+  await writeFile(file, rewriteContents(contents, await createRewriter(load)), { flag: 'wx', mode: 0o600 })
+  return pinArchiveVersions(await prepareArchive(file), load.manifest)
 }
 
 /**

@@ -15,7 +15,7 @@ import { quoteIdentifier, quoteLiteral } from '../../../postgres/sql.ts'
 import { HAS_ONLY_TRUSTED_CODE_SQL, IS_SAFE_TO_QUERY_SQL, SUPERUSERS_SQL } from '../../../postgres/user-code.ts'
 import { run } from '../../../process/run.ts'
 import { type AdminStatement, extractAdminStatements, MAY_LOGIN_EXECUTE_SQL } from './admin-statements.ts'
-import { type LoadJob, type LoadLogin, type LocalArchive, runStatements, withLoadSession } from './load-job.ts'
+import { type LoadJob, type LoadLogin, type LocalArchive, runStatements, withLoadSession, STANDBY_SCHEMA } from './load-job.ts'
 import { refreshViews } from './materialized-views.ts'
 import { describeRefusedOwner } from './restricted-owners.ts'
 import { type Loss, toLosses } from './load-problems.ts'
@@ -65,9 +65,7 @@ export async function prepareUnprivilegedLoad(load: LoadJob, dump: LocalArchive 
   const role = quoteIdentifier(login.role)
   const database = quoteIdentifier(load.database)
 
-  // The login may not create schemas and extensions, nor assign owners, so those statements are set aside.
-  const script = typeof dump === 'string' ? dump : await writeDefinitions(load, dump)
-  Object.assign(login, await extractAdminStatements(script, login.isImported))
+  await readAdminStatements({ ...load, login }, dump)
   const prepare = login.prepare.map(({ statement, entry }) => ({
     statement: statement.replace(/^CREATE SCHEMA /, '$&IF NOT EXISTS '),
     entry,
@@ -82,13 +80,29 @@ export async function prepareUnprivilegedLoad(load: LoadJob, dump: LocalArchive 
   if (!login.isTemporary) return losses
   await withLoadSession({ ...load, login: undefined }, async (client) => {
     await client.query((await queryColumn(client, GRANTS_SQL, login.role)).join(';'))
-    await client.query(`grant all on database ${database} to ${role}; ${SEARCH_PATH_SQL};
-      alter role ${role} in database ${database} set search_path from current`)
     if (!load.isSuperuser) return
     await client.query(`${buildGuardSql(login.role)};
       alter role ${role} set lc_messages = 'C'; alter role ${role} set session_replication_role = replica`)
   })
+  await admitLogin(load)
   return losses
+}
+
+/** Sets aside the statements that the login may not run: those that create schemas and extensions, or assign owners and privileges. */
+export async function readAdminStatements(load: LoadJob & { login: LoadLogin }, dump: LocalArchive | string): Promise<void> {
+  const script = typeof dump === 'string' ? dump : await writeDefinitions(load, dump)
+  Object.assign(load.login, await extractAdminStatements(script, load.login.isImported))
+}
+
+/** Lets a temporary login use the database of the load, with that database's search path. */
+export async function admitLogin({ login, ...load }: LoadJob): Promise<void> {
+  if (!login?.isTemporary) return
+  const role = quoteIdentifier(login.role)
+  const database = quoteIdentifier(load.database)
+  await withLoadSession(load, (client) =>
+    client.query(`grant all on database ${database} to ${role}; ${SEARCH_PATH_SQL};
+      alter role ${role} in database ${database} set search_path from current`),
+  )
 }
 
 /** Converts an archive to an SQL script without rows, and returns its path. Only pg_restore knows the statements that assign owners. */
@@ -132,7 +146,7 @@ async function refreshAsOwners(load: LoadJob, { views, isImported }: LoadLogin) 
 
 /** Makes `$1` the owner of the dump's schemas. The login never owns them, because it could then rename the schema of an extension. */
 const SCHEMA_OWNERS_SQL = `select format('alter schema %I owner to %I', nspname, $1::text) from pg_namespace n
-  where n.oid >= ${FIRST_USER_OID} and nspname !~ '^pg_' and pg_has_role(nspowner, 'usage')
+  where n.oid >= ${FIRST_USER_OID} and nspname !~ '^pg_' and nspname <> '${STANDBY_SCHEMA}' and pg_has_role(nspowner, 'usage')
     and not exists (select from pg_depend where objid = n.oid and deptype = 'e')`
 
 /** Lists the missing CREATE privileges that the roles `$2` need to receive objects in the schemas `$1`. A null schema stands for all. */
@@ -218,7 +232,7 @@ export async function handOver(job: LoadJob & { login: LoadLogin }, owner: strin
       )
   await query(lent.map((grant) => `grant ${grant['privilege']} to ${grant['role']};`).join(''))
   rejected.push(...(await runAll(owners)))
-  if (job.isSuperuser) await query('drop function pg_catalog.holdfast_guard cascade')
+  if (job.isSuperuser) await query('drop function if exists pg_catalog.holdfast_guard cascade')
   // For the administrator's own login, REASSIGN OWNED would also give away its other databases.
   if (login.isTemporary) await query(`reassign owned by ${role} to ${quoteIdentifier(owner)}; drop owned by ${role}`)
   await query(lent.map((grant) => `revoke ${grant['privilege']} from ${grant['role']};`).join(''))

@@ -1,0 +1,72 @@
+/** The state of a warm standby, and the results of its workflows. */
+import { formatShortList } from '../core/format.ts'
+import type { Warning } from '../core/warnings.ts'
+
+/** A warm standby, as the last run saw it. Each run puts this value into its memo, from which the status reads it. */
+export interface WarmStandbyState {
+  server: string
+  database: string
+  recoveryPoint: string
+  /** The time up to which the standby has the writes of the source (ISO 8601). */
+  dataTime: string
+  /** The estimated time from the confirmation of a promotion until the database accepts writes. Absent after the promotion. */
+  promotionSeconds?: number
+  isPromoted?: true
+}
+
+/** The result of bringing a warm standby to the newest backup. */
+export interface WarmStandbyUpdate extends WarmStandbyState {
+  source: string
+  /** `none` if the standby already had the recovery point. */
+  method: 'none' | 'difference' | 'rebuild'
+  /** Why the standby was rebuilt. */
+  reason?: string
+  /** The numbers of rows of a difference. An updated row counts in both. */
+  deleted?: number
+  inserted?: number
+  /** When all rows were last compared with the backup (ISO 8601). */
+  comparedAt: string
+  /** True if the applied recovery point counts as verified for the status and the RPO. */
+  isVerified: boolean
+  seconds: number
+  notes: string[]
+  warnings: Warning[]
+}
+
+/** The result of a promotion. */
+export interface WarmStandbyPromotion extends WarmStandbyState {
+  source: string
+  /** The address and name of the new primary, without a password. */
+  address: string
+  /** Sentences about the new primary, including how to back it up and how to go back. */
+  notes: string[]
+  warnings: Warning[]
+}
+
+/** A foreign key that a promotion has added as NOT VALID. Both names are SQL. */
+export interface PendingKey {
+  table: string
+  name: string
+}
+
+/** Returns the warning that the last step of a promotion failed. */
+export function describeUnfinishedKeys(keys: readonly PendingKey[], problem: string): string {
+  if (keys.length === 0) return `the temporary role or databases of the standby may remain: ${problem}`
+  const names = formatShortList(keys.map(({ table, name }) => `${name} of ${table}`))
+  return `these foreign keys may be NOT VALID, so they check only new rows: ${names}: ${problem}. To validate one, on its table or on each partition: alter table TABLE validate constraint NAME`
+}
+
+/** The workflow types that act on a warm standby. */
+export const WARM_STANDBY_TYPES = ['updateWarmStandby', 'promoteWarmStandby']
+
+/** The warm standby of a source, for the status. */
+export interface WarmStandbyStatus {
+  server: string
+  /** Absent until a run has built the standby on this server. */
+  state?: WarmStandbyState
+  /** The workflow ID of the last update, if it failed. */
+  failedRun?: string
+  isUpdating?: true
+  /** The end of the oldest backup that the standby should apply, and has not (ISO 8601). */
+  behindSince?: string
+}
