@@ -45,6 +45,20 @@ const site = siteFields
 /** One site of a failover group: a PostgreSQL server or a Patroni cluster, and the commands that control it. */
 export type SiteConfig = z.infer<typeof site>
 
+/**
+ * Reports a site that a Patroni standby cluster could not follow. `standby_cluster` takes several hosts, but only one port: Patroni 4.1 would
+ * copy a list of ports into each line of its password file, which then matches no server.
+ */
+function checkNodePorts(sites: Record<string, SiteConfig>, context: z.RefinementCtx): void {
+  if (!Object.values(sites).every(({ patroni }) => patroni)) return
+  for (const [siteName, { nodes = [], port }] of Object.entries(sites)) {
+    const ports = [...new Set(nodes.map((node) => node.port ?? port))]
+    if (ports.length < 2) continue
+    const message = `the nodes have different ports (${ports.join(', ')}), so the other site could not replicate from them: Patroni's standby_cluster takes only one port. Run PostgreSQL on the same port on every node of this site`
+    context.addIssue({ code: 'custom', path: [siteName, 'nodes'], message })
+  }
+}
+
 const fence = z.discriminatedUnion('type', [
   z.strictObject({
     type: z.literal('stop-instance'),
@@ -88,7 +102,10 @@ export const failoverGroup = z.strictObject({
   }),
   source: name.optional().describe('the postgres-physical source that backs up this group'),
   primary: name.describe('site that is normally the primary'),
-  sites: z.record(name, site).refine((sites) => Object.keys(sites).length === 2, 'a failover group must have two sites'),
+  sites: z
+    .record(name, site)
+    .refine((sites) => Object.keys(sites).length === 2, 'a failover group must have two sites')
+    .superRefine(checkNodePorts),
   fence: z.array(fence).min(1).describe('how to fence the old primary: stop-instance if its host is reachable, command otherwise'),
   traffic: z.array(trafficSchema).default([]),
   clientConnection: address

@@ -80,11 +80,11 @@ export const resumeAfterFence = (node: PatroniSite, epoch: number): Promise<void
  * @throws STANDBY_UNHEALTHY if patronictl fails, or the change cannot be read back.
  */
 export async function demoteCluster(node: PatroniSite, primary: Site, epoch: number): Promise<void> {
-  const { host, port } = formatNodeAddresses(primary)
   const { slot } = primary.database
   await editStoredConfig(node, epoch, {
-    'standby_cluster.host': host,
-    'standby_cluster.port': port.includes(',') ? port : Number(port),
+    'standby_cluster.host': formatNodeAddresses(primary).host,
+    // Configuration validation ensures that all nodes have this port.
+    'standby_cluster.port': primary.port,
     'standby_cluster.primary_slot_name': slot,
     // Nobody reads from this slot in a standby cluster, so it would keep WAL for ever.
     [`slots.${slot}`]: null,

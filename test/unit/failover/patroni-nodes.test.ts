@@ -64,6 +64,7 @@ test.each([
   ['sources.database', { host: undefined, nodes: [NODE] }, 'under the sites of the failover group'],
   ['sources.database', { patroni: {} }, 'list the members'],
   ['failoverGroups.region.sites.us-east-1', { nodes: [NODE, NODE] }, 'a host of its own'],
+  ['failoverGroups.region.sites.us-east-1', { nodes: [NODE, { ...NODE, host: 'b', port: 5433 }] }, 'different ports (5432, 5433)'],
   ['failoverGroups.region.sites.us-east-1', { patroni: undefined }, 'needs patroni'],
   ['failoverGroups.region.sites.us-east-1', { host: 'other' }, 'each entry of nodes names its host'],
   ['drills', { clone: { scope: 'rehearsal', group: 'region' } }, 'cannot clone a Patroni cluster'],
