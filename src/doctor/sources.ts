@@ -35,8 +35,9 @@ import type { SourceLocations } from './source-locations.ts'
 import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from './grants.ts'
 import { checkPostgresTls } from './tls.ts'
 import { resolveConnection } from '../postgres/configured-connection.ts'
-import { listGroupServers, pointToServer, type SiteServer } from '../config/nodes.ts'
-import { getPatroniUrl, type PatroniNode, requireControl } from '../patroni/api.ts'
+import { listGroupServers, listSiteServers, pointToServer, type SiteServer } from '../config/nodes.ts'
+import { checkMembersListed, getPatroniUrl, type PatroniNode, requireControl } from '../patroni/api.ts'
+import type { NodeConfig, PatroniConfig } from '../schema/nodes.ts'
 
 const PREFLIGHT_MS = 120_000
 
@@ -197,6 +198,7 @@ export async function checkServers(config: Config, recorder: DoctorRecorder, loc
     if (isDropped(config, name) || (await isOnlyOnOtherHost(config, name, source, locations))) continue
     const { nodes = [], patroni } = isCluster(source) ? source : {}
     for (const node of nodes) if (patroni) await checkPatroni(`${name} on ${node.address}`, { ...node, patroni }, recorder)
+    await checkPatroniMembers(name, nodes, patroni, recorder)
     await recorder.guard(name, 'connection', async () => {
       for (const server of await listSourceServers(config, name, source)) await checkServer(server, recorder)
       // A whole cluster is restored without a superuser, and the sites of a failover group have their own addresses.
@@ -213,6 +215,8 @@ export async function checkServers(config: Config, recorder: DoctorRecorder, loc
       )
       if (server.patroni) await checkPatroni(object, { ...server, patroni: server.patroni }, recorder)
     }
+    for (const [siteName, site] of Object.entries(group.sites))
+      await checkPatroniMembers(`${name}/${siteName}`, listSiteServers(site), site.patroni, recorder)
   }
 }
 
@@ -221,6 +225,17 @@ const checkPatroni = (object: string, node: PatroniNode, recorder: DoctorRecorde
     await requireControl(node)
     recorder.pass(object, 'Patroni', `${getPatroniUrl(node)} accepts changes from this machine`)
   })
+
+/** Reports members of a Patroni cluster that `nodes` omits. If no node answers, {@link checkPatroni} has reported that already. */
+async function checkPatroniMembers(object: string, listed: NodeConfig[], patroni: PatroniConfig | undefined, recorder: DoctorRecorder) {
+  if (!patroni) return
+  const nodes = listed.map((node) => ({ ...node, patroni }))
+  const next = 'list every member under nodes, and run a worker on each: Holdfast cannot back up, stop or fence any other member'
+  await Promise.any(nodes.map((node) => checkMembersListed(node, nodes))).then(
+    (problem) => recorder.record(object, 'Patroni members', { ok: !problem, detail: problem ?? 'no unlisted member was found', next }),
+    () => {},
+  )
+}
 
 /** Returns true if a source belongs to another machine, and its connection needs a socket, a loopback address or a secret there. */
 async function isOnlyOnOtherHost(config: Config, name: string, source: PostgresSourceConfig, locations: SourceLocations): Promise<boolean> {

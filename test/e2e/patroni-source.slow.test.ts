@@ -3,8 +3,10 @@ import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { createCleanup } from '../../scripts/quickstart/stack.ts'
+import type { SourceConfig } from '../../src/config/schema.ts'
 import type { BackupResult } from '../../src/contract/results.ts'
 import type { Warning } from '../../src/core/warnings.ts'
+import { runChecks } from '../../src/doctor/doctor.ts'
 import { requireReplaceableServer } from '../../src/drivers/postgres-physical/replaceable-server.ts'
 import { type PatroniNode, readMember } from '../../src/patroni/api.ts'
 import { answer, holdfast } from '../support/cli.ts'
@@ -83,6 +85,16 @@ test('a restore in place is refused unless Holdfast controls every member', asyn
   await expect(check(leader.api)).rejects.toThrow(`not listed under nodes: ${replica.host}`)
   await expect(check(leader.api, { ...replica.api, patroni: { ...bed.patroni, password: 'wrong' } })).rejects.toThrow('HTTP 401')
   await expect(check(leader.api, { ...replica.api, patroni: { ...bed.patroni, tls: {} } })).rejects.toThrow('certificate')
+})
+
+test('doctor reports a member that is not listed under nodes', async () => {
+  const check = async (...nodes: TestNode[]) => {
+    const shop = { ...app.config.sources['shop'], nodes: nodes.map(({ config }) => config) } as SourceConfig
+    const checks = await runChecks(app.services, { ...app.config, sources: { shop } }, ['servers'])
+    return checks.filter(({ name }) => name === 'Patroni members')
+  }
+  expect(await check(leader)).toMatchObject([{ ok: false, detail: expect.stringContaining(`not listed under nodes: ${replica.host}`) }])
+  expect(await check(leader, replica)).toMatchObject([{ ok: true }])
 })
 
 test('a restore that fails at its start rolls back, and resumes Patroni', LONG, async () => {
