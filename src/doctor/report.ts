@@ -53,10 +53,15 @@ export function createDoctorRecorder(area: DoctorArea) {
 export function formatDoctorReport(checks: readonly DoctorCheck[], showAll = false): string[] {
   const failed = checks.filter(({ ok }) => !ok)
   const suggestions = checks.filter(({ ok, next }) => ok && next).length
-  const lines = (showAll ? checks : failed).flatMap(({ area, object, name, ok, detail, next }) => [
-    `${ok ? (next ? 'hint' : 'ok  ') : 'WARN'} ${area} ${object}: ${name}: ${detail}`,
-    ...(next ? next.split('\n').map((line, index) => `     ${index === 0 ? 'next: ' : '      '}${line}`) : []),
-  ])
+  const lines = (showAll ? checks : failed).flatMap((check) => {
+    const { area, object, name, ok, detail, next } = check
+    const label = `${ok ? (next ? 'hint' : 'ok  ') : 'WARN'} ${area} ${object}: ${name}`
+    // One problem, such as a failed connection, can fail several checks. It is explained only once.
+    const first = failed.find((other) => other.object === object && other.detail === detail && other.next === next)
+    if (!ok && first && first !== check) return `${label}: the same problem as in "${first.name}" above`
+    const advice = next ? next.split('\n').map((line, index) => `     ${index === 0 ? 'next: ' : '      '}${line}`) : []
+    return [`${label}: ${detail}`, ...advice]
+  })
   const summary = failed.length === 0 ? `all ${checks.length} checks passed` : `${failed.length} of ${checks.length} checks need attention`
   return [...lines, suggestions > 0 && !showAll ? `${summary}; holdfast doctor --all shows ${plural(suggestions, 'hint')}` : summary]
 }

@@ -15,6 +15,7 @@ import { errors, type HoldfastError } from '../core/errors.ts'
 import { requireProgram } from '../process/command.ts'
 import { launch } from '../process/launch.ts'
 import { drainStreams } from '../process/output.ts'
+import { explainHostKeyFailure } from './ssh-host-key.ts'
 import { buildSshArgs, SSH_CONNECT_SECONDS, type SshHost } from './ssh-options.ts'
 
 /** A route to one destination through one bastion. */
@@ -165,9 +166,10 @@ const CAUSES = [
 ]
 
 function tunnelError({ host }: SshHost, destination: string, reason: string): HoldfastError {
-  const { next = 'check ssh.host and ssh.port, and that this machine can reach the bastion', retryable = true } =
-    CAUSES.find(({ pattern }) => pattern.test(reason)) ?? {}
-  const problem = `ssh: ${reason.trim()}`
+  const hostKey = explainHostKeyFailure(reason)
+  const cause = hostKey ? { next: hostKey.next, retryable: false } : CAUSES.find(({ pattern }) => pattern.test(reason))
+  const { next = 'check ssh.host and ssh.port, and that this machine can reach the bastion', retryable = true } = cause ?? {}
+  const problem = hostKey?.reason ?? `ssh: ${reason.trim()}`
   const message = `Cannot connect to ${destination} through the bastion ${host}: ${problem}`
   return errors.sourceUnreachable(message, { object: host, next, retryable, details: { problem } })
 }

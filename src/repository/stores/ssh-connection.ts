@@ -6,6 +6,7 @@ import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import type { SshRepositoryConfig } from '../../schema/repositories.ts'
 import { errors, type ErrorCode, HoldfastError, hasErrorCode, messageOf } from '../../core/errors.ts'
+import { explainHostKeyFailure } from '../../network/ssh-host-key.ts'
 import { buildSshArgs, SSH_CONNECT_SECONDS } from '../../network/ssh-options.ts'
 import { startChain } from '../../process/pipeline.ts'
 import type { Command } from '../../process/command.ts'
@@ -175,6 +176,8 @@ const ACCESS_DENIED_PATTERN =
   /Permission denied|Host key verification failed|No matching host key|REMOTE HOST IDENTIFICATION|Identity file .* not accessible/i
 
 function connectionError(name: string, reason: string, cause?: unknown): HoldfastError {
+  const hostKey = explainHostKeyFailure(reason)
+  if (hostKey) return errors.storeDenied(`Cannot connect to ${name}: ${hostKey.reason}`, { object: name, next: hostKey.next })
   const denied = ACCESS_DENIED_PATTERN.test(reason)
   return new HoldfastError(denied ? 'STORE_DENIED' : 'STORE_UNREACHABLE', `Cannot connect to ${name}: ${reason}`, {
     object: name,

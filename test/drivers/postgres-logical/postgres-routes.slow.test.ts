@@ -235,6 +235,16 @@ describe('a server with TLS and passwords', () => {
       })
   })
 
+  it("reports a changed host key without OpenSSH's banner", async () => {
+    const knownHostsFile = join(dir, 'wrong-host-key')
+    await writeFile(knownHostsFile, `[${sshd.host}]:${sshd.port} ${await readFile(`${sshd.identityFile}.pub`, 'utf8')}`)
+    await expect(queryValue(await throughBastion('', { knownHostsFile }), 'select 1')).rejects.toMatchObject({
+      message: expect.stringMatching(/^[^@]+ does not match \S+wrong-host-key:1\. The host sent SHA256:[^@]+$/),
+      next: expect.stringContaining('replace the old key in knownHostsFile'),
+      retryable: false,
+    })
+  })
+
   it('connects again after a restart of the bastion', async () => {
     const first = await startSsh({ dir: join(dir, 'restarted') })
     const connection = await throughBastion('', toBastion(first))

@@ -269,6 +269,17 @@ describe('other doctor checks', () => {
     expect(formatDoctorReport(all)).toEqual(['WARN config it: check: BUSY: held', '     next: wait', '1 of 1 checks need attention'])
   })
 
+  it('explain a problem only once if it fails several checks', async () => {
+    const all = await runChecks(async (_, into) => {
+      for (const name of ['preflight', 'connection']) into.fail('it', name, 'wrong host key', 'verify it')
+    })
+    expect(formatDoctorReport(all).slice(0, -1)).toEqual([
+      'WARN config it: preflight: wrong host key',
+      '     next: verify it',
+      'WARN config it: connection: the same problem as in "preflight" above',
+    ])
+  })
+
   it('print passed checks and hints only on request', async () => {
     const all = await runChecks(async (_, into) => {
       into.pass('it', 'size', 'fine')
