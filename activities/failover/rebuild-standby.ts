@@ -8,6 +8,7 @@ import { toWarnings } from '../../src/core/warnings.ts'
 import { listUnarchivedWal, readArchiveCommand } from '../../src/failover/archive-status.ts'
 import { archiveReadyFiles } from '../../src/failover/promote/drain.ts'
 import { fenceSite } from '../../src/failover/fence/block-restart.ts'
+import { diagnoseStreaming } from '../../src/failover/rebuild/diagnose-streaming.ts'
 import { findDivergence, tryFindDivergence, hasDiverged } from '../../src/failover/rebuild/divergence.ts'
 import {
   removeOldDataIfExported,
@@ -92,6 +93,9 @@ const REBUILD_STEPS = {
   async checkDivergence({ site, getSite }: SiteJob, { primary }: { primary: string }) {
     return { hasDiverged: await hasDiverged(site, await getSite(primary)) }
   },
+
+  /** Returns the reason why the site does not stream from the primary, if it can be found. */
+  diagnoseStreaming: async ({ site }: SiteJob): Promise<{ cause?: string }> => ({ cause: await diagnoseStreaming(site) }),
 
   async exportLostWrites(job: SiteJob, { primary }: RebuildInput): Promise<LostWrites> {
     const { services, group, site, getSite, reportPhase: onProgress } = job

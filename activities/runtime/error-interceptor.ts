@@ -2,7 +2,7 @@
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
 import { ApplicationFailure, CancelledFailure } from '@temporalio/common'
 import { CompleteAsyncError, Context } from '@temporalio/activity'
-import { asFailure, explainFullDisk, HoldfastError, messageOf } from '../../src/core/errors.ts'
+import { amendError, asFailure, explainFullDisk, HoldfastError, messageOf } from '../../src/core/errors.ts'
 
 /**
  * Converts an error to an `ApplicationFailure` with the same code, affected object and advice for the operator. An unknown error becomes a
@@ -20,6 +20,13 @@ export function toFailure(error: unknown): unknown {
   return ApplicationFailure.create({ type: code, nonRetryable: !retryable, nextRetryDelay, ...failure, cause: asCause(cause) })
 }
 
+/** Replaces the placeholder `<group>` in an error's advice, if the activity's input names a failover group. */
+function fillGroupName(error: unknown, input: unknown): unknown {
+  const group = (input as { group?: unknown } | undefined)?.group
+  if (typeof group !== 'string' || !(error instanceof HoldfastError)) return error
+  return amendError(error, { next: error.next.replaceAll('<group>', () => group), cause: error.cause })
+}
+
 /** Converts the errors of every activity to Temporal failures. The error of a cancelled activity is reported as a cancellation. */
 export class ErrorInterceptor implements ActivityInboundCallsInterceptor {
   async execute(input: ActivityExecuteInput, next: Next<ActivityInboundCallsInterceptor, 'execute'>): Promise<unknown> {
@@ -29,7 +36,7 @@ export class ErrorInterceptor implements ActivityInboundCallsInterceptor {
       // A cancelled driver throws its own kind of error, but Temporal must see a cancellation.
       const { cancellationSignal } = Context.current()
       if (cancellationSignal.aborted && cancellationSignal.reason instanceof CancelledFailure) throw cancellationSignal.reason
-      throw toFailure(error instanceof ApplicationFailure ? error : explainFullDisk(error))
+      throw toFailure(error instanceof ApplicationFailure ? error : fillGroupName(explainFullDisk(error), input.args[0]))
     }
   }
 }

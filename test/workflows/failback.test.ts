@@ -149,3 +149,15 @@ test('reports old data that was kept because an earlier failback could not expor
     },
   )
 })
+
+test('a failback whose standby does not stream reports the cause that its host finds', async () => {
+  const awaitStreaming = () => Promise.reject(nonRetryableFailure('STANDBY_UNHEALTHY', 'site east does not stream'))
+  const diagnoseStreaming = async () => ({ cause: 'no password supplied' })
+  const fakes = failbackFakes(() => WHOLE, { awaitStreaming, diagnoseStreaming })
+  await stage.play(fakes, async () => {
+    const run = await start()
+    const { awaiting } = await waitForView(run, (view) => view.awaiting !== undefined)
+    await run.terminate()
+    expect(awaiting?.reason).toMatch(/site east does not stream; no password supplied.*holdfast standby rebuild shop/)
+  })
+})

@@ -10,6 +10,8 @@ import { markUnprotected } from './protect-primary.ts'
 import type { GroupJob, SwitchJob } from './step-runner.ts'
 
 const REJOIN_OPTIONS = { startToCloseTimeout: '10m', scheduleToStartTimeout: '10s' } as const
+/** Short, because the standby's host may be lost. */
+const DIAGNOSIS_OPTIONS = { scheduleToStartTimeout: '3s', startToCloseTimeout: '20s', retry: { maximumAttempts: 1 } } as const
 /** How long a switch waits for the old primary to stream, before it checks whether that site's host is lost. */
 const STREAMING_TIMEOUT_MS = 30_000
 
@@ -90,13 +92,29 @@ export async function awaitStreaming(
   primaryHost: string,
 ) {
   const { group, epoch } = plan
-  const result = await siteWorker(primaryHost, REJOIN_OPTIONS).awaitStreaming({ group, epoch, ...sites }, sites.site)
+  const result = await siteWorker(primaryHost, REJOIN_OPTIONS)
+    .awaitStreaming({ group, epoch, ...sites }, sites.site)
+    .catch(async (error: unknown) => {
+      throw await explainStreamingFailure(error, plan, sites.site)
+    })
   if (result.liftedNames)
     steps.waive(
       ['awaitStreaming', sites.site],
       `synchronous_standby_names = '${result.liftedNames}' stays lifted on ${sites.primary}, because too few of those standbys stream`,
     )
   return result
+}
+
+/** Adds the cause that the standby's host finds to a STANDBY_UNHEALTHY failure. Returns `error` itself if there is none. */
+async function explainStreamingFailure(error: unknown, { group, from, fromHost, toHost }: FailoverPlan, site: string): Promise<unknown> {
+  const { code, reason } = rootFailure(error)
+  if (code !== 'STANDBY_UNHEALTHY') return error
+  const { cause } = await siteWorker(site === from ? fromHost : toHost, DIAGNOSIS_OPTIONS)
+    .diagnoseStreaming({ group, site }, site)
+    .catch(tolerate(() => ({ cause: undefined })))
+  if (!cause) return error
+  const next = `correct this cause; if the standby still does not stream, rebuild it: holdfast standby rebuild ${group}`
+  return workflowFailure(code, `${reason}; ${cause}`, { object: site, next })
 }
 
 /** Stops the commits on `site` from waiting for the other site, which is down. Does nothing in an asynchronous group. */

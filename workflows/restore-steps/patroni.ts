@@ -23,7 +23,10 @@ export async function preparePatroniForRestore({ run, request: { source }, host:
   let isPaused = false
   run.onRollback('resumePatroni', async () => {
     if (!isPaused || (await siteWorker(leader, { startToCloseTimeout: '15m' }).undoPatroniPause({ source, before }, leader))) return
-    throw workflowFailure('STANDBY_UNHEALTHY', `${leader} has the restored data, and its replicas may not. ${byHand}`, { object: leader })
+    throw workflowFailure('STANDBY_UNHEALTHY', `${leader} has the restored data, and its replicas may not. ${byHand}`, {
+      object: leader,
+      next: 'see the timeline of each replica: patronictl list',
+    })
   })
 
   let failure: string | undefined

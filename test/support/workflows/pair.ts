@@ -64,6 +64,7 @@ export function failoverGroupFakes(plan: Partial<FailoverPlan> = {}, own: Fakes 
     recordEvidence: async () => undefined,
     openToClients: async () => undefined,
     awaitStreaming: async () => ({ streaming: true, slot: 'slot' }),
+    diagnoseStreaming: async () => ({}),
     writeAuditRecord: async () => ({ writer: 'test', number: 1 }),
     ...own,
   }
