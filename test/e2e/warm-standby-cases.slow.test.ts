@@ -1,5 +1,7 @@
 /** What a warm standby meets after its first day: other logins, a newer server, a bucket, damage, and interrupted promotions. */
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { globSync, statSync, writeFileSync } from 'node:fs'
+import { dirname, join } from 'node:path'
 import pg from 'pg'
 import { takeSnapshot } from '../../scripts/applications/oracle.ts'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
@@ -16,7 +18,7 @@ let s3: S3Server
 let receiver: HttpReceiver
 
 const ITEMS_SQL = `create table items (id int primary key, name text); insert into items select n, 'item ' || n from generate_series(1, 100) n`
-const PLAIN_SOURCES = ['schema', 'tampered', 'unlogged', 'forced', 'named', 'resumed', 'unfit', 'drilled']
+const PLAIN_SOURCES = ['schema', 'tampered', 'unlogged', 'forced', 'named', 'resumed', 'unfit', 'drilled', 'keyed']
 
 beforeAll(async () => {
   s3 = await startS3({ program: 'versitygw' })
@@ -69,6 +71,18 @@ describe('the update of a warm standby', () => {
     await lab.write(source, `delete from customers where id = 7; update orders set note = 'new' where id % 1000 = 0`)
     expect(await lab.backUp(source, '--kind', 'full')).toMatchObject({ method: 'difference' })
     await expectEqualAfterPromotion(source)
+  })
+
+  it('finds updated rows by their keys, without reading the rows of the previous backup', async () => {
+    const { recoveryPoint } = await loadStandby('keyed', SHOP_SQL)
+    const folder = join(dirname(lab.stack.configFile), 'hot/holdfast/v1/keyed', recoveryPoint, 'data')
+    const paths = globSync('**/*', { cwd: folder }).map((name) => join(folder, name))
+    const [largest = ''] = paths.sort((a, b) => statSync(b).size - statSync(a).size)
+    writeFileSync(largest, Buffer.alloc(statSync(largest).size))
+
+    await lab.write('keyed', `update orders set note = 'new' where id in (7, 20000)`)
+    expect(await lab.backUp('keyed')).toMatchObject({ method: 'difference', deleted: 2, inserted: 2 })
+    await expectEqualAfterPromotion('keyed')
   })
 
   it('rebuilds after a change of the schema or of large objects, and says why', async () => {

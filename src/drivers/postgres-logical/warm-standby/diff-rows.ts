@@ -48,7 +48,7 @@ const BATCH_BYTES = 1024 ** 2
  * @throws SPACE_SHORT if the worker's disk is too small.
  */
 export async function diffRows(
-  dumps: readonly StoredRows[],
+  dumps: readonly Pick<StoredRows, 'read'>[],
   ranges: readonly TableRange[][],
   dir: string,
 ): Promise<Map<string, TableDifference>> {
@@ -89,7 +89,7 @@ async function runBoth<T>(scans: Promise<T>[]): Promise<T[]> {
 
 const countBytes = (texts: readonly TableText[]): number => texts.flatMap(({ parts }) => parts).reduce((sum, { bytes }) => sum + bytes, 0)
 
-function selectText(dump: StoredRows, ranges: readonly TableRange[]): TableText {
+function selectText(dump: Pick<StoredRows, 'read'>, ranges: readonly TableRange[]): TableText {
   const parts = Array.from(Map.groupBy(ranges, ({ id }) => id).values(), (group) => ({
     table: (group[0] as TableRange).table,
     bytes: group.reduce((sum, { start, end }) => sum + end - start, 0),
@@ -103,7 +103,7 @@ const toText = (files: readonly RowFile[]): TableText => ({
 })
 
 /** Yields the COPY text of the files. */
-export async function* readRowFiles(files: readonly RowFile[]): AsyncGenerator<Buffer> {
+export async function* readRowFiles(files: readonly Pick<RowFile, 'path' | 'start' | 'end'>[]): AsyncGenerator<Buffer> {
   for (const { path, start, end } of files) yield* createReadStream(path, { start, end: end - 1, highWaterMark: BATCH_BYTES })
 }
 

@@ -57,7 +57,7 @@ export interface CompletedStandby {
 export const getPointTime = ({ createdAt, consistency }: Manifest): string => getDataTime({ createdAt, dataTime: consistency.dataTime })
 
 /** The costs of a promotion, as measured on two cores. */
-const BASE_SECONDS = 3
+const BASE_SECONDS = 5
 const SECONDS_PER_ENTRY = 0.001
 const VALIDATED_BYTES_PER_SECOND = 150e6
 
