@@ -1,5 +1,6 @@
 /** Schemas of the fields that the inputs of several workflows share. */
 import { z } from 'zod'
+import { FALLBACK_TAG, IMPORTED_TAG } from '../core/ids.ts'
 
 export const source = z.string().min(1, 'use the name of a source in holdfast.yaml, like orders')
 export const group = z.string().min(1, 'use the name of a group in failoverGroups of holdfast.yaml, like orders')
@@ -47,3 +48,41 @@ const SEQUENCE = 'a sequence must be an event sequence number, like 12345'
 export const time = z.iso.datetime({ offset: true, error: TIME })
 export const asOf = time.optional().describe('read the repositories as they were at this time; needs S3 buckets with versioning')
 export const sequence = z.number(SEQUENCE).int(SEQUENCE).nonnegative(SEQUENCE)
+
+/** The target of a point-in-time recovery. Exactly one field must be set, apart from the optional `timeline`. */
+export const pitrTarget = z
+  .strictObject({
+    time: time.optional(),
+    lsn: z
+      .string()
+      .regex(/^[0-9A-F]+\/[0-9A-F]+$/i, 'an lsn must be a position in the WAL, like 16/B374D848')
+      .optional(),
+    xid: z.string().regex(/^\d+$/, 'an xid must be the number of a transaction, like 7431').optional(),
+    name: z.string().optional(),
+    sequence: sequence.optional(),
+    endOfLog: z.literal(true).optional(),
+    timeline: z.number(TIMELINE).int(TIMELINE).positive(TIMELINE).optional(),
+  })
+  .refine(
+    ({ timeline: _, ...targets }) => Object.values(targets).filter((value) => value !== undefined).length === 1,
+    'specify exactly one of time, lsn, xid, name, sequence, endOfLog',
+  )
+
+/**
+ * The input values that only a parent workflow may set, by field. They discard a standby's data, lift the quota and the queue order of a
+ * backup, or change how it is replicated, verified and pruned.
+ */
+const INTERNAL_VALUES: Record<string, unknown[]> = {
+  isReadBack: [true],
+  discardOldData: [true],
+  kind: ['pre_restore', 'post_restore', 'post_failover'],
+  tags: [FALLBACK_TAG, IMPORTED_TAG],
+}
+
+/** Returns the reason to refuse a valid input that comes from a client or a schedule, or undefined if it has no internal value. */
+export function findInternalValue(input: Record<string, unknown>): string | undefined {
+  for (const [field, internal] of Object.entries(INTERNAL_VALUES))
+    for (const value of [input[field]].flat())
+      if (internal.includes(value)) return `the value ${value} of ${field} is internal: only Holdfast's own workflows may set it`
+  return undefined
+}

@@ -3,7 +3,6 @@
  * connection strings.
  */
 import { z } from 'zod'
-import { FALLBACK_TAG, IMPORTED_TAG } from '../core/ids.ts'
 import { DRILL_SCOPES } from './drills.ts'
 import {
   asOf,
@@ -12,6 +11,7 @@ import {
   duration,
   group,
   person,
+  pitrTarget,
   pointRef,
   reason,
   repository,
@@ -23,28 +23,10 @@ import {
   shortDuration,
   source,
   time,
-  TIMELINE,
 } from './input-fields.ts'
 import { POINT_KINDS, VERIFICATION_DEPTHS } from './queues-and-roles.ts'
 
-/** The target of a point-in-time recovery. Exactly one field must be set, apart from the optional `timeline`. */
-const pitrTarget = z
-  .strictObject({
-    time: time.optional(),
-    lsn: z
-      .string()
-      .regex(/^[0-9A-F]+\/[0-9A-F]+$/i, 'an lsn must be a position in the WAL, like 16/B374D848')
-      .optional(),
-    xid: z.string().regex(/^\d+$/, 'an xid must be the number of a transaction, like 7431').optional(),
-    name: z.string().optional(),
-    sequence: sequence.optional(),
-    endOfLog: z.literal(true).optional(),
-    timeline: z.number(TIMELINE).int(TIMELINE).positive(TIMELINE).optional(),
-  })
-  .refine(
-    ({ timeline: _, ...targets }) => Object.values(targets).filter((value) => value !== undefined).length === 1,
-    'specify exactly one of time, lsn, xid, name, sequence, endOfLog',
-  )
+/** The target of a point-in-time recovery. */
 export type PitrTarget = z.infer<typeof pitrTarget>
 
 /** The kinds of recovery points that a backup can create. `imported` is reserved for imported backups. */
@@ -488,25 +470,6 @@ export const WORKFLOWS = {
     example: { source: 'orders' },
   },
 } as const
-
-/**
- * The input values that only a parent workflow may set, by field. They discard a standby's data, lift the quota and the queue order of a
- * backup, or change how it is replicated, verified and pruned.
- */
-const INTERNAL_VALUES: Record<string, unknown[]> = {
-  isReadBack: [true],
-  discardOldData: [true],
-  kind: ['pre_restore', 'post_restore', 'post_failover'],
-  tags: [FALLBACK_TAG, IMPORTED_TAG],
-}
-
-/** Returns the reason to refuse a valid input that comes from a client or a schedule, or undefined if it has no internal value. */
-export function findInternalValue(input: Record<string, unknown>): string | undefined {
-  for (const [field, internal] of Object.entries(INTERNAL_VALUES))
-    for (const value of [input[field]].flat())
-      if (internal.includes(value)) return `the value ${value} of ${field} is internal: only Holdfast's own workflows may set it`
-  return undefined
-}
 
 /** The name of a public workflow. */
 export type WorkflowType = keyof typeof WORKFLOWS

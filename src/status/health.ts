@@ -288,19 +288,15 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
   if (!verified) yield { ...verify, code: 'neverVerified', text: 'No recovery point was ever verified' }
   const age = formatDuration(ageHours * 3600)
   const isBackupRecent = freshness !== undefined && now - Date.parse(facts.newestAt ?? '') <= 1000 * parseDurationSeconds(freshness)
+  const maxVerifiedAgeMs = 1000 * (facts.maxVerifiedAgeSeconds ?? Number.POSITIVE_INFINITY)
   if (fresh === false && isBackupRecent) {
     const detail = 'repair its replication, or back up the primary'
     yield { code: 'backupStale', text: `The newest backup read a replica whose data is ${age} old`, detail, command: showPoint(newest) }
   } else if (fresh === false) yield { ...backUp, code: 'backupStale', text: `The newest recovery point is ${age} old` }
-  else if (
-    verified &&
-    now - Date.parse(verified.fromScratchAt ?? verified.at) > 1000 * (facts.maxVerifiedAgeSeconds ?? Number.POSITIVE_INFINITY)
-  )
-    yield {
-      ...verify,
-      code: 'verificationStale',
-      text: `The newest recovery points are not verified${verified.fromScratchAt ? ' from scratch' : ''}`,
-    }
+  else if (verified && now - Date.parse(verified.fromScratchAt ?? verified.at) > maxVerifiedAgeMs) {
+    const text = `The newest recovery points are not verified${verified.fromScratchAt ? ' from scratch' : ''}`
+    yield { ...verify, code: 'verificationStale', text }
+  }
   const text = describeMissedObjective(facts)
   if (!verified || text === undefined) return
   const missed = { code: 'objectiveMissed', text } as const

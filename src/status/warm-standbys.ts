@@ -53,7 +53,7 @@ export function* warmStandbyReasons({ source, warmStandby, rpoSeconds = DEFAULT_
   const isLate = behindSince !== undefined && now - Date.parse(behindSince) > rpoSeconds * 1000
 
   if (state?.isPromoted) {
-    const detail = `point sources.${source}.connection to ${state.database} on ${server}, and remove or change its warmStandby`
+    const detail = `point the connection of ${source} to ${state.database} on ${server}, and remove or change its warmStandby`
     yield { code: 'warmStandbyPromoted', text: 'The warm standby was promoted', detail, command: 'holdfast apply' } as const
   } else if (run)
     yield {

@@ -40,6 +40,7 @@ import {
   openStandbyContext,
   requireUnpromoted,
 } from './update-warm-standby.ts'
+import type { Config } from '../config/schema.ts'
 
 /** How long a promotion waits for a source or a repository, which may have been lost. */
 const SOURCE_TIMEOUT_MS = 3_000
@@ -71,7 +72,7 @@ async function requireStandby(services: StandbyServices, context: StandbyContext
     {
       object: source,
       next: isPromoted
-        ? describeNextBackup(source, name)
+        ? describeNextBackup(services.config, source, name)
         : `restore the newest backup: holdfast restore ${source} --server ${settings.server} --into ${quoteShellArg(name)}`,
     },
   )
@@ -197,8 +198,13 @@ export async function preparePromotion(
   })
 }
 
-const describeNextBackup = (source: string, database: string): string =>
-  `to back up ${database}: point sources.${source}.connection to it, remove sources.${source}.warmStandby, apply the configuration, then: holdfast backup ${source} --verify full`
+function describeNextBackup({ discovered }: Config, source: string, database: string): string {
+  const server = discovered?.get(source)?.server
+  const change = server
+    ? `exclude it from sources.${server}.allDatabases, add sources.${source} with a connection to it`
+    : `point sources.${source}.connection to it, remove sources.${source}.warmStandby`
+  return `to back up ${database}: ${change}, apply the configuration, then: holdfast backup ${source} --verify full`
+}
 
 /** Opens a completed standby to clients. Idempotent. */
 export async function openPromotion(services: StandbyServices, source: string, completed: CompletedStandby, driver: DriverContext) {
@@ -207,7 +213,7 @@ export async function openPromotion(services: StandbyServices, source: string, c
   const { database, recoveryPoint, dataTime } = completed
   const notes = [
     ...completed.notes,
-    describeNextBackup(source, database),
+    describeNextBackup(services.config, source, database),
     `to go back: rename the old database, which has the lost writes, add its server to servers, and set warmStandby to it. Then stop the applications, take a backup, and promote again`,
   ]
   const address = describeConnection(withDatabase(context.connection, database))

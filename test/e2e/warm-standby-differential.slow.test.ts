@@ -19,7 +19,8 @@ let lab: StandbyLab
 
 beforeAll(async () => {
   lab = await openStandbyLab({ sources: { shop: { shrinkThreshold: 'off' } } })
-  await lab.write('shop', SHOP_SQL)
+  // Otherwise the first CLUSTER would change the schema.
+  await lab.write('shop', `${SHOP_SQL}; alter table orders cluster on orders_pkey`)
 })
 afterAll(() => lab?.close())
 
@@ -91,14 +92,15 @@ async function backUpOnce({ isFirst, isKilled }: { isFirst: boolean; isKilled: b
   const isSchemaChanged = random(7) === 0
   const retry = (sql: string) => expect.poll(() => lab.primary.query(sql, 'shop'), { timeout: 60_000 }).toBeDefined()
   if (isSchemaChanged) await retry(`set role app; ${pick(SCHEMA_CHANGES)(`added_${random(1e9)}`)}`)
-  if (random(3) === 0) await retry(pick(MAINTENANCE))
+  const maintenance = random(3) === 0 ? pick(MAINTENANCE) : undefined
+  if (maintenance) await retry(maintenance)
 
   const { update } = await lab.startBackup('shop', '--kind', random(4) === 0 ? 'full' : 'incremental')
   const result = update.result()
   if (isKilled) await killWorkerDuring(result)
   const { method, reason, warnings } = await result
   expect(warnings).toEqual([])
-  if (!isFirst && !isSchemaChanged) expect(reason).toBeUndefined()
+  if (!isFirst && !isSchemaChanged) expect(reason, maintenance).toBeUndefined()
   if (method !== 'none') counts[method === 'rebuild' ? 'rebuilds' : 'differences'] += 1
 }
 

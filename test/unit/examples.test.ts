@@ -81,7 +81,7 @@ const SCHEDULES: Record<string, [string, string, string][]> = {
   'resonant-genesis/holdfast.managed.yaml': [
     ['database/logical', 'every 10m', 'backup scheduled'],
     ['database/verify', 'daily 03:30', 'verifyRestore full'],
-    ['database/warmStandby', 'daily 05:00', 'updateWarmStandby'],
+    ['database/warm-standby', 'daily 05:00', 'updateWarmStandby'],
     ['promotion/drill', 'monthly 3 06:00', 'drill'],
   ],
   'meridian/holdfast.yaml': [

@@ -4,7 +4,7 @@
  */
 import { type ChildWorkflowOptions, startChild, workflowInfo } from '@temporalio/workflow'
 import { z } from 'zod'
-import { findInternalValue, type ParsedInput, type WorkflowInput, WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
+import { type ParsedInput, type WorkflowInput, WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
 import { toRestoreScope } from '../../src/contract/restore-scope.ts'
 import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
@@ -14,6 +14,7 @@ import { type LockOptions, withLocks } from './with-locks.ts'
 import { Run } from './run-state.ts'
 import { withAuditRecord } from './audit.ts'
 import { traceChildRun } from './trace-recorder.ts'
+import { findInternalValue } from '../../src/contract/input-fields.ts'
 
 /** The run of this workflow execution. Each execution has its own copy of the module's state. */
 let currentRun: Run | undefined

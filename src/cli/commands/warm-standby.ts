@@ -15,7 +15,7 @@ export function addWarmStandbyCommands(program: CliCommand): void {
 
   standby
     .command('promote <source> [recoveryPoint]')
-    .description('make the warm standby a database that applications can use, by default with the newest backup')
+    .description('open the warm standby to applications, by default with the newest backup')
     .option('--confirm <source>', 'do not ask: repeat the name of the source')
     .option('--offline', 'promote from this machine, without Temporal or a worker', false)
     .option(...SCENARIO_OPTION)

@@ -18,7 +18,9 @@ export function listSourceFigures(source: SourceOverview, now: number): [term: s
   const restore = restoreSeconds === undefined ? 'unknown' : formatDuration(restoreSeconds)
   const unscheduled = source.reasons.some(({ code }) => code === 'temporalUnreachable') ? 'unknown' : 'not scheduled'
   const unverified: [string, string][] = newestAt && newest !== verified?.id ? [['Newest backup', renderTime(newestAt)]] : []
-  const standby: [string, string][] = source.warmStandby ? [['Warm standby', html`${formatStandbyStatus(source.warmStandby, now)}`]] : []
+  const standby: [string, string][] = source.warmStandby
+    ? [[`Warm standby on ${source.warmStandby.server}`, html`${formatStandbyStatus(source.warmStandby, now)}`]]
+    : []
   return [
     ...unverified,
     ['Verified up to', verified ? renderTime(verified.at) : 'nothing verified'],

@@ -10,7 +10,7 @@ import {
 import { z } from 'zod'
 import { type Confirmation, confirmUpdate } from '../../contract/decisions.ts'
 import { getTakeoverRunId } from '../../contract/drills.ts'
-import { findInternalValue, WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
+import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import type { DRILL_UPDATES, UpdateResponse, UPDATES } from '../../contract/updates-and-signals.ts'
 import { formatRunAdvice } from '../../contract/run-commands.ts'
 import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
@@ -21,6 +21,7 @@ import type { Authentication } from '../../core/person-names.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { toFailure } from './convert-failure.ts'
 import { describeRun, readStart, requireHoldfastRun } from './describe.ts'
+import { findInternalValue } from '../../contract/input-fields.ts'
 
 /** Workflow ID prefixes for types that allow one run per failover group. The ID is fixed, so Temporal rejects a concurrent second run. */
 const SINGLETON_ID_PREFIXES: Partial<Record<WorkflowType, string>> = {

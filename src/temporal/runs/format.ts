@@ -50,6 +50,7 @@ const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) =>
   dropKeptDatabase: ({ database }) => [`dropped the database ${database}`],
   updateWarmStandby: (update) => [
     describeStandbyUpdate(update),
+    `  all rows last matched the backup at ${formatLocalTime(update.comparedAt, 'seconds')}`,
     ...update.notes.map((note) => `  ${note}`),
     ...formatWarnings(update.warnings),
   ],

@@ -100,7 +100,7 @@ const preemptedError = (source: string) =>
 export function withStandbyLock<T>(context: StandbyContext, user: StandbyUser, body: (locked: LockedStandby) => Promise<T>): Promise<T> {
   const { connection, source, signal } = context
   const key = toLockKey(source)
-  return withClient(connection, { signal, applicationName: `holdfast warm standby ${user}` }, async (lock) => {
+  return withClient(connection, { signal, applicationName: `holdfast-standby-${user}` }, async (lock) => {
     const acquire = async () => {
       const sql = 'select pg_advisory_lock($1, $2) where pg_try_advisory_lock($1, 0)'
       if ((await queryRows(lock, sql, key, USERS.indexOf(user))).length > 0) return true
