@@ -1,12 +1,12 @@
 /** Reads the control file of a site with pg_controldata, even if fencing has renamed the file to block starts. */
-import { chown, copyFile, mkdir, mkdtemp, rm, stat } from 'node:fs/promises'
-import { tmpdir } from 'node:os'
+import { chown, copyFile, mkdir, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors } from '../core/errors.ts'
 import { parseLsn } from '../core/wal-lsns.ts'
 import { parseControlData } from '../postgres/programs.ts'
 import { run } from '../process/run.ts'
 import { pathExists } from '../filesystem/missing-files.ts'
+import { createProcessTempDir } from '../filesystem/process-temp-dir.ts'
 
 export interface SiteControlData {
   /** Cluster state, such as `shut down`, `in production` or `in archive recovery`. */
@@ -84,7 +84,7 @@ export async function withControlFileDir<T>(site: { dataDir: string }, use: (dir
       next: 'correct dataDir in holdfast.yaml, or mount its disk',
     })
   }
-  const view = await mkdtemp(join(tmpdir(), 'holdfast-control-'))
+  const view = await createProcessTempDir('control')
   try {
     await mkdir(join(view, 'global'))
     await copyFile(blockedControlFile(site), controlFile({ dataDir: view }))

@@ -125,6 +125,16 @@ export function findBranchLsn(history: string, timeline: number): string | undef
   return parseHistory(history).find((fork) => fork.timeline === timeline)?.lsn
 }
 
+/**
+ * Returns the last timeline that an old primary shares with the new one, if the old primary began timelines of its own after they diverged.
+ * The new primary may use the same numbers, so the archive's files of later timelines are not those of the old primary.
+ *
+ * @param fork - The old primary's newest timeline, and the position at which the two diverged.
+ */
+export async function findLastSharedTimeline(walDir: string, fork: { timeline: number; lsn: string }): Promise<number | undefined> {
+  return parseHistory(await readHistoryFile(walDir, fork.timeline)).find(({ lsn }) => parseLsn(lsn) >= parseLsn(fork.lsn))?.timeline
+}
+
 /** Reads the history file of a timeline. Returns an empty string if it is missing. */
 export function readHistoryFile(walDir: string, timeline: number): Promise<string> {
   return readFile(join(walDir, historyFileName(timeline)), 'utf8').catch(ifMissing(''))

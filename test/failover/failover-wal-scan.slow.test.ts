@@ -2,15 +2,18 @@
  * Tests scanning the WAL of a stopped cluster with complete, recycled and missing segments. The scan either counts the commits or reports
  * the result as unknown.
  */
-import { copyFile, mkdir, mkdtemp, readdir, rename, rm, writeFile } from 'node:fs/promises'
+import { copyFile, mkdir, mkdtemp, readdir, rename, rm, writeFile, appendFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import pg from 'pg'
-import { afterAll, beforeAll, expect, test } from 'vitest'
+import { afterAll, beforeAll, expect, test, onTestFinished } from 'vitest'
 import { type Cluster, createCluster, OS_USER, POSTGRES_BIN, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { removeOldDataCopy } from '../../src/failover/rebuild/old-data-dir.ts'
 import { folderSink } from '../support/failback.ts'
 import { exportLostWrites } from '../../src/failover/lost-writes/export.ts'
 import { type WalScanResult, scanCommitsAfter } from '../../src/failover/lost-writes/wal-scan.ts'
+import { parseHistory } from '../../src/core/wal-lsns.ts'
+import { readHistoryFile } from '../../src/postgres/wal-files.ts'
+import { run } from '../../src/process/run.ts'
 
 let cluster: Cluster
 let folder: string
@@ -150,18 +153,47 @@ test('reports the WAL as unreadable if a segment is missing at the divergence po
   expect(await readdir(folder), 'nothing of the reading is left').toEqual(['archive'])
 })
 
-test('reports the lost rows as unknown if their WAL exists only in the archive', async () => {
-  const old = {
-    name: 'old',
-    host: 'old',
-    dataDir: cluster.dataDir,
-    address: cluster.address,
-    port: cluster.port,
-    binDir: POSTGRES_BIN,
-    osUser: OS_USER,
-    supervisor: { start: ['true'], stop: ['true'], mask: ['true'], unmask: ['true'] },
-    database: { user: 'postgres', dbname: 'postgres', replicationUser: 'repl', slot: 'none', canary: true, sslmode: 'prefer' },
+const toSite = (cluster: Cluster) => ({
+  name: 'old',
+  host: 'old',
+  dataDir: cluster.dataDir,
+  address: cluster.address,
+  port: cluster.port,
+  binDir: POSTGRES_BIN,
+  osUser: OS_USER,
+  supervisor: { start: ['true'], stop: ['true'], mask: ['true'], unmask: ['true'] },
+  database: { user: 'postgres', dbname: 'postgres', replicationUser: 'repl', slot: 'none', canary: true, sslmode: 'prefer' },
+})
+
+test("does not mistake the new primary's WAL for that of an old primary that began a timeline with the same number", async () => {
+  const [east, west] = [await createCluster(), await createCluster({ start: false })]
+  onTestFinished(async () => void (await Promise.all([east.destroy(), west.destroy()])))
+  await east.query('create table t (id int)')
+  await east.stop()
+  await run({ program: 'cp', args: ['-aT', east.dataDir, west.dataDir] })
+  await appendFile(join(west.dataDir, 'postgresql.conf'), `port = ${west.port}\nunix_socket_directories = '${west.socketDir}'\n`)
+  for (const site of [east, west]) {
+    await writeFile(join(site.dataDir, 'standby.signal'), '')
+    await site.start()
+    await site.query('select pg_promote()')
+    await site.query('insert into t values (1)')
   }
+  for (let segment = 0; segment < 4; segment++) await west.query('select pg_switch_wal(); insert into t values (2)')
+  await east.stop()
+
+  const [{ lsn = '' } = {}] = parseHistory(await readHistoryFile(join(east.dataDir, 'pg_wal'), 2))
+  const archiveGet = (segment: string, into: string) =>
+    copyFile(join(west.dataDir, 'pg_wal', segment), into).then(
+      () => true,
+      () => false,
+    )
+  const sink = folderSink(join(east.dir, 'rows'))
+  const report = await exportLostWrites({ old: toSite(east), fork: { timeline: 2, lsn }, sink, archiveGet })
+  expect(report).toMatchObject({ unknown: false, transactions: 1, tables: [{ name: 'public.t', rows: 1 }] })
+})
+
+test('reports the lost rows as unknown if their WAL exists only in the archive', async () => {
+  const old = toSite(cluster)
   const archiveGet = async (segment: string, into: string) =>
     copyFile(join(archive, segment), into).then(
       () => true,

@@ -7,7 +7,7 @@ import { chmod, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import { parseLsn } from '../../core/wal-lsns.ts'
+import { parseLsn, parseSegmentTimeline } from '../../core/wal-lsns.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { formatConnection, queryRows, queryValue, withClient, withDatabase } from '../../postgres/client.ts'
 import { giveToScratchUser, giveTreeToPostgres, ISOLATION_SETTINGS, startInstance, stopInstance } from '../../postgres/isolated-instance.ts'
@@ -19,6 +19,8 @@ import type { Site } from '../site.ts'
 import type { ArchiveGet } from '../../postgres/wal-files.ts'
 import { checkSharedCatalogs, exportDatabase, type LostRows, type RowSink, selectDatabaseChanges } from './rows.ts'
 import { scanCommitsAfter, type WalScanResult } from './wal-scan.ts'
+import { createProcessTempDir } from '../../filesystem/process-temp-dir.ts'
+import { findLastSharedTimeline } from '../../postgres/wal-files.ts'
 
 export interface LostWrites extends LostRows {
   unknown: false
@@ -87,13 +89,15 @@ async function countAndExport(request: LostWritesExportRequest): Promise<LostWri
 
 async function scanOldWal({ old, fork, archiveGet }: LostWritesExportRequest, dataDir: string): Promise<WalScanResult> {
   const control = await readSiteControlData({ ...old, dataDir })
-  const workDir = await mkdtemp(join(tmpdir(), 'holdfast-wal-'))
+  const walDir = join(dataDir, 'pg_wal')
+  const lastShared = (await findLastSharedTimeline(walDir, fork)) ?? fork.timeline
+  const workDir = await createProcessTempDir('wal')
   // The command that fetches from the archive may run as another user and must be able to traverse this directory.
   await chmod(workDir, 0o711)
   const scan = await scanCommitsAfter({
     binDir: old.binDir,
-    walDir: join(dataDir, 'pg_wal'),
-    archiveGet,
+    walDir,
+    archiveGet: archiveGet && (async (name, into) => parseSegmentTimeline(name) <= lastShared && archiveGet(name, into)),
     timeline: fork.timeline,
     segmentBytes: Number(control.raw['Bytes per WAL segment']) || undefined,
     from: fork.lsn,

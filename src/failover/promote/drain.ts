@@ -1,9 +1,8 @@
 /** Preserves the last WAL of the old primary: archives the remaining segments and waits for the standby to replay them. */
-import { mkdtemp, readdir, rm } from 'node:fs/promises'
-import { tmpdir } from 'node:os'
+import { readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
-import { parseHistory, parseLsn, parseSegmentTimeline, type TimelineFork } from '../../core/wal-lsns.ts'
+import { parseLsn, parseSegmentTimeline, type TimelineFork } from '../../core/wal-lsns.ts'
 import { queryValue } from '../../postgres/client.ts'
 import { run } from '../../process/run.ts'
 import { becomesTrue, until } from '../../concurrency/wait.ts'
@@ -17,13 +16,14 @@ import {
   collectSegments,
   holdsSegment,
   parseStopLsn,
-  readHistoryFile,
   readSegmentBytes,
   SEGMENT_NAME,
   segmentNameAt,
   segmentStart,
+  findLastSharedTimeline,
 } from '../../postgres/wal-files.ts'
 import { endRecoveryConflicts, readTimelineBranchPoint } from './promote.ts'
+import { createProcessTempDir } from '../../filesystem/process-temp-dir.ts'
 
 interface DrainResult {
   /**
@@ -67,7 +67,7 @@ export async function drainArchive(site: Site, push: ArchivePush, { arrived = fa
       object: site.dataDir,
     })
   const walDir = join(site.dataDir, 'pg_wal')
-  const workDir = await mkdtemp(join(tmpdir(), 'holdfast-drain-'))
+  const workDir = await createProcessTempDir('drain')
   try {
     const found = await findRemainingWal(site, walDir, join(workDir, 'wal')).catch((error: unknown) => ({ reason: messageOf(error) }))
     if ('reason' in found) return { reachable: false, reason: `Cannot read ${walDir}: ${found.reason}`, segments: [] }
@@ -88,9 +88,8 @@ export async function drainArchive(site: Site, push: ArchivePush, { arrived = fa
  */
 export async function archiveReadyFiles(site: Site, push: ArchivePush, fork?: TimelineFork): Promise<string[]> {
   const walDir = join(site.dataDir, 'pg_wal')
-  const lastShared =
-    fork && parseHistory(await readHistoryFile(walDir, fork.timeline)).find(({ lsn }) => parseLsn(lsn) >= parseLsn(fork.lsn))
-  const isShared = (name: string) => !lastShared || (parseSegmentTimeline(name) <= lastShared.timeline && !name.endsWith('.partial'))
+  const lastShared = fork && (await findLastSharedTimeline(walDir, fork))
+  const isShared = (name: string) => !lastShared || (parseSegmentTimeline(name) <= lastShared && !name.endsWith('.partial'))
   const names = (await listUnarchivedWal(walDir).catch(ifMissing<string[]>([]))).filter(isShared)
   await archiveFiles(site, names, push)
   return names
@@ -236,7 +235,7 @@ export async function archiveInheritedWal(site: Site, archive: { push: ArchivePu
   const walDir = join(site.dataDir, 'pg_wal')
   const fork = await readTimelineBranchPoint(site, (await withSite(site, readPosition)).timeline)
   const bytes = (await readSegmentBytes(walDir)) ?? 0
-  const workDir = await mkdtemp(join(tmpdir(), 'holdfast-inherited-'))
+  const workDir = await createProcessTempDir('inherited')
   const missing: string[] = []
   try {
     let found = 0

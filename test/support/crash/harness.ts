@@ -2,7 +2,7 @@
  * The crash harness. It kills or freezes a workflow's worker at a given activity, continues with a new worker, and reports the outcome. The
  * test checks the resulting state.
  */
-import { existsSync, readFileSync } from 'node:fs'
+import { existsSync, readFileSync, statSync } from 'node:fs'
 import { mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -11,7 +11,7 @@ import type { WorkflowHandle } from '@temporalio/client'
 import { type Daemon, startDaemon } from '../../../src/process/run.ts'
 import { until } from '../../../src/concurrency/wait.ts'
 import { settle } from './interceptor.ts'
-import { CRASH_ENV, type CrashPlan, type CrashTime, encodePlan, markerFiles } from './plan.ts'
+import { CRASH_ENV, type CrashPlan, type CrashTime, encodePlan, markerFiles, getPollingFile } from './plan.ts'
 
 /** A second crash in the same workflow run, which kills the worker that replaced the first. */
 export interface SecondKill {
@@ -54,6 +54,8 @@ export interface CrashResult {
   mark: string
   /** How the frozen worker's activity attempt ended after the worker was resumed. Set only for the `freeze` crash times. */
   late?: 'resolved' | 'rejected'
+  /** The longest time that a replacement worker took to start polling. It depends on the load of the machine. */
+  outageMs: number
 }
 
 interface CrashedAttempt {
@@ -85,7 +87,7 @@ class CrashRun {
   readonly #folder: string
   readonly #files: ReturnType<typeof markerFiles>
   readonly #deadline: number
-  readonly #workers: { name: string; daemon: Daemon }[] = []
+  readonly #workers: { name: string; daemon: Daemon; startedAt: number }[] = []
 
   constructor(options: CrashOptions, folder: string) {
     this.#options = options
@@ -114,7 +116,11 @@ class CrashRun {
     await this.#options.beforeStop?.()
     const hit = this.#options.when === 'never' ? {} : { crashed: this.#record(this.#files.crashed) }
     const late = this.#frozen ? { late: this.#record(this.#files.late).outcome } : {}
-    return { handle, outcome, mark: this.#files.crashed, ...hit, ...late }
+    const outages = this.#workers.slice(1).map(({ daemon, startedAt }) => {
+      const polling = statSync(getPollingFile(this.#files.crashed, daemon.pid), { throwIfNoEntry: false })
+      return polling ? polling.mtimeMs - startedAt : 0
+    })
+    return { handle, outcome, mark: this.#files.crashed, ...hit, ...late, outageMs: Math.max(0, ...outages) }
   }
 
   get #frozen(): boolean {
@@ -180,7 +186,7 @@ class CrashRun {
       env: { ...env, [CRASH_ENV]: encodePlan(plan) },
     }
     const daemon = await startDaemon(command, { logFile: join(this.#folder, `${name}.log`) })
-    this.#workers.push({ name, daemon })
+    this.#workers.push({ name, daemon, startedAt: Date.now() })
     return daemon
   }
 

@@ -1,4 +1,5 @@
 /** The crash plan, which tells a worker through an environment variable when to crash. */
+import { dirname, join } from 'node:path'
 
 /**
  * When and how the worker crashes.
@@ -44,3 +45,6 @@ export const markerFiles = (marker: string) => ({
   /** Written when a frozen worker has been resumed and has finished its outdated activity attempt. */
   late: `${marker}.late`,
 })
+
+/** Returns the path of the file that a worker process writes when it begins to poll a task queue. */
+export const getPollingFile = (marker: string, pid: number): string => join(dirname(marker), `polling-${pid}`)

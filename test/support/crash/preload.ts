@@ -2,9 +2,10 @@
  * Adds the crash interceptor to every Temporal worker in the process, so that workers need no test hook. Usage: `node --import preload.ts
  * <worker>` with HOLDFAST_CRASH set.
  */
+import { writeFileSync } from 'node:fs'
 import { Worker, type WorkerOptions } from '@temporalio/worker'
 import { crashInterceptor } from './interceptor.ts'
-import { CRASH_ENV, decodePlan } from './plan.ts'
+import { CRASH_ENV, decodePlan, getPollingFile } from './plan.ts'
 
 const text = process.env[CRASH_ENV]
 if (text) {
@@ -19,4 +20,10 @@ if (text) {
       ...polls,
       interceptors: { ...options.interceptors, activity: [crash, ...(options.interceptors?.activity ?? [])] },
     })
+
+  const { run } = Worker.prototype
+  Worker.prototype.run = function (this: Worker) {
+    writeFileSync(getPollingFile(decodePlan(text).marker, process.pid), '')
+    return run.call(this)
+  }
 }

@@ -35,14 +35,18 @@ export async function runScenarioWithoutCrash(scenario: Scenario): Promise<{ han
   return { handle: ran.handle, problems: collectProblems(ran, await compare(ran, 'never')) }
 }
 
-/** Matches the only acceptable request for an operator: fencing cannot be verified because the old primary's worker was frozen. */
+/** Matches an acceptable request for an operator: fencing cannot be verified because the old primary's worker was frozen. */
 const EXPECTED_OPERATOR_WAIT = /^fenceOldPrimary: FENCE_UNVERIFIED: .*the worker on the host of \w+ does not answer/
 
-function collectProblems({ outcome, operatorWaits, leftovers }: RoundResult, found: string[], mayFail?: RegExp): string[] {
+/** A run must also ask if a host has no worker for this long, which is the schedule-to-start timeout of `siteWorker`. */
+const MAX_WORKER_OUTAGE_MS = 15_000
+const MISSING_WORKER_WAIT = /^\w+: WORKER_UNREACHABLE: no worker on the host/
+
+function collectProblems({ outcome, operatorWaits, leftovers, outageMs }: RoundResult, found: string[], mayFail?: RegExp): string[] {
   const reason = 'error' in outcome ? formatErrorChain(outcome.error) : undefined
   const failed = reason === undefined || mayFail?.test(reason) ? [] : [`the run failed: ${reason}`]
   const waited = operatorWaits
-    .filter((reason) => !EXPECTED_OPERATOR_WAIT.test(reason))
+    .filter((reason) => !EXPECTED_OPERATOR_WAIT.test(reason) && !(outageMs >= MAX_WORKER_OUTAGE_MS && MISSING_WORKER_WAIT.test(reason)))
     .map((reason) => `the run waited for an operator: ${reason}`)
   return [...failed, ...waited, ...leftovers, ...found]
 }

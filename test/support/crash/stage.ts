@@ -63,6 +63,7 @@ export interface RoundResult {
   handle: WorkflowHandle
   outcome: CrashResult['outcome']
   late?: CrashResult['late']
+  outageMs: CrashResult['outageMs']
   /** The reasons that the run waited for an operator, who then retried the step or aborted. */
   operatorWaits: string[]
   /** Processes, temporary files and open runs that remain after all workers have exited. */
@@ -151,12 +152,13 @@ async function openLane({ stack, scratch, bundle, cleanup, signal, name, change,
       await terminateAllRuns(client)
       throw error
     })
-    const { mark, outcome, handle, late } = ran
+    const { mark, outcome, handle, late, outageMs } = ran
     const files = (await listScratchDir(tmp)).map((entry) => `file ${entry} in the temporary folder`)
     return {
       handle,
       outcome,
       late,
+      outageMs,
       operatorWaits,
       leftovers: [...(await openRuns(client)), ...files, ...(await markedProcesses(mark, scratchDir))],
     }
