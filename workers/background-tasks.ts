@@ -6,6 +6,7 @@ import { CONTROL_QUEUE, LIVENESS_PROBE } from '../src/contract/queues-and-roles.
 import { messageOf } from '../src/core/errors.ts'
 import { logger } from '../src/observability/logger.ts'
 import { withShortConnection } from '../src/network/temporal-connection.ts'
+import { inspectPrograms, publishWorkerPrograms } from '../src/temporal/worker-programs.ts'
 
 const log = logger('worker')
 const RETRY_MS = 5_000
@@ -37,6 +38,29 @@ export function keepLivenessProbe(config: Config, signal: AbortSignal): Promise<
     const options = { workflowId: LIVENESS_PROBE, taskQueue: CONTROL_QUEUE, workflowIdConflictPolicy: policy }
     await withNewClient(config, ({ workflow }) => workflow.start(LIVENESS_PROBE, options))
     policy = 'USE_EXISTING'
+  })
+}
+
+/** How soon the status learns that a program was installed or removed. */
+const PROGRAM_INTERVAL_MS = 60_000
+
+interface InspectedWorker {
+  client: Client
+  getConfig(): Config
+  getRoles(): { data: boolean; hosts: string[] }
+}
+
+/** Tells the status which programs a worker has, until `signal` aborts. */
+export function keepProgramsPublished({ client, getConfig, getRoles }: InspectedWorker, signal: AbortSignal): Promise<void> {
+  return repeat('publish the list of its programs', PROGRAM_INTERVAL_MS, signal, async () => {
+    const { data: isData, hosts } = getRoles()
+    if (!isData && hosts.length === 0) return
+    const programs = await inspectPrograms(getConfig(), { isData, hosts })
+
+    // A worker may lack the right to change the namespace, and needs no quick retry.
+    await client
+      .withDeadline(Date.now() + CALL_TIMEOUT_MS, () => publishWorkerPrograms(client, programs))
+      .catch((error: unknown) => log.debug({ error: messageOf(error) }, 'cannot publish the list of its programs'))
   })
 }
 

@@ -18,13 +18,14 @@ import { syncDatabaseSchedules } from '../src/temporal/database-schedules.ts'
 import { readNotices, writeNotice } from '../src/temporal/notices.ts'
 import { toFailure } from '../src/temporal/runs/convert-failure.ts'
 import { planSchedules, reconcileSchedules } from '../src/temporal/schedules.ts'
-import { ignoreOutputErrors, keepLivenessProbe, repeat } from './background-tasks.ts'
+import { ignoreOutputErrors, keepLivenessProbe, repeat, keepProgramsPublished } from './background-tasks.ts'
 import { openFirstBackupQueue, runDiscovery } from './database-watch.ts'
 import { listLocalRoles } from './local-roles.ts'
 import { createSelfCheck, SELF_CHECK_INTERVAL_MS } from './self-check.ts'
 import { openServices } from './services.ts'
 import { watchTakeovers } from './takeover-watch.ts'
 import { installRuntime, type RunningWorker, startWorker } from './worker.ts'
+import { removeOrphanedTempDirs } from '../src/filesystem/process-temp-dir.ts'
 
 /** The running parts, and the configuration that they currently use. */
 interface Installation {
@@ -103,6 +104,8 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
     () => false,
   )
   // Not awaited, because a silent repository must not delay the shutdown.
+  void removeOrphanedTempDirs()
+  void keepProgramsPublished(worker, signal)
   void watchTakeovers({ getConfig, stateDir, isControl: true, signal, report, emptySince: isEmpty ? startedAt : undefined })
   const queueFirstBackups = openFirstBackupQueue({ client, getConfig, report, signal })
   const backUpNewSources = () => options.hasSchedules && queueFirstBackups()

@@ -9,10 +9,11 @@ import { selectTemporal } from '../src/temporal/control-plane.ts'
 import { DISCOVERY_INTERVAL_MS, loadInventories } from '../src/storage/load-inventories.ts'
 import { syncDatabaseSchedules } from '../src/temporal/database-schedules.ts'
 import { requireOwnNamespace } from '../src/temporal/schedules.ts'
-import { ignoreOutputErrors, keepLivenessProbe, repeat, withNewClient } from './background-tasks.ts'
+import { ignoreOutputErrors, keepLivenessProbe, repeat, withNewClient, keepProgramsPublished } from './background-tasks.ts'
 import { openFirstBackupQueue, runDiscovery } from './database-watch.ts'
 import { watchTakeovers } from './takeover-watch.ts'
 import { installRuntime, parseRoles, type RunningWorker, startWorker } from './worker.ts'
+import { removeOrphanedTempDirs } from '../src/filesystem/process-temp-dir.ts'
 
 const log = logger('worker')
 
@@ -57,9 +58,11 @@ async function serveTemporal(written: Config, { roles, onReady }: WorkerCommandO
   const signalled = new Promise<string>((resolve) => {
     for (const signal of ['SIGINT', 'SIGTERM'] as const) process.on(signal, resolve)
   })
+  void removeOrphanedTempDirs()
   const stopping = new AbortController()
   const probing = control && keepLivenessProbe(config, stopping.signal)
   // Not awaited, because a silent server must not delay the shutdown.
+  void keepProgramsPublished(worker, stopping.signal)
   if (config.serverSources) void followDatabases(worker, control, stopping.signal)
   try {
     log.info({ roles, address: config.temporal.address }, 'serving')

@@ -76,6 +76,7 @@ export interface RunningWorker {
   /** Reads the inventories of the server sources again, and applies them as `reload` does. */
   refreshSources(): Promise<void>
   getConfig(): Config
+  getRoles(): WorkerRoles
   /** Usable until the worker stops. */
   client: Client
   stop(): Promise<void>
@@ -160,7 +161,7 @@ export async function startWorker(config: Config, roles: WorkerRoles, abandoned?
     shutdown.abort()
     for (const { worker } of workers.values()) if (worker.getState() === 'RUNNING') worker.shutdown()
   }
-  const { reload, refreshSources } = createReloader(generations, roles, async (next, nextRoles) => {
+  const reloader = createReloader(generations, roles, async (next, nextRoles) => {
     if (shutdown.signal.aborted) return
     const previous = generations.current.services
     // Transfers of old and new runs must count against the same bandwidth and concurrency limits.
@@ -174,7 +175,7 @@ export async function startWorker(config: Config, roles: WorkerRoles, abandoned?
   const pollQueues = async (queues: TaskQueue[]) => {
     const shared = { ...WORKER_SETTINGS, connection, identity, namespace: config.temporal.namespace }
     const create = async (queue: TaskQueue) => {
-      const { activities, ...options } = await buildQueueOptions(queue, generations, tracing, refreshSources)
+      const { activities, ...options } = await buildQueueOptions(queue, generations, tracing, reloader.refreshSources)
       return Worker.create({ ...shared, ...options, activities: { ...activities, ...watchActivities } })
     }
     const missing = queues.filter(({ name, identity = name }) => !workers.has(identity))
@@ -216,8 +217,7 @@ export async function startWorker(config: Config, roles: WorkerRoles, abandoned?
   ended.catch(() => {})
   return {
     ended,
-    reload,
-    refreshSources,
+    ...reloader,
     getConfig: () => generations.current.services.config,
     client,
     async stop() {
@@ -227,7 +227,7 @@ export async function startWorker(config: Config, roles: WorkerRoles, abandoned?
   }
 }
 
-/** Returns the two functions that replace the configuration of a worker. They call `apply` one at a time. */
+/** Returns the two functions that replace the configuration of a worker, and its current roles. They call `apply` one at a time. */
 function createReloader(generations: ConfigGenerations<Generation>, initialRoles: WorkerRoles, apply: RunningWorker['reload']) {
   const reloading = createSemaphore(1)
   let roles = initialRoles
@@ -242,7 +242,7 @@ function createReloader(generations: ConfigGenerations<Generation>, initialRoles
       const next = await loadInventories(config)
       if (next !== config) await apply(next, roles)
     })
-  return { reload, refreshSources }
+  return { reload, refreshSources, getRoles: () => roles }
 }
 
 interface TaskQueue {

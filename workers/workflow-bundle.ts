@@ -7,12 +7,12 @@ import { isTraced } from './tracing.ts'
 
 const IS_COMPILED = import.meta.url.endsWith('.js')
 
-/** Returns the path of a bundle in the npm package. Tracing needs a bundle of its own, because it adds interceptors to the workflows. */
+/** Returns the path of a bundle in a release. Tracing needs a bundle of its own, because it adds interceptors to the workflows. */
 export const prebuiltBundlePath = (traced: boolean): string =>
   fileURLToPath(new URL(`../dist/workflows${traced ? '-traced' : ''}.cjs`, import.meta.url))
 
 /**
- * Returns Holdfast's workflow bundle. The npm package has it prebuilt. A clone builds it, which takes seconds, unless
+ * Returns Holdfast's workflow bundle. A release has it prebuilt. A clone builds it, which takes seconds, unless
  * HOLDFAST_WORKFLOW_BUNDLE names a file and tracing is disabled.
  */
 export async function loadWorkflowBundle(): Promise<WorkflowBundleOption> {

@@ -25,7 +25,9 @@ export async function checkSize(
   const readCounts = async (pointId: string | undefined) => {
     if (pointId === undefined) return undefined
     // The status reports a damaged manifest. It must not prevent new backups.
-    const manifest = await catalog.findManifest(source, pointId).catch(ignoreErrorCodes('INTEGRITY', 'SIGNATURE_INVALID'))
+    const manifest = await catalog
+      .findManifest(source, pointId)
+      .catch(ignoreErrorCodes('INTEGRITY', 'SIGNATURE_INVALID', 'UPGRADE_REQUIRED'))
     return manifest?.content && { id: pointId, at: manifest.createdAt, rows: countRootRows(manifest.content), watch: manifest.tableWatch }
   }
   const earlier = listComparableBackups(backup, points).filter(({ counts }) => counts?.['rows'] !== undefined)

@@ -19,6 +19,8 @@ import { checkDecryptable } from '../../src/repository/stream/artifact-source.ts
 import type { Store } from '../../src/repository/stores/store.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, openRecoveryPoint, openSourceRepository, type Services } from '../runtime/services.ts'
+import { needsUpgrade } from '../../src/repository/catalog/signed-records.ts'
+import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 
 type RotationProblem = RotationReport['problems'][number]
 
@@ -125,7 +127,12 @@ async function rotateKeys(
     const location = { services, context, source, repository }
     const { catalog } = await openSourceRepository(services, source, repository)
     await catalog.checkRepositoryId()
-    const all = await catalog.listPoints(source)
+    const { points: all, problems: unreadable } = await catalog.scan(source)
+    // The old key must be kept for recovery points that this version cannot list.
+    for (const { key, code, message } of unreadable.filter(needsUpgrade)) {
+      const point = parsePointKey(key)
+      if (point?.kind === 'manifest') problems.push({ id: point.id, repository, code, message })
+    }
     const unseen = all.filter(({ id }) => !seen.has(id))
     for (const { id } of unseen) seen.add(id)
     const listed = await mapConcurrently(unseen, async (point) => {
@@ -223,7 +230,7 @@ async function findArtifactFileKey(
 
 /** Converts a key rotation error to a report entry if the error affects only one recovery point. Rethrows other errors. */
 function toRotationProblem({ source, repository }: KeyLocation, id: string, error: unknown): RotationProblem {
-  if (!hasErrorCode(error, 'KEY_WRONG', 'INTEGRITY', 'SIGNATURE_INVALID', 'NOT_FOUND', 'POINT_ARCHIVED')) throw error
+  if (!hasErrorCode(error, 'KEY_WRONG', 'INTEGRITY', 'SIGNATURE_INVALID', 'UPGRADE_REQUIRED', 'NOT_FOUND', 'POINT_ARCHIVED')) throw error
   const { code, message } = error
   const retrieveHint = `it is in an archive storage class. To retrieve it: holdfast keys rotate ${source} --retrieve`
   return { id, repository, code, message: code === 'POINT_ARCHIVED' ? retrieveHint : message }

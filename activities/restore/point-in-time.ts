@@ -17,6 +17,8 @@ import { createRepositoryRanker } from './rank-repositories.ts'
 import { getSourceConfig, type RepositoryDriver, type Services } from '../runtime/services.ts'
 import type { WindowQuery } from '../../src/contract/recovery-windows.ts'
 import { createPgbackrestInspector } from '../../src/status/recovery-windows.ts'
+import { checkNewerPoints } from '../../src/repository/catalog/newer-records.ts'
+import { needsUpgrade } from '../../src/repository/catalog/signed-records.ts'
 
 interface InstanceRef {
   source: string
@@ -176,6 +178,7 @@ async function findBaseBackupIn(
   const { source } = query
   const { repository, problems, onlyId } = listing
   const points = onlyId === undefined ? listing.points : listing.points.filter(({ id }) => id === onlyId)
+  if (points.length === 0) checkNewerPoints(problems, undefined)
   const catalog = await services.catalog(repository)
   const manifests = await mapConcurrently(points, async ({ id }) => (await catalog.readManifest(source, id)).manifest)
   const choice = await runPlanner(plan, query, repository, manifests)
@@ -189,7 +192,11 @@ async function findBaseBackupIn(
     id: point.id,
     timeline: choice.timeline,
     walSwitched,
-    warnings: [...listPointWarnings(point, listing.points), ...warnIfUntrusted(problems, repository)],
+    warnings: [
+      ...listPointWarnings(point, listing.points),
+      ...warnIfUntrusted(problems, repository),
+      ...checkNewerPoints(problems, point.id),
+    ],
   }
 }
 
@@ -222,7 +229,7 @@ function toWalUnavailableError(error: HoldfastError, { source, target }: BaseBac
 
 /** Returns a warning if untrusted manifests were ignored, because one of them may have been a better base backup. */
 function warnIfUntrusted(problems: readonly CatalogProblem[], repository: string): Warning[] {
-  const manifests = problems.filter(({ key }) => parsePointKey(key)?.kind === 'manifest')
+  const manifests = problems.filter((problem) => parsePointKey(problem.key)?.kind === 'manifest' && !needsUpgrade(problem))
   const [first] = manifests
   const message =
     first && `${manifests.length} recovery points in ${repository} were ignored, because they cannot be trusted: ${first.message}`

@@ -23,6 +23,7 @@ import { createPointLister, createRepositoryRanker } from './rank-repositories.t
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 import { type PointOrigin, searchRepositories, withRepositoryTimeout } from '../../src/storage/select-readable-replica.ts'
 import { isAbandonedPoint } from '../../src/core/forked-history.ts'
+import { checkNewerPoints } from '../../src/repository/catalog/newer-records.ts'
 
 /** The selected recovery point, warnings about it, and its repository. */
 export type ResolvedPoint = PointSelection & PointOrigin & { note?: string }
@@ -64,7 +65,8 @@ export function createPointSelectionActivities(services: Services) {
         async select({ points: listed, problems, repository: searched, onlyId: requested = recoveryPoint }) {
           // A request that names the recovery point or the repository must not wait for other repositories.
           const points = isPointAlias(recoveryPoint) && repository === undefined ? await lister.markAcrossRepositories(listed) : listed
-          if (!points.some(({ id }) => id === requested)) refuseUntrusted(problems, requested)
+          if (!points.some(({ id }) => id === requested)) refuseUnusable(problems, requested)
+          if (points.length === 0) checkNewerPoints(problems, undefined)
           const candidates = readable && isPointAlias(requested) ? preferReadable(points) : points
           if (!usable) return choosePoint(candidates, source, requested)
 
@@ -72,6 +74,7 @@ export function createPointSelectionActivities(services: Services) {
           const catalog = await services.catalog(searched)
           const choice = await chooseRestorePoint(services, catalog, candidates, { ...query, recoveryPoint: requested })
           if (replaysWal) choice.warnings = choice.warnings.filter(({ id }) => id !== 'lacks-repair')
+          if (requested === 'latest') choice.warnings.unshift(...checkNewerPoints(problems, choice.id))
           if (requested !== 'latest' || notAfter !== undefined) return choice
 
           const missing = await catalog.findMissingRecords(source, (key) => key > choice.id)
@@ -138,13 +141,12 @@ function preferReadable(points: PointSummary[]): PointSummary[] {
 }
 
 /**
- * Throws SIGNATURE_INVALID or INTEGRITY if `problems` includes a damaged or forged record of the recovery point `id`. Listings skip such
+ * Throws SIGNATURE_INVALID, INTEGRITY or UPGRADE_REQUIRED if `problems` includes a record of the recovery point `id`. Listings skip such
  * records, so without this check the user would get a misleading "not found" error.
  */
-function refuseUntrusted(problems: readonly CatalogProblem[], id: string): void {
+function refuseUnusable(problems: readonly CatalogProblem[], id: string): void {
   const problem = problems.find(({ key }) => parsePointKey(key)?.id === id)
-  if (problem)
-    throw new HoldfastError(problem.code === 'SIGNATURE_INVALID' ? 'SIGNATURE_INVALID' : 'INTEGRITY', problem.message, { object: id })
+  if (problem) throw new HoldfastError(problem.code, problem.message, { object: id })
 }
 
 /**

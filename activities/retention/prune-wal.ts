@@ -24,6 +24,7 @@ import { getSourceConfig, requireSameRepository, resolveRepositoryName, type Ser
 import type { WalPrunePlan, WalPruneReport } from '../../src/core/wal-retention.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
 import { isAbandonedPoint } from '../../src/core/forked-history.ts'
+import { createVerifier } from '../../src/repository/catalog/signing.ts'
 
 /** Identifies a `holdfast wal push` archive of a source. */
 interface WalArchiveLocation {
@@ -114,8 +115,11 @@ export function createWalPruneActivities(services: Services) {
             object: archive,
             next: `holdfast prune ${source}${repository === undefined ? '' : ` --repository ${repository}`} --dry-run`,
           })
+        const verifier = createVerifier(services.config.signing.publicKeys)
         return {
-          locked: await deleteWalFiles({ archive, store }, planned, (parts) => context.onProgress({ phase: `remove ${archive}`, parts })),
+          locked: await deleteWalFiles({ archive, store, verifier }, planned, (parts) =>
+            context.onProgress({ phase: `remove ${archive}`, parts }),
+          ),
         }
       })
     },
@@ -221,7 +225,8 @@ async function findPruneBlocker(
   { points, untrusted }: PointInventory,
   context: DriverContext,
 ) {
-  if (untrusted.length > 0) return `Holdfast cannot tell which WAL ${untrusted[0]} needs, because that manifest cannot be trusted`
+  if (untrusted.length > 0)
+    return `Holdfast cannot tell which WAL ${untrusted[0]} needs, because that manifest cannot be trusted or needs a newer version`
   const failed = points.filter((point) => point.failed).map(({ manifest }) => manifest.id)
   if (failed.length > 0) return `the verification of ${failed.join(', ')} failed`
   // Checked on this worker, because its clock decides which WAL has expired.

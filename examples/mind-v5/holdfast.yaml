@@ -1,5 +1,5 @@
 # Mind v5: six stores behind one event-sourced application on Kubernetes.
-# PostgreSQL can be recovered to any moment of the last 30 days, and one full backup a year is kept for 7 years. The graph and the
+# PostgreSQL can be recovered to any moment of the last 30 days, and one dump a year is kept for 7 years. The graph and the
 # streams are backed up every hour, the rest every day. This follows examples/mind-v5/README.md.
 
 temporal: { address: temporal.mind.internal:7233, namespace: holdfast }
@@ -35,7 +35,7 @@ sources:
     pgbackrestConfig: /etc/pgbackrest/pgbackrest.conf
     repository: hot
     schedules:
-      full: { calendar: "daily 02:00", keepWithin: 30d, yearly: 7 }
+      full: { calendar: "daily 02:00", keepWithin: 30d }
     pitrWindow: 30d
     barrier: true # so that a verification compares every row
     verify:
@@ -44,6 +44,15 @@ sources:
       checks:
         - { name: there are events, sql: "select count(*) > 0 from events" }
     freshness: 25h
+
+  postgres-yearly: # a dump loads into later versions of PostgreSQL; a physical backup needs the version that wrote it
+    driver: postgres-logical
+    connection: ${file:/run/secrets/mind-dsn}
+    repository: hot
+    schedules:
+      logical: { calendar: "monthly 1 03:00", keepLast: 1, yearly: 7 }
+    verify: { restore: monthly }
+    freshness: 32d
 
   graph: # FalkorDB: the causal graph
     driver: redis

@@ -133,6 +133,8 @@ export function formatSourceStats(source: string, stats: SourceStats): string[] 
   ]
 }
 
-/** Formats one line per repository record that may have been altered or forged. An operator must investigate these records. */
+/** Formats one line per repository record that may have been altered or forged, or that needs a newer version. */
 export const formatUntrustedRecords = (problems: CatalogListing['problems']): string[] =>
-  problems.map(({ key, code, message }) => `NOT TRUSTED ${key}: ${code}: ${message}`)
+  problems.map(({ key, code, message }) =>
+    code === 'UPGRADE_REQUIRED' ? `UPGRADE HOLDFAST: ${message}` : `NOT TRUSTED ${key}: ${code}: ${message}`,
+  )

@@ -89,6 +89,8 @@ export function planDelta(all: readonly PointSummary[], settings: DeltaSettings,
   if (finder) return { note: `${finder.id} found that the page index of ${base.id} is wrong` }
   const failed = [base, ...deltas].find(({ verification }) => verification?.ok === false)
   if (failed) return { warning: `the verification of ${failed.id} failed, so the data of ${base.id} may be damaged` }
+  const newer = [base, ...deltas].find(({ hasNewerRecords }) => hasNewerRecords)
+  if (newer) return { warning: `${newer.id} has records of a newer version. Upgrade Holdfast` }
   if (isExpired(base)) return { note: `${base.id} has reached the age of ${settings.fullEvery} (deltas.fullEvery)` }
   const isSettled = now - Date.parse(base.createdAt) >= MIN_INDEX_AGE_MS
   if (isSettled && deltas.slice(0, OUTDATED_DELTAS).filter(({ pages }) => pages?.isOutdated).length === OUTDATED_DELTAS)

@@ -66,6 +66,7 @@ export const ERRORS = {
     'restore from another recovery point; check them all with: holdfast verify <source> --unverified',
   ),
   SIGNATURE_INVALID: entry(false, EXIT.integrity, 'do not trust this record: compare it with the record in a replica repository'),
+  UPGRADE_REQUIRED: entry(false, EXIT.refused, 'upgrade Holdfast on this machine; the repository is intact, and needs no repair'),
   KEY_MISSING: entry(false, EXIT.refused, 'give the worker an age identity that matches a recipient in the manifest'),
   KEY_WRONG: entry(false, EXIT.refused, 'give the worker an age identity that matches a recipient in the manifest'),
   SPACE_SHORT: entry(false, EXIT.failed, 'free up disk space, or choose another folder'),
@@ -277,6 +278,10 @@ export function readFailureParts({ message, details }: { message: string; detail
 
 /** True if stored data is corrupt or has an invalid signature, as opposed to a store that is unreachable or denies access. */
 export const isIntegrityError = (error: unknown): error is HoldfastError => hasErrorCode(error, 'SIGNATURE_INVALID', 'INTEGRITY')
+
+/** True if a record cannot be used, because it is corrupt, has an invalid signature, or needs a newer version of Holdfast. */
+export const isUnusableRecordError = (error: unknown): error is HoldfastError =>
+  hasErrorCode(error, 'SIGNATURE_INVALID', 'INTEGRITY', 'UPGRADE_REQUIRED')
 
 /** The error codes after which a read falls back to a replica repository. Each indicates a problem that may affect only one repository. */
 export const FALLBACK_ERROR_CODES: readonly string[] = [

@@ -1,7 +1,8 @@
 /**
- * Schemas of the records in a repository: manifests, verifications, holds, key rotations and the audit log. docs/format.md specifies them.
+ * Schemas of the records in a repository: manifests, verifications, holds and key rotations. docs/format.md specifies them.
  *
- * Records keep unknown top-level fields when they are parsed, so that an older Holdfast can read a newer record.
+ * Records keep unknown top-level fields when they are parsed, so that an older Holdfast can read a newer record. A change that an older
+ * version must not ignore needs a feature: see record-features.ts.
  */
 import { z } from 'zod'
 import { type PageReport, pageReportSchema } from './page-report.ts'
@@ -12,7 +13,8 @@ import type { WarningId } from './warnings.ts'
 const bytes = z.number().int().nonnegative()
 /** A time in ISO 8601 with `Z` or a UTC offset. */
 export const isoTime = z.iso.datetime({ offset: true })
-const hex = z.string().regex(/^[0-9a-f]{64}$/)
+/** A BLAKE3 digest. */
+export const hex = z.string().regex(/^[0-9a-f]{64}$/)
 
 export const signatureSchema = z.object({ keyId: z.string(), algorithm: z.literal('ed25519'), value: z.string() })
 /** The Ed25519 signature of a record. `keyId` is a name in `signing.publicKeys`. */
@@ -20,7 +22,14 @@ export type Signature = z.infer<typeof signatureSchema>
 
 /** Returns the schema of a signed record of this type, with the fields that all records have. */
 export function defineRecord<const Type extends string, Shape extends z.ZodRawShape>(type: Type, shape: Shape) {
-  return z.looseObject({ format: z.literal('holdfast/v1'), type: z.literal(type), ...shape, signature: signatureSchema.optional() })
+  return z.looseObject({
+    format: z.literal('holdfast/v1'),
+    type: z.literal(type),
+    /** The features that a reader must know. `signRecord` sets them. */
+    features: z.array(z.string()).optional(),
+    ...shape,
+    signature: signatureSchema.optional(),
+  })
 }
 
 /** The data of one entry in a pg_dump archive: its dump ID, pg_dump's block type, and its length in the stored stream. */
@@ -69,10 +78,7 @@ export function listStoredObjects({ artifacts }: { artifacts: readonly Artifact[
 
 /** Row counts and digests of a PostgreSQL database at the consistency point of the backup. */
 const contentSchema = z.object({
-  /**
-   * The method that computed the table digests: `copy-1` hashes the output of COPY, and an absent value means an SQL query. Only digests of
-   * the same method are comparable.
-   */
+  /** The method that computed the digests: `copy-1` for a dump, or `sql-2` for a physical backup. Only digests of one method are comparable. */
   digestMethod: z.string().optional(),
   /** Row count and order-independent digest, by `schema.table`. */
   tables: z.record(
@@ -403,23 +409,13 @@ export const keyRotationRecordSchema = defineRecord('keys', {
 })
 export type KeyRotationRecord = z.infer<typeof keyRotationRecordSchema>
 
-/** An entry of the audit log. The entries of each writer are numbered and form a hash chain. */
-export const auditRecordSchema = defineRecord('audit', {
-  writer: z.string(),
-  number: z.number().int().positive(),
-  /** BLAKE3 of the previous record. Absent in the first record. */
-  previous: hex.optional(),
-  at: isoTime,
-  /** The workflow type of the recorded run. */
-  workflow: z.string(),
-  /** The source or failover group that the run worked on, if any. */
-  subject: z.string().optional(),
-  workflowId: z.string(),
-  runId: z.string(),
-  outcome: z.string(),
-  report: z.unknown(),
-})
-export type AuditRecord = z.infer<typeof auditRecordSchema>
+/** The software that a restore of a recovery point needs, in addition to the programs of its driver. */
+export interface RestoreNeeds {
+  /** The major version of PostgreSQL. For a dump, later versions work too. */
+  postgresql?: number
+  extensions?: string[]
+  programs?: string[]
+}
 
 /** The summary of a recovery point in listings. The repository's index caches the summary, which can always be rebuilt from the records. */
 export interface PointSummary
@@ -461,6 +457,7 @@ export interface PointSummary
   sightings?: TimelineSighting[]
   /** Set by `markForks`. Not cached with the rest of the summary, because it depends on other recovery points. */
   fork?: ForkMark
+  needs?: RestoreNeeds
   /** The pgBackRest label, if any. */
   label?: string
   /** True if the recovery point is protected from deletion, either by a person or automatically because the source shrank. */
@@ -485,6 +482,8 @@ export interface PointSummary
    * RPO, and for nothing else.
    */
   applied?: { at: string; isVerified: boolean }
+  /** True if a verification, hold or key rotation of the recovery point needs a newer version. No backup may then build on it. */
+  hasNewerRecords?: true
   /** IDs of the keys that signed the recovery point's manifest, verifications and holds. */
   signers?: string[]
 }

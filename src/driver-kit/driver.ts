@@ -76,6 +76,8 @@ export interface RequiredProgram {
   program: string
   /** The reason why Holdfast needs the program, such as `takes checkpoints`. */
   purpose: string
+  /** True if no restore needs the program. */
+  isBackupOnly?: true
   /** The arguments that make the program print its version. Defaults to `--version`. */
   args?: string[]
   /**

@@ -116,6 +116,8 @@ const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
     'Someone may have the storage key, and a restore may return older data. Replace the key first. If the loss is permanent: holdfast audit accept-loss --help',
   pagesViolated: 'Those deltas are marked as failed. Full backups and later deltas are not affected, because they read every row.',
   recordsUntrusted: 'The records are damaged, or were written without the signing key. Holdfast does not use them.',
+  programMissing: 'Those recovery points cannot be restored completely until the software is installed.',
+  upgradeRequired: 'This version does not restore those backups, and prunes no backups of their sources. Nothing is damaged.',
   primaryUnprotected: 'It has no standby. If its host failed now, the writes since the failover could be lost.',
   standbyLagging: 'If the primary site failed now, a failover could lose more data than maxLag allows.',
   warmStandbyFailed: 'Backups are not affected. A recovery on the standby would take longer, or lose more data.',

@@ -43,11 +43,18 @@ export async function listCollationWarnings(client: Client): Promise<string[]> {
   return ok ? [] : [`${detail}. To fix this, ${next}`]
 }
 
-/** Returns the entries of `extensions` that the installation in `binDir` lacks, or undefined if its extensions cannot be listed. */
-export async function listMissingExtensions(binDir: string, extensions: readonly string[], signal: AbortSignal) {
+/** Returns the sorted names of the extensions that the installation in `binDir` has, or undefined if they cannot be listed. */
+export async function listInstalledExtensions(binDir: string, signal?: AbortSignal): Promise<string[] | undefined> {
   const shared = await readProgramProperty(join(binDir, 'pg_config'), '--sharedir', signal).catch(() => undefined)
   const files = shared && (await readdir(join(shared.trim(), 'extension')).catch(() => undefined))
-  return files ? extensions.filter((name) => !files.includes(`${name}.control`)) : undefined
+  // The control files of single versions have `--` in their names.
+  return files ? files.flatMap((file) => /^(?!.*--)(.+)\.control$/.exec(file)?.[1] ?? []).sort() : undefined
+}
+
+/** Returns the entries of `extensions` that the installation in `binDir` lacks, or undefined if its extensions cannot be listed. */
+export async function listMissingExtensions(binDir: string, extensions: readonly string[], signal: AbortSignal) {
+  const installed = await listInstalledExtensions(binDir, signal)
+  return installed && extensions.filter((name) => !installed.includes(name))
 }
 
 /**

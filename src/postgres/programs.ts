@@ -51,10 +51,10 @@ export async function findBinDir(requirements: ProgramRequirements): Promise<str
 }
 
 /** Selects the PostgreSQL installation with the closest matching major version. Among several minor releases, selects the newest. */
-export function selectInstallation(
-  all: readonly PostgresInstallation[],
+export function selectInstallation<T extends PostgresInstallation>(
+  all: readonly T[],
   { version, newer = false, server = false }: ProgramRequirements,
-): PostgresInstallation | undefined {
+): T | undefined {
   const required = version === undefined ? undefined : parseMajorVersion(version)
   const fits = (installation: PostgresInstallation) => {
     const major = parseMajorVersion(installation.version)

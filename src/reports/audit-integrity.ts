@@ -2,7 +2,7 @@
 import type { Config } from '../config/schema.ts'
 import { messageOf } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
-import type { AuditRecord } from '../core/records.ts'
+import type { AuditRecord } from '../core/audit-record.ts'
 import { mapConcurrently } from '../concurrency/parallel.ts'
 import type { RepositoryOpener } from '../storage/audit-replication.ts'
 import { isHomeOfChain } from '../repository/catalog/audit-log.ts'
@@ -112,6 +112,10 @@ export function listIntegrityProblems({ chains, unreachable }: AuditIntegrity): 
   ]
 }
 
+/** Returns true if a chain has a changed or missing record. A record of a newer version is neither. */
+export const isChainDamaged = ({ problems }: Pick<ChainVerification, 'problems'>): boolean =>
+  problems.some(({ needsUpgrade }) => !needsUpgrade)
+
 /** Describes the state of a chain and of its copies. A chain is called intact only if every repository was read. */
 export function describeChain(
   { writer, records, copies, problems }: ChainVerification,
@@ -119,7 +123,9 @@ export function describeChain(
   isShortened = false,
 ): string {
   const isPartial = Object.keys(unreachable).length > 0
-  const state = problems.length > 0 || isShortened ? 'DAMAGED' : isPartial ? 'INCOMPLETE CHECK, more records may exist' : 'intact'
+  const checked =
+    problems.length > 0 ? 'INCOMPLETE CHECK, upgrade Holdfast' : isPartial ? 'INCOMPLETE CHECK, more records may exist' : 'intact'
+  const state = isChainDamaged({ problems }) || isShortened ? 'DAMAGED' : checked
   const counts = Object.entries(copies).map(([repository, count]) => `${count} in ${repository}`)
   const isCopied = Object.values(copies).filter((count) => count === records).length > 1
   const limit =

@@ -4,7 +4,7 @@ import type { DrillReport } from '../contract/drills.ts'
 import type { RunTrace } from '../contract/run-trace.ts'
 import type { RunView } from '../contract/updates-and-signals.ts'
 import { errors } from '../core/errors.ts'
-import type { AuditRecord } from '../core/records.ts'
+import type { AuditRecord } from '../core/audit-record.ts'
 import type { Warning } from '../core/warnings.ts'
 import type { IndexedAuditKey, Located } from '../repository/catalog/audit-log.ts'
 import type { CatalogProvider } from '../status/list-points.ts'
@@ -71,7 +71,7 @@ export async function findRecordedRun(services: CatalogProvider, config: Config,
 async function findNewestByName(services: CatalogProvider, keys: Located<IndexedAuditKey>[], name: string, gaps: string[]) {
   let index = 0
   for await (const { record, problem, number, writer } of readAuditRecords(services, keys)) {
-    if (!record) gaps.push(`A newer run may be missing, because record ${number} of ${writer} is not valid: ${problem}`)
+    if (!record) gaps.push(`A newer run may be missing, because record ${number} of ${writer} cannot be used: ${problem}`)
     else if (record.workflowId === name || (record.report as Partial<DrillReport>).drill === name) return keys[index]
     index++
   }

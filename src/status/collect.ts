@@ -5,7 +5,7 @@ import type { Config } from '../config/schema.ts'
 import { listUnknownSourceReferences } from '../config/server-sources.ts'
 import { getMaxBackupAge } from '../schema/source-common.ts'
 import { listGroupSources } from '../config/sites.ts'
-import { hasErrorCode, messageOf } from '../core/errors.ts'
+import { hasErrorCode, messageOf, HoldfastError } from '../core/errors.ts'
 import { findNewestVerified, newestFirst } from '../core/select-point.ts'
 import { listRetiredSources } from '../storage/retired-sources.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
@@ -24,6 +24,7 @@ import { createMissingRecordFinder } from './missing-records.ts'
 import { createUnlistedDatabaseFinder } from './unlisted-databases.ts'
 import { createKeyedCache } from '../concurrency/cache.ts'
 import { describeWarmStandby } from './warm-standbys.ts'
+import { findMissingPrograms } from './missing-programs.ts'
 
 export type { CollectorOptions }
 
@@ -52,7 +53,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
     const idFailures = checkRepositoryIds({ config, services, client })
     const unlistedDatabases = client && findUnlisted()
     // Temporal is read first, so that the listing includes the changes of every run that the overview shows as ended.
-    const [{ next, firstDrillStarts, standbyRuns, ...temporalState }, certificates] = await Promise.all([
+    const [{ next, firstDrillStarts, standbyRuns, workerPrograms, ...temporalState }, certificates] = await Promise.all([
       inspectTemporal(now),
       readCertificateExpiries(config),
     ])
@@ -67,19 +68,16 @@ export function createOverviewCollector({ config, services, client }: CollectorO
         return client && !unreachable.has(repository) ? await findMissing(client, repository) : []
       } catch (error) {
         if (hasErrorCode(error, 'TEMPORAL_UNREACHABLE')) temporalState.temporal = error.message
+        else if (hasErrorCode(error, 'UPGRADE_REQUIRED'))
+          listing.problems.push({ key: error.object ?? '', code: error.code, message: error.message })
         else unreachable.set(repository, messageOf(error))
         return []
       }
     }
     const hasTemporal = client && temporalState.temporal === undefined
     const missingRecords = hasTemporal && (await mapConcurrently(Object.keys(config.repositories), checkRecords)).flat()
-    const mismatched: Overview['mismatched'] = []
-    for (const { repository, message, isMismatch } of failedIds) {
-      if (unreachable.has(repository)) continue
-      if (isMismatch) mismatched.push({ repository, message })
-      else unreachable.set(repository, message)
-    }
-    const unusable = [...unreachable.keys(), ...mismatched.map(({ repository }) => repository)]
+    const mismatched = sortIdFailures(failedIds, unreachable)
+    const unusable = [...unreachable.keys(), ...mismatched.flatMap(({ repository, needsUpgrade }) => (needsUpgrade ? [] : repository))]
     const bySource = Map.groupBy(listing.points, ({ source }) => source)
     // The list of the latest runs is limited, so an older failure may be missing from it.
     const runs = [...temporalState.runs, ...temporalState.failures]
@@ -111,6 +109,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       }
     })
     const retired = listRetiredSources(config, listing.points)
+    const missingPrograms = findMissingPrograms(config, listing.points, workerPrograms)
     return assessHealth({
       at: new Date(now).toISOString(),
       sources: sources.filter(({ dropped, points, isUnknown }) => !dropped?.isAccepted || points > 0 || isUnknown),
@@ -121,6 +120,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       unreachable: Object.fromEntries(unreachable),
       mismatched,
       missingRecords: missingRecords || undefined,
+      missingPrograms: missingPrograms.length > 0 ? missingPrograms : undefined,
       ...temporalState,
       groups: temporalState.groups.map((group) => addSiteLoss(config, group, sources)),
       drills: await inspectDrills(now, { runs, firstStarts: firstDrillStarts }),
@@ -141,10 +141,22 @@ async function checkRepositoryIds({ config, services, client }: CollectorOptions
       await (await services.catalog(repository)).checkRepositoryId(ID_CHECK_INTERVAL_MS)
       return []
     } catch (error) {
-      return [{ repository, message: messageOf(error), isMismatch: hasErrorCode(error, 'REPOSITORY_MISMATCH') }]
+      return [{ repository, message: messageOf(error), code: error instanceof HoldfastError ? error.code : undefined }]
     }
   })
   return failures.flat()
+}
+
+/** Returns the repositories that answer but refuse writes, and adds the other failures to `unreachable`. */
+function sortIdFailures(failedIds: Awaited<ReturnType<typeof checkRepositoryIds>>, unreachable: Map<string, string>) {
+  const mismatched: Overview['mismatched'] = []
+  for (const { repository, message, code } of failedIds) {
+    if (unreachable.has(repository)) continue
+    if (code === 'REPOSITORY_MISMATCH') mismatched.push({ repository, message })
+    else if (code === 'UPGRADE_REQUIRED') mismatched.push({ repository, message, needsUpgrade: true })
+    else unreachable.set(repository, message)
+  }
+  return mismatched
 }
 
 function describeDrop({ discovered }: Config, source: string): SourceFacts['dropped'] {

@@ -21,6 +21,8 @@ import type { Observations, Remedy, SourceFacts } from './overview.ts'
 import { failedRuns, getRunSeriesKey, isManualRun, listUnprotectedSources } from './failed-runs.ts'
 import { describeMissedObjective, missesRpo } from './recovery-objectives.ts'
 import { warmStandbyReasons } from './warm-standbys.ts'
+import { repositoryReasons } from './repository-reasons.ts'
+import { missingProgramReasons } from './missing-programs.ts'
 
 /**
  * The health states, from worst to best. Only `recoverable` is healthy. `missed` means that recovery is possible but misses the recovery
@@ -60,6 +62,7 @@ export const REASONS = {
   databasesUnknown: { health: 'unknown', kind: 'schedule', topic: 'inventory' },
   discoveryFailed: { health: 'degraded', kind: 'schedule', topic: 'discovery' },
   sourcesUnknown: { health: 'degraded', kind: 'schedule', topic: 'references' },
+  programMissing: { health: 'degraded', kind: 'run', topic: 'programs' },
   backupIncomplete: { health: 'degraded', kind: 'run', topic: 'omissions' },
   clockWrong: { health: 'unknown', kind: 'records', topic: 'clock' },
   walUnreadable: { health: 'unknown', kind: 'wal', topic: 'log' },
@@ -78,6 +81,7 @@ export const REASONS = {
   repositoryFull: { health: 'failing', kind: 'repository', topic: 'repository' },
   repositoryNearlyFull: { health: 'degraded', kind: 'repository', topic: 'repository' },
   recordsUntrusted: { health: 'degraded', kind: 'records', topic: 'records' },
+  upgradeRequired: { health: 'degraded', kind: 'records', topic: 'upgrade' },
   keyCheckFailed: { health: 'failing', kind: 'failing', topic: 'keys' },
   temporalUnreachable: { health: 'unknown', kind: 'schedule', topic: 'temporal' },
   temporalStalled: { health: 'failing', kind: 'schedule', topic: 'temporal' },
@@ -221,12 +225,14 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
   // If its repository is unreachable, the wrong one or emptied, a source only seems to have no recovery points.
   const isInWrongRepository = ({ source, points, repositories }: SourceFacts) =>
     points === 0 &&
-    (mismatched.some(({ repository }) => repository === repositories?.[0]) || missingRecords.some(({ scope }) => scope === source))
+    (mismatched.some(({ repository, needsUpgrade }) => repository === repositories?.[0] && !needsUpgrade) ||
+      missingRecords.some(({ scope }) => scope === source))
   for (const facts of observed.sources.filter((source) => !source.isUnknown && !isInWrongRepository(source)))
     for (const find of facts.dropped
       ? [dropReasons]
       : [backupReasons, contentReasons, walReasons, replicaReasons, siteReasons, warmStandbyReasons])
       for (const reason of find(facts, observedAt)) yield { ...reason, subject: facts.source, isAboutSource: true, affects: [facts.source] }
+  yield* missingProgramReasons(observed.missingPrograms)
   yield* repositoryReasons(observed)
   yield* temporalReasons(observed, all)
   yield* noticeReasons(observed)
@@ -365,30 +371,6 @@ function* siteReasons(facts: SourceFacts): Generator<SourceReason> {
   const late = withoutSite.filter(({ lossSeconds }) => missesRpo({ lossSeconds, rpoSeconds }))
   if (late.length > 0 && facts.window && !missesRpo(facts))
     yield { code: 'objectiveMissedWithoutSite', text: `Without ${listSites(late)}, the data loss would exceed the objective`, command }
-}
-
-function* repositoryReasons({ sources, unreachable, mismatched = [], repositories, problems }: Observations): Generator<ScopedReason> {
-  const scope = (subject: string) => ({
-    subject,
-    affects: sources.filter((facts) => facts.repositories?.includes(subject)).map(({ source }) => source),
-  })
-  for (const [name, detail] of Object.entries(unreachable)) {
-    const text = `The repository ${name} does not answer`
-    yield { ...scope(name), code: 'repositoryUnreachable', text, detail, command: 'holdfast doctor --only repositories' }
-  }
-  for (const { repository: name, message: detail } of mismatched) {
-    const text = `The ID of the repository ${name} is missing or different`
-    yield { ...scope(name), code: 'repositoryMismatch', text, detail, command: 'holdfast doctor --only repositories' }
-  }
-  for (const { repository: name, state } of repositories) {
-    const prune = { ...scope(name), command: 'holdfast prune --dry-run' }
-    if (state === 'full') yield { ...prune, code: 'repositoryFull', text: `The repository ${name} is full and accepts no backups` }
-    if (state === 'warn') yield { ...prune, code: 'repositoryNearlyFull', text: `The repository ${name} is above its warning limit` }
-  }
-  if (problems.length === 0) return
-  const records = problems.map(({ key, message }) => `${key}: ${message}`)
-  const text = `${plural(problems.length, 'record')} cannot be trusted`
-  yield { code: 'recordsUntrusted', text, detail: formatTruncatedList(records, '; '), command: 'holdfast point list', affects: [] }
 }
 
 function* temporalReasons(observed: Observations, all: readonly string[]): Generator<ScopedReason> {

@@ -22,6 +22,7 @@ import { findUnresolvedBackupFailure } from './failed-runs.ts'
 import type { SiteLoss } from './site-loss.ts'
 import type { UnlistedDatabases } from './unlisted-databases.ts'
 import type { WarmStandbyStatus } from '../contract/warm-standby.ts'
+import type { MissingPrograms } from './missing-programs.ts'
 
 /** The backup activity of one day. If several states apply, the precedence is `failed`, `verified`, `backup`, `none`. */
 export type DayState = 'none' | 'backup' | 'verified' | 'failed'
@@ -89,9 +90,11 @@ export interface Observations {
   /** The error message of each unreachable repository, by name. */
   unreachable: Record<string, string>
   /** Repositories whose ID is missing or differs from the configuration. */
-  mismatched?: { repository: string; message: string }[]
+  mismatched?: { repository: string; message: string; needsUpgrade?: true }[]
   /** The records that are gone without a signed deletion. Absent if Temporal was not read. */
   missingRecords?: MissingRecords[]
+  /** The recovery points that no worker has the software to restore. Absent if there are none. */
+  missingPrograms?: MissingPrograms[]
   groups: GroupOverview[]
   drills: DrillStatus[]
   /** The workflow runs that are waiting for an operator's decision. */
@@ -117,7 +120,7 @@ export interface Observations {
   unknownDatabases?: Record<string, string>
   /** The settings that name a source that no server source has discovered. */
   unknownSources?: string[]
-  /** The repository records that are damaged or have an invalid signature. */
+  /** The repository records that are damaged, have an invalid signature, or need a newer version. */
   problems: { key: string; code?: string; message: string }[]
   /** The error message if Temporal was unreachable. Runs and schedules are then unknown. */
   temporal?: string

@@ -27,6 +27,7 @@ import { inspectSchedules } from './schedule-health.ts'
 import { WARM_STANDBY_TYPES } from '../contract/warm-standby.ts'
 import { findWarmStandby } from '../config/lookup.ts'
 import { mapConcurrently } from '../concurrency/parallel.ts'
+import { readWorkerPrograms, type WorkerPrograms } from '../temporal/worker-programs.ts'
 
 /** The workflow types that users see in run listings. `notify` is excluded, because it runs every minute and only reports on other runs. */
 export const VISIBLE_TYPES = Object.keys(WORKFLOWS).filter((type) => type !== 'notify')
@@ -71,6 +72,7 @@ interface TemporalState
   firstDrillStarts: Map<string, string>
   /** The last runs on the warm standby of each source that has one. */
   standbyRuns: Map<string, RunListing[]>
+  workerPrograms: WorkerPrograms[]
 }
 
 /** Returns a state without runs, schedules or task queues, for use if Temporal was not queried or did not answer. */
@@ -82,6 +84,7 @@ export function emptyTemporalState({ failoverGroups }: Config): TemporalState {
     next: new Map(),
     firstDrillStarts: new Map(),
     standbyRuns: new Map(),
+    workerPrograms: [],
     schedules: [],
     queues: [],
     groups,
@@ -117,12 +120,13 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
     ])
     const runs = found.flat().sort((a, b) => (a.startedAt < b.startedAt ? 1 : -1))
     const failures = ended.filter(({ outcome }) => outcome !== 'cancelled' && outcome !== 'skipped')
-    const [schedules, queues, keys, notices, stalledSince] = await Promise.all([
+    const [schedules, queues, keys, notices, stalledSince, workerPrograms] = await Promise.all([
       inspectSchedules(client, config, summaries, now),
       inspectQueues(client, config, now),
       findLastKeyCheck(client),
       readNotices(client),
       findStall(client),
+      readWorkerPrograms(client, now),
     ])
     const [checkedGroups, waiting] = await Promise.all([
       Promise.all(Object.keys(config.failoverGroups).map((group) => inspectGroup(client, group, runs))),
@@ -137,6 +141,7 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
       next: nextBackups(summaries),
       firstDrillStarts,
       standbyRuns: await listStandbyRuns(client, config, runs),
+      workerPrograms,
       schedules,
       queues,
       keys,

@@ -9,11 +9,11 @@ import { buffer } from 'node:stream/consumers'
 import { z } from 'zod'
 import type { RepositoryConfig } from '../config/schema.ts'
 import { formatUndeleteCommand } from '../contract/expected-records.ts'
-import { amendError, HoldfastError, ignoreErrorCodes } from '../core/errors.ts'
+import { amendError, HoldfastError, isUnusableRecordError } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
 import { forEachConcurrently } from '../concurrency/parallel.ts'
 import { parsePointKey } from '../repository/catalog/layout.ts'
-import { parseSignedRecord } from '../repository/catalog/signed-records.ts'
+import { parseSignedRecord, needsUpgrade } from '../repository/catalog/signed-records.ts'
 import type { Verifier } from '../repository/catalog/signing.ts'
 import { openStore } from '../repository/stores/open.ts'
 import { REPOSITORY_ID_KEY } from '../repository/stores/repository-id.ts'
@@ -50,7 +50,11 @@ export async function planUndelete(store: Store, histories: Histories, time: num
   const isForged = async (version: ObjectVersion) => {
     if (!verifier || !isSignedKey(version.key)) return false
     const parse = async () => parseSignedRecord(verifier, z.unknown(), version.key, await buffer(await read(version)))
-    return !(await parse().catch(ignoreErrorCodes('SIGNATURE_INVALID', 'INTEGRITY')))
+    const isTrusted = parse().then(
+      () => true,
+      (error: unknown) => (isUnusableRecordError(error) ? needsUpgrade(error) : Promise.reject(error)),
+    )
+    return !(await isTrusted)
   }
   const steps: UndeleteStep[] = []
   await forEachConcurrently(histories, 8, async (history) => {

@@ -33,6 +33,7 @@ import type { Store, StoreReader } from '../repository/stores/store.ts'
 import { createArtifactSource } from '../repository/stream/artifact-source.ts'
 import { createCachingReader, pruneCache } from '../repository/stream/object-cache.ts'
 import { withRepositoryTimeout } from './select-readable-replica.ts'
+import { checkNewerPoints } from '../repository/catalog/newer-records.ts'
 
 /** What the work on a warm standby needs. It runs with or without Temporal. */
 export interface StandbyServices {
@@ -61,7 +62,11 @@ export type ReachablePoint = PointSummary & { repository: string }
 export async function listReachablePoints(services: StandbyServices, source: string, timeoutSeconds?: number) {
   const warnings: Warning[] = []
   const list = async (repository: string): Promise<ReachablePoint[]> => {
-    const scan = async () => (await (await services.catalog(repository)).scan(source)).points.map((point) => ({ ...point, repository }))
+    const scan = async () => {
+      const { points, problems } = await (await services.catalog(repository)).scan(source)
+      warnings.push(...checkNewerPoints(problems, points.at(-1)?.id))
+      return points.map((point) => ({ ...point, repository }))
+    }
     return withRepositoryTimeout(scan(), repository, timeoutSeconds).catch((error: unknown) => {
       warnings.push({ id: 'repository-unreadable', message: `the repository ${repository} may have newer backups: ${messageOf(error)}` })
       return []

@@ -1,11 +1,11 @@
 /** Catalog fixtures: test signing keys, and builders for manifests and verification records. */
 import { createCatalog, type Catalog } from '../../src/repository/catalog/catalog.ts'
-import { blake3Hex, createSigner, createVerifier, generateSigningKey } from '../../src/repository/catalog/signing.ts'
+import { blake3Hex, createSigner, createVerifier, generateSigningKey, canonicalBytes } from '../../src/repository/catalog/signing.ts'
 import { dataPrefix } from '../../src/repository/catalog/layout.ts'
 import { createCatalogCache } from '../../src/repository/catalog/memory-cache.ts'
 import { parsePointId } from '../../src/core/ids.ts'
 import type { Artifact, Manifest, VerificationRecord } from '../../src/core/records.ts'
-import { computeCrc32, type Store } from '../../src/repository/stores/store.ts'
+import { computeCrc32, type Store, readObject } from '../../src/repository/stores/store.ts'
 
 export const SIGNING = { keyId: 'test-key', ...generateSigningKey() }
 const STRANGER = { keyId: 'test-key', ...generateSigningKey() }
@@ -112,4 +112,10 @@ export async function keysIn(store: Store, prefix = ''): Promise<string[]> {
   const keys: string[] = []
   for await (const { key } of store.list(prefix)) keys.push(key)
   return keys
+}
+
+/** Replaces a stored record by one with other fields and a valid signature, as a newer version of Holdfast could have written it. */
+export async function rewriteRecord(store: Store, key: string, changes: object, by = signer): Promise<void> {
+  const record = JSON.parse(String(await readObject(store, key)))
+  await store.put(key, canonicalBytes(by.sign({ ...record, ...changes })), { ifAbsent: false })
 }

@@ -83,7 +83,7 @@ describe('base backup selection for a Raft cluster', () => {
     await pushWal(under.on(logs.store, 'pages'), await under.file('21-30.wal', 'new'))
     const { files: held } = await listWalFiles(logs)
     await deleteWalFiles(
-      logs,
+      under.on(logs.store, 'pages'),
       held.filter(({ name }) => name !== '21-30.wal'),
     )
     expect(await find()).toMatchObject({ id: OLD, repository: 'dr' })

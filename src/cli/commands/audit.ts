@@ -1,7 +1,7 @@
 /** Implements `audit verify`, which checks the audit log and the set of records, and `audit accept-loss`. */
 import { randomUUID } from 'node:crypto'
 import { AUDIT_SCOPE, formatUndeleteCommand, listMissingKeys, type MissingRecords } from '../../contract/expected-records.ts'
-import { errors, EXIT } from '../../core/errors.ts'
+import { errors, EXIT, ERRORS } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { byOption, type CommandContext, REASON_OPTION, withServices } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
@@ -20,11 +20,11 @@ export function addAuditCommands(program: CliCommand): void {
 }
 
 async function verifyAuditLog(context: CommandContext): Promise<number> {
-  const { describeChain, listIntegrityProblems } = await import('../../reports/audit-integrity.ts')
+  const { describeChain, isChainDamaged, listIntegrityProblems } = await import('../../reports/audit-integrity.ts')
   const integrity = await withServices(context, (await import('../../reports/record-completeness.ts')).verifyRecords)
   const { ok, chains, missingRecords, temporal } = integrity
   const isShortened = (writer: string) => listMissingKeys(missingRecords).some((key) => key.startsWith(`${AUDIT_SCOPE}/${writer}/`))
-  const isDamaged = chains.some(({ problems }) => problems.length > 0)
+  const isDamaged = chains.some(isChainDamaged)
   const total = chains.reduce((sum, { records }) => sum + records, 0)
   context.output.result(integrity, [
     ...chains.map((chain) => describeChain(chain, integrity, isShortened(chain.writer))),
@@ -35,7 +35,9 @@ async function verifyAuditLog(context: CommandContext): Promise<number> {
     ok && total > 0 ? `Checked ${plural(total, 'record')}: none is changed, and the chains have no gap.` : undefined,
     ok && total === 0 ? 'The audit log has no records.' : undefined,
   ])
-  return isDamaged || missingRecords.length > 0 ? EXIT.integrity : ok ? EXIT.ok : EXIT.unreachable
+  if (isDamaged || missingRecords.length > 0) return EXIT.integrity
+  if (chains.some(({ problems }) => problems.length > 0)) return ERRORS.UPGRADE_REQUIRED.exitCode
+  return ok ? EXIT.ok : EXIT.unreachable
 }
 
 function describeLoss([repository, missing]: [string, MissingRecords[]]): string[] {

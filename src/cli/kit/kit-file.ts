@@ -13,8 +13,10 @@ import { prompt } from '../confirm.ts'
 
 const isInnerPath = (path: string) => path.split('/').every((part) => !['', '.', '..'].includes(part))
 
+const KIT_FORMAT = 'holdfast/kit/v1'
+
 const kitSchema = z.object({
-  format: z.literal('holdfast/kit/v1'),
+  format: z.literal(KIT_FORMAT),
   createdAt: z.iso.datetime(),
   /** The absolute path that the configuration file had. */
   configFile: z.string().regex(/^\/.*[^/.]$/),
@@ -69,6 +71,7 @@ export async function encryptKit(kit: RecoveryKit, passphrase: string): Promise<
  * Reads, decrypts and validates a kit.
  *
  * @throws NOT_FOUND if the file is unreadable, KEY_MISSING if the passphrase is wrong, and INTEGRITY if the file is not an intact kit.
+ * @throws UPGRADE_REQUIRED if the kit has a newer format.
  */
 export async function openKit(file: string, passphrase: string): Promise<RecoveryKit> {
   const describe = (reason: string) => `Cannot open the kit ${file}: ${reason}`
@@ -81,6 +84,12 @@ export async function openKit(file: string, passphrase: string): Promise<Recover
   const damaged = (reason: string) =>
     errors.integrity(describe(`it is damaged, or not a kit (${reason})`), { object: file, next: 'use another copy of the kit' })
   if (failure !== undefined) throw damaged(failure)
+  const format = /^\{\s*"format":\s*"(holdfast\/kit\/v\d+)"/.exec(output)?.[1] ?? KIT_FORMAT
+  if (format !== KIT_FORMAT)
+    throw errors.upgradeRequired(describe(`a newer version wrote it, in the format ${format}`), {
+      object: file,
+      next: 'upgrade Holdfast on this machine',
+    })
   try {
     return kitSchema.parse(JSON.parse(output))
   } catch (error) {

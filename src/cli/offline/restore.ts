@@ -21,6 +21,8 @@ import { openStore } from '../../repository/stores/open.ts'
 import { describeFork } from '../../core/forked-history.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import type { DestinationSteps, OpenedPoint } from './destinations.ts'
+import { checkNewerPoints } from '../../repository/catalog/newer-records.ts'
+import { needsUpgrade } from '../../repository/catalog/signed-records.ts'
 
 /** Names a recovery point, and the key that decrypts it. */
 export interface PointRequest extends DriverContext {
@@ -209,6 +211,7 @@ async function selectManifest(
   const { points, problems } = await catalog.scan(source)
   if (target?.time !== undefined && points.length > 0 && !points.some(({ label }) => label)) {
     const { id, ...choice } = choosePointAt(points, target.time)
+    choice.warnings.unshift(...checkNewerPoints(problems, id))
     return { ...choice, manifest: (await catalog.readManifest(source, id)).manifest }
   }
 
@@ -216,8 +219,13 @@ async function selectManifest(
   const candidates = target ? points.map((listed) => ({ ...listed, fork: undefined, repairs: undefined })) : points
   requireDefaultPoint(candidates)
   const found = chooseForRestore(candidates, Date.now())
+  const newer = checkNewerPoints(problems, found?.id)
   if (found) {
-    const keys = [...problems.map(({ key }) => key), ...(request.asOf ? [] : await listHiddenKeys(store, source))]
+    found.warnings.unshift(...newer)
+    const keys = [
+      ...problems.flatMap((problem) => (needsUpgrade(problem) ? [] : problem.key)),
+      ...(request.asOf ? [] : await listHiddenKeys(store, source)),
+    ]
     const later = keys.filter((key) => key > pointPrefix(source, found.id) && key.startsWith(sourcePrefix(source)))
     const warnings =
       later.length > 0

@@ -17,7 +17,7 @@ export const driver: Driver<FilesSourceConfig> = {
   inPlace,
   programs: ({ git, gpg }) => [
     { program: 'tar', purpose: 'archives and unpacks folders' },
-    ...(git.commit ? [{ program: 'git', purpose: 'commits configuration' }] : []),
+    ...(git.commit ? [{ program: 'git', purpose: 'commits configuration', isBackupOnly: true as const }] : []),
     ...(gpg ? [{ program: 'gpg', purpose: 'encrypts folders' }] : []),
   ],
 }

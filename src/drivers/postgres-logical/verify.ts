@@ -26,6 +26,7 @@ import { removePrintingDifferences } from './definitions/reprint.ts'
 import { matchNames, measureRestored } from './dump/measure-restored.ts'
 import type { LoadJob } from './load/load-job.ts'
 import { CONTENTS_FILE, startScratchInstance } from './restore.ts'
+import { selectDigestMethod } from '../../postgres/digest-methods.ts'
 
 /** A restored database to compare with its manifest. */
 interface ContentCheck extends Pick<VerifyJob<LogicalSourceConfig>, 'config' | 'connection' | 'manifest' | 'depth'>, DriverContext {
@@ -113,7 +114,8 @@ export async function checkContent(check: ContentCheck): Promise<{ checks: Verif
   if (!expected)
     return { checks: [{ id: 'content', name: 'content', ok: false, expected: 'recorded in the manifest', actual: 'not recorded' }] }
   check.onProgress({ phase: 'compare' })
-  return check.depth === 'full' ? compareDumps(check, expected) : { checks: await compareCounts(check, expected) }
+  if (check.depth !== 'full') return { checks: await compareCounts(check, expected) }
+  return selectDigestMethod(manifest, { 'copy-1': compareDumps })(check, expected)
 }
 
 async function compareCounts({ connection, signal, snapshot, onProgress }: ContentCheck, expected: DatabaseContent) {

@@ -25,6 +25,7 @@ import { promoteRestoredInstance, type ReplayStopPosition } from './replay.ts'
 import { readPhysicalContent } from './backup-end-barrier.ts'
 import { listInstanceMounts, resolveServerBinDir, STOP_FILE } from './restore.ts'
 import { checkVisibilityMaps } from './visibility-maps.ts'
+import { selectDigestMethod } from '../../postgres/digest-methods.ts'
 
 type PhysicalVerifyJob = VerifyJob<PhysicalSourceConfig>
 
@@ -126,9 +127,10 @@ async function checkContents(job: PhysicalVerifyJob, binDir: string): Promise<Ve
   const { connection, kind } = job.instance
   if (kind === 'new-instance') return []
   if (!content) return [await checkRelationsOpen(connection)]
+  const readContent = selectDigestMethod(job.manifest, { 'sql-2': readPhysicalContent })
   return withReaders(connection, { signal: job.signal }, async ({ clients: [client] }) => {
     // The same pg_dump prints the schema of the source and of the restored instance, so the two are comparable.
-    const actual = await readPhysicalContent(client, { ...job, connection, binDir })
+    const actual = await readContent(client, { ...job, connection, binDir })
     return compareContent(content, { ...actual, sequences: await readSequences(client) }, { sequences: 'replayed' })
   })
 }

@@ -24,6 +24,7 @@ import {
 } from './layout.ts'
 import { readManifest, pointNotFoundError } from './manifests.ts'
 import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
+import { isHoldOrRelease } from '../../core/record-features.ts'
 
 type PointRef = Pick<Manifest, 'source' | 'id'>
 
@@ -91,8 +92,7 @@ export async function putAnnotation(store: Store, prefix: string, at: string, by
  * Returns true if an operator has protected the recovery point from deletion and has not released it since. `holds` are the recovery
  * point's hold and release records, oldest first.
  */
-export const hasManualHold = (holds: readonly Hold[]): boolean =>
-  holds.findLast(({ acceptsShrink, acceptsGap, sighting, repair }) => !acceptsShrink && !acceptsGap && !sighting && !repair)?.held ?? false
+export const hasManualHold = (holds: readonly Hold[]): boolean => holds.findLast(isHoldOrRelease)?.held ?? false
 
 /**
  * Creates a function that finds the additional age encryption headers of an artifact. A key rotation does not re-encrypt the data, but

@@ -6,13 +6,13 @@ import { hostname } from 'node:os'
 import { AUDIT_SCOPE } from '../../contract/expected-records.ts'
 import { REPORTED_WORKFLOWS } from '../../contract/run-trace.ts'
 import { errors, HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
-import { type AuditRecord, auditRecordSchema } from '../../core/records.ts'
+import { type AuditRecord, auditRecordSchema } from '../../core/audit-record.ts'
 import { listObjects, readObject, type StoreReader } from '../stores/store.ts'
 import { canonicalBytes, blake3Hex } from './signing.ts'
 import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { AUDIT_INDEX_ROOT, AUDIT_ROOT, auditLogPrefix, auditRecordKey, listAuditNumbers, parseAuditKey } from './layout.ts'
 import type { AuditLink, CachingContext } from './memory-cache.ts'
-import { parseSignedRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
+import { parseSignedRecord, signRecord, type CatalogReadContext, needsUpgrade } from './signed-records.ts'
 
 /** The fields of an audit record that the caller supplies. Appending adds the sequence number, previous digest and signature. */
 export type NewAuditRecord = Pick<AuditRecord, 'at' | 'workflow' | 'subject' | 'workflowId' | 'runId' | 'outcome' | 'report'>
@@ -193,7 +193,7 @@ export async function listIndexedAuditKeys({ store }: CatalogReadContext, only?:
 }
 
 /** A checked audit record. `record` is absent if the record is invalid. If both fields are set, the chain is broken before the record. */
-export type AuditEntry = AuditKey & Pick<AuditLink, 'record' | 'problem'>
+export type AuditEntry = AuditKey & Pick<AuditLink, 'record' | 'problem' | 'needsUpgrade'>
 
 /** Reads an audit record, and checks its signature and its link to the previous record. */
 export async function readAuditEntry(context: CatalogReadContext, key: AuditKey): Promise<AuditEntry> {
@@ -201,6 +201,7 @@ export async function readAuditEntry(context: CatalogReadContext, key: AuditKey)
   const link = await readLink(context, writer, number).catch(ignoreErrorCodes('NOT_FOUND'))
   if (!link) return { ...key, problem: 'it is missing' }
   const { record, problem } = link
+  if (link.needsUpgrade) return { ...key, problem, needsUpgrade: true }
   if (!record || number === 1) return { ...key, record, problem }
   const previous = await readObject(context.store, auditRecordKey(writer, number - 1)).catch(ignoreErrorCodes('NOT_FOUND'))
   if (!previous) return { ...key, record, problem: `record ${number - 1} is missing` }
@@ -220,7 +221,7 @@ function parseLink({ verifier }: CatalogReadContext, writer: string, number: num
     if (record.writer === writer && record.number === number) return { ...link, record }
     return { ...link, problem: `it is record ${record.number} of ${record.writer}` }
   } catch (error) {
-    if (error instanceof HoldfastError) return { ...link, problem: error.message }
+    if (error instanceof HoldfastError) return { ...link, problem: error.message, ...(needsUpgrade(error) && { needsUpgrade: true }) }
     throw error
   }
 }

@@ -1,5 +1,5 @@
 /** Verifies one chain of the audit log in one repository. A chain reveals edits and gaps, but not the removal of its newest records. */
-import type { AuditRecord } from '../../core/records.ts'
+import type { AuditRecord } from '../../core/audit-record.ts'
 import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { readLink } from './audit-log.ts'
 import { listAuditNumbers } from './layout.ts'
@@ -11,6 +11,8 @@ export interface ChainProblem {
   problem: string
   /** True if records are missing before `key`. */
   isGap?: true
+  /** True if the record is intact, but was not checked because it needs a newer version. */
+  needsUpgrade?: true
 }
 
 /**
@@ -30,9 +32,9 @@ export async function verifyAuditLog(context: CatalogReadContext, writer: string
   })
   const problems: ChainProblem[] = []
   const digests = new Map<number, string>()
-  for (const [index, { key, number, digest, previous, problem }] of links.entries()) {
+  for (const [index, { key, number, digest, previous, problem, needsUpgrade }] of links.entries()) {
     const { number: before = first - 1, digest: expected = first > 1 ? previous : undefined } = links[index - 1] ?? {}
-    if (problem) problems.push({ key, problem })
+    if (problem) problems.push({ key, problem, ...(needsUpgrade && { needsUpgrade }) })
     else digests.set(number, digest)
     if (number !== before + 1) problems.push({ key, problem: describeMissing(before + 1, number - 1), isGap: true })
     else if (!problem && previous !== expected) problems.push({ key, problem: `it is not chained to record ${before}` })

@@ -24,9 +24,9 @@ import {
   SETS_PREFIX,
   sourcePrefix,
 } from './layout.ts'
-import { listCatalog } from './list.ts'
+import { listCatalog, type CatalogListing } from './list.ts'
 import type { CachingContext } from './memory-cache.ts'
-import { readOrReport, readRecord, signRecord } from './signed-records.ts'
+import { findValidRecord, needsUpgrade, signRecord } from './signed-records.ts'
 import { blake3Hex } from './signing.ts'
 
 const deletionSchema = defineRecord('deletion', { repositoryId: z.string(), scope: z.string(), keys: z.array(z.string()) })
@@ -79,25 +79,31 @@ export async function signDeletion(context: CachingContext, scope: string, allKe
   })
 }
 
-/** Returns the keys that no valid deletion record of this repository names. Sends no request if `keys` is empty. */
+/**
+ * Returns the keys that no valid deletion record of this repository names. Sends no request if `keys` is empty.
+ *
+ * @throws UPGRADE_REQUIRED if a deletion record that could name one of them needs a newer version.
+ */
 export async function omitDeleted(context: CachingContext, scope: string, keys: readonly string[]): Promise<string[]> {
   if (keys.length === 0) return []
   const prefix = `${DELETIONS_ROOT}${scope}/`
   const owners = new Set(keys.map(getOwner))
   const candidates = (await listObjects(context.store, prefix)).filter(({ key }) => owners.has(getOwner(key.slice(prefix.length))))
   const signed = await mapConcurrently(candidates, async ({ key }) => {
-    const { record } = (await readOrReport([], key, () => readRecord(context, deletionSchema, key))) ?? {}
+    const record = await findValidRecord(context, deletionSchema, key)
     return record && record.repositoryId === context.repositoryId && record.scope === scope ? record.keys : []
   })
   const deleted = new Set(signed.flat())
   return keys.filter((key) => !deleted.has(key))
 }
 
-/** Returns the keys of the valid records in the latest listing of a source, sorted. Sends no request. */
+/** Returns the keys of the valid records in the latest listing of a source, sorted, including those of a newer version. Sends no request. */
 export function recallRecordKeys({ cache }: CachingContext, source: string): string[] {
   const points = [...(cache?.sources.get(source)?.points.values() ?? [])]
   const keys = points.flatMap(({ entry, keys = [], problems }) =>
-    entry ? keys.filter((key) => !problems.some((problem) => problem.key === key)) : [],
+    entry || problems.some(needsUpgrade)
+      ? keys.filter((key) => !problems.some((problem) => problem.key === key && !needsUpgrade(problem)))
+      : [],
   )
   return keys.map((key) => key.slice(sourcePrefix(source).length)).sort()
 }
@@ -114,10 +120,18 @@ export async function findMissingRecords(context: CachingContext, source: string
 }
 
 /**
- * Throws POINT_PROTECTED if a source has missing records. A hidden hold or delta would otherwise make Holdfast delete data for good. Call
- * this function after a listing of the source.
+ * Checks that Holdfast knows all records of a source. An unknown hold or delta would otherwise make it delete data for good. Call this
+ * function after a listing of the source.
+ *
+ * @param listing - That listing. Needed only if the context has no cache.
+ * @throws POINT_PROTECTED if records are missing.
+ * @throws UPGRADE_REQUIRED if a record needs a newer version.
  */
-export async function requireComplete(context: CachingContext, source: string): Promise<void> {
+export async function requireComplete(context: CachingContext, source: string, listing?: CatalogListing): Promise<void> {
+  const problems = listing?.problems ?? [...(context.cache?.sources.get(source)?.points.values() ?? [])].flatMap(({ problems }) => problems)
+  const newer = problems.find(needsUpgrade)
+  if (newer) throw errors.upgradeRequired(`No data of ${source} is deleted by this version. ${newer.message}`, { object: source })
+
   const missing = await findMissingRecords(context, source, () => true)
   if (missing.length === 0) return
   const message = `Cannot delete any data of ${source} while records are missing: ${formatShortList(missing)}`

@@ -5,10 +5,10 @@ import { defineRecord, isoTime } from '../../core/records.ts'
 import { name } from '../../schema/values.ts'
 import { putOnce } from '../stores/store.ts'
 import { listKeyNumbers, numberedKey } from './layout.ts'
-import { type CatalogContext, type CatalogReadContext, readOrReport, readRecord, signRecord } from './signed-records.ts'
+import { type CatalogContext, type CatalogReadContext, findValidRecord, signRecord } from './signed-records.ts'
 import { canonicalBytes } from './signing.ts'
 
-const entrySchema = z.object({
+const entrySchema = z.looseObject({
   database: z.string(),
   source: name,
   /** When the server first answered without this database. Absent while the database exists. */
@@ -30,13 +30,17 @@ export type DatabaseInventory = z.infer<typeof inventorySchema>
 
 const inventoryPrefix = (server: string): string => `holdfast/databases/v1/${server}/`
 
-/** Returns the newest inventory of a server source that has a trusted signature and is stored under its own key, if any. */
+/**
+ * Returns the newest inventory of a server source that has a trusted signature and is stored under its own key, if any.
+ *
+ * @throws UPGRADE_REQUIRED if that inventory needs a newer version. An earlier one could give a database the name of another.
+ */
 export async function findInventory(context: CatalogReadContext, server: string): Promise<DatabaseInventory | undefined> {
   const prefix = inventoryPrefix(server)
   for (const number of (await listKeyNumbers(context.store, prefix)).toReversed()) {
     const key = numberedKey(prefix, number)
-    const found = await readOrReport([], key, () => readRecord(context, inventorySchema, key))
-    if (found?.record.server === server && found.record.number === number) return found.record
+    const record = await findValidRecord(context, inventorySchema, key)
+    if (record?.server === server && record.number === number) return record
   }
   return undefined
 }

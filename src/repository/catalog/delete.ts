@@ -20,7 +20,7 @@ import {
 } from './layout.ts'
 import { hasManualHold, holdRecords } from './annotations.ts'
 import { requireComplete, signDeletion } from './completeness.ts'
-import { requireSigner, writeIfPossible } from './signed-records.ts'
+import { requireSigner, writeIfPossible, needsUpgrade } from './signed-records.ts'
 import type { CachingContext } from './memory-cache.ts'
 import { type CatalogListing, listCatalog, summarizeObjects } from './list.ts'
 
@@ -37,6 +37,7 @@ const DELETION_ORDER: PointKey['kind'][] = ['manifest', 'reservation', 'other', 
  * The checks use a new listing, never a cached one. The deletion is signed first, so that no check takes it for a loss.
  *
  * @throws POINT_PROTECTED if the recovery point is on hold, another recovery point depends on it, or the source has missing records.
+ * @throws UPGRADE_REQUIRED if a record of the source needs a newer version.
  * @throws NOT_FOUND if the backup was started but never published. Use `discardUnpublished` in that case.
  */
 export async function deletePoint(context: CachingContext, source: string, id: string): Promise<DeletionResult> {
@@ -57,7 +58,7 @@ export async function deletePoint(context: CachingContext, source: string, id: s
   const listing = await summarizeObjects(context, sourceObjects)
   // This includes the automatic hold after a shrink, which a backup may have detected since the deletion was planned.
   if (listing.points.some((point) => point.id === id && point.held)) throw pointHeldError(source, id)
-  await requireComplete(context, source)
+  await requireComplete(context, source, listing)
   await requireNoDependents(context, source, id, listing)
   if (!published) return deletePointObjects(store, objects)
   // A signed deletion of a recovery point that stays would later excuse its loss.
@@ -111,7 +112,7 @@ export async function deletePointObjects(store: Store, objects: PointObject[]): 
   return removed
 }
 
-/** Returns the IDs of the published recovery points that list the given recovery point as a parent. */
+/** Returns the IDs of the published recovery points that list the given recovery point as a parent, or that may depend on it. */
 export async function findDependentPoints(
   context: CachingContext,
   source: string,
@@ -122,11 +123,12 @@ export async function findDependentPoints(
   const dependents = points.filter(({ parents }) => parents.includes(id)).map((point) => point.id)
   // An untrusted manifest becomes valid again if a removed public key is put back. Reading it unverified is safe, because the result can
   // only prevent a deletion.
-  for (const { key } of problems) {
-    const parsed = parsePointKey(key)
+  for (const problem of problems) {
+    const parsed = parsePointKey(problem.key)
     if (parsed?.kind !== 'manifest') continue
-    const bytes = await readObject(context.store, key).catch(ignoreErrorCodes('NOT_FOUND'))
-    if (bytes && parseParents(bytes).includes(id)) dependents.push(parsed.id)
+    const bytes = await readObject(context.store, problem.key).catch(ignoreErrorCodes('NOT_FOUND'))
+    // A newer version may name its dependencies in another way.
+    if (bytes && (needsUpgrade(problem) || parseParents(bytes).includes(id))) dependents.push(parsed.id)
   }
   return dependents
 }

@@ -50,6 +50,8 @@ export async function readGeneration(context: CatalogReadContext, cached?: Index
       if (record.number === number) return { number: newest, entries: record.entries, problems }
       problems.push({ key, code: 'INTEGRITY', message: `${key} is stored under the wrong key: it is index generation ${record.number}` })
     } catch (error) {
+      // The index of a newer version is of no use here, and no problem either.
+      if (hasErrorCode(error, 'UPGRADE_REQUIRED')) break
       // The index is optional. Report the problem and fall back to an older generation or the manifests.
       if (!isIntegrityError(error) && !hasErrorCode(error, 'NOT_FOUND')) throw error
       problems.push({ key, code: error.code, message: error.message })

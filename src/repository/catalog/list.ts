@@ -11,16 +11,24 @@ import { parsePointKey, CATALOG_ROOT, sourcePrefix, type PointObject } from './l
 import { type PublishedManifest, readManifest } from './manifests.ts'
 import { holdRecords, keyRotationRecords, verificationRecords } from './annotations.ts'
 import { type CachedPoint, type CachedSource, type CachingContext, type CatalogCache, createCatalogCache } from './memory-cache.ts'
-import { type CatalogContext, misplacedRecordError, writeIfPossible, type CatalogProblem, readOrReport } from './signed-records.ts'
+import {
+  type CatalogContext,
+  misplacedRecordError,
+  writeIfPossible,
+  type CatalogProblem,
+  readOrReport,
+  needsUpgrade,
+} from './signed-records.ts'
 import { blake3Hex } from './signing.ts'
 import { summarizePoint } from './point-summary.ts'
 import { markForks } from '../../core/forked-history.ts'
+import { KNOWN_FEATURES } from '../../core/record-features.ts'
 
 /** The recovery points of a repository, and the invalid records found while listing them. */
 export interface CatalogListing {
   /** Recovery points with a valid manifest, sorted by source and then oldest first. */
   points: PointSummary[]
-  /** The records that were altered, forged or stored under the wrong key. Callers must report these problems. */
+  /** The records that were altered, forged or stored under the wrong key, or that need a newer version. Callers must report these problems. */
   problems: CatalogProblem[]
 }
 
@@ -140,7 +148,9 @@ export async function rebuildIndex(context: CatalogContext): Promise<CatalogList
 }
 
 /** The version of the summary format. Increment it whenever the output of `summarizePoint` changes, to invalidate existing indexes. */
-const SUMMARY_VERSION = 12
+const SUMMARY_VERSION = 13
+/** Part of each fingerprint. With the features, no version uses the summary of records that it could not read itself. */
+const SUMMARY_RULES = `rules ${SUMMARY_VERSION} ${KNOWN_FEATURES.join()}`
 
 async function findPoints(objects: ObjectListing['objects']): Promise<{ points: ListedPoint[]; reservations: PointObject[] }> {
   const folders = new Map<string, { records: PointObject[]; classes: Set<string | undefined> }>()
@@ -160,7 +170,7 @@ async function findPoints(objects: ObjectListing['objects']): Promise<{ points: 
     if (!manifest) return []
     const all = [manifest, ...verifications, ...holds, ...rotations]
     const lines = all.map(({ key, size, modified }) => `${key} ${size} ${modified.getTime()}`)
-    const fingerprint = blake3Hex(Buffer.from([...lines, `rules ${SUMMARY_VERSION}`].join('\n'))).slice(0, 32)
+    const fingerprint = blake3Hex(Buffer.from([...lines, SUMMARY_RULES].join('\n'))).slice(0, 32)
     const storageClasses = [...classes].some(Boolean) ? [...classes].map((storageClass) => storageClass ?? 'STANDARD').sort() : undefined
     return [{ fingerprint, manifest, verifications, holds, rotations, keys: all.map(({ key }) => key), storageClasses }]
   })
@@ -191,7 +201,11 @@ async function readPoint(context: CatalogContext, { fingerprint, ...objects }: L
   })
   const holds = await readValid(objects.holds, (key) => holdRecords.read(context, source, id, key))
   await readValid(objects.rotations, (key) => keyRotationRecords.read(context, source, id, key))
-  return { ...point, entry: { fingerprint, summary: summarizePoint(published.manifest, verifications, holds) } }
+  const summary = summarizePoint(published.manifest, verifications, holds)
+
+  // A record that this version cannot read may say that a verification failed.
+  if (point.problems.some(needsUpgrade)) Object.assign(summary, { hasNewerRecords: true, verified: false, applied: undefined })
+  return { ...point, entry: { fingerprint, summary } }
 }
 
 /**

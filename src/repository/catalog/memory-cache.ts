@@ -1,5 +1,6 @@
 /** Defines what a process remembers about a repository between operations, so that it does not read unchanged records again. */
-import type { AuditRecord, PointSummary } from '../../core/records.ts'
+import type { AuditRecord } from '../../core/audit-record.ts'
+import type { PointSummary } from '../../core/records.ts'
 import { createSemaphore, type Semaphore } from '../../concurrency/semaphore.ts'
 import type { IndexEntry, IndexGeneration } from './index-cache.ts'
 import type { SourceObjects } from './layout.ts'
@@ -60,6 +61,8 @@ export interface AuditLink {
   digest: string
   record?: AuditRecord
   problem?: string
+  /** True if the record is intact, and `problem` says that it needs a newer version. */
+  needsUpgrade?: boolean
 }
 
 /** The progress of `pollCatalog`. */

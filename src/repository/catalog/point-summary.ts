@@ -4,6 +4,7 @@ import { type Hold, isRestoreDepth, type Manifest, type Omission, type PointSumm
 import { SKIPPED_PAGES_CHECK } from '../../core/page-report.ts'
 import { selectHoldingShrinks } from '../../core/table-shrinks.ts'
 import { hasManualHold } from './annotations.ts'
+import { listRestoreNeeds } from '../../core/restore-needs.ts'
 
 /** Matches the ID of a run that a schedule started, and of its children. Temporal appends the due time. The API cannot choose such an ID. */
 const SCHEDULED_RUN_ID = /^\w+\/[^/]+\/\w+-\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ(\/|$)/
@@ -39,6 +40,7 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     schemaVersion: manifest.schemaVersion,
     position,
     sightings: sightings.length > 0 ? sightings : undefined,
+    needs: listRestoreNeeds(manifest),
     label: manifest.reference?.label,
     omitted: countOmitted(omissions),
     unavailable: countOmitted(omissions.filter(({ cause }) => cause === 'unavailable')),

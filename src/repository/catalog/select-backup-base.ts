@@ -180,5 +180,6 @@ export function selectIncrementalBase(points: readonly PointSummary[]): PointSum
   const [base] = points.filter((point) => !isAbandonedPoint(point)).sort(newestFirst)
   const owners = points.filter(({ id }) => id === base?.id || base?.parents.includes(id))
   const since = Math.min(...owners.map(({ createdAt }) => Date.parse(createdAt)))
+  if (owners.some(({ hasNewerRecords }) => hasNewerRecords)) return undefined
   return points.some(({ verification, createdAt }) => verification?.ok === false && Date.parse(createdAt) >= since) ? undefined : base
 }

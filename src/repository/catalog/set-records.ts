@@ -1,5 +1,5 @@
 /** Reads and writes recovery set records, which are stored in every repository that has a member of the set. */
-import { errors, type HoldfastError, isIntegrityError } from '../../core/errors.ts'
+import { errors, type HoldfastError, isUnusableRecordError } from '../../core/errors.ts'
 import { type SetRecord, setRecordSchema } from '../../core/sets.ts'
 import { SETS_SCOPE } from '../../contract/expected-records.ts'
 import { findMissingSets } from './completeness.ts'
@@ -38,7 +38,7 @@ export async function readSet(context: CatalogReadContext, key: string): Promise
 /**
  * Lists recovery sets, newest first, optionally filtered by set name.
  *
- * @param onInvalid - Receives the SIGNATURE_INVALID or INTEGRITY error of each invalid record, which is then skipped. Without it, that
+ * @param onInvalid - Receives the error of each record that is invalid or needs a newer version, and is then skipped. Without it, that
  *   error is thrown. In a worker, it also receives an INTEGRITY error for each record that is gone without a signed deletion.
  */
 export async function listSets(context: CatalogContext, set?: string, onInvalid?: (error: HoldfastError) => void) {
@@ -51,7 +51,7 @@ export async function listSets(context: CatalogContext, set?: string, onInvalid?
       const { record } = await readSet(context, key)
       return set === undefined || record.set === set ? [record] : []
     } catch (error) {
-      if (!onInvalid || !isIntegrityError(error)) throw error
+      if (!onInvalid || !isUnusableRecordError(error)) throw error
       onInvalid(error)
       return []
     }

@@ -57,7 +57,10 @@ export function createVerifier(publicKeys: Record<string, string>): Verifier {
   return {
     trusts: (keyId) => keys.has(keyId),
     verify(record, object) {
-      const signature = signatureSchema.safeParse((record as { signature?: unknown }).signature)
+      const { signature: found } = record as { signature?: { algorithm?: unknown } }
+      if (found?.algorithm && found.algorithm !== 'ed25519')
+        throw invalidSignatureError(object, 'its signature has an unknown algorithm. If a newer version wrote it, upgrade Holdfast')
+      const signature = signatureSchema.safeParse(found)
       if (!signature.success) throw invalidSignatureError(object, 'it has no signature')
       const { keyId, value } = signature.data
       const key = keys.get(keyId)

@@ -15,6 +15,7 @@ import {
   readRepositoryMarker,
   REPOSITORY_ID_KEY,
   type RepositoryMarker,
+  requireWriterVersion,
 } from './repository-id.ts'
 import { createRetryingStore } from './retrying.ts'
 import type { Store } from './store.ts'
@@ -96,6 +97,7 @@ export async function findRepositoryMarker(config: RepositoryConfig): Promise<Re
 
 /** Replaces the marker of a repository atomically. With `movedTo`, the store then refuses all writes; without, it accepts them again. */
 export async function replaceRepositoryMarker(config: RepositoryConfig, { id, movedTo }: RepositoryMarker): Promise<void> {
+  requireWriterVersion(`the repository ${id}`, await findRepositoryMarker(config))
   const bytes = encodeRepositoryId(id, movedTo)
   if (config.type !== 'folder') {
     const store = await openUnguardedStore(config)

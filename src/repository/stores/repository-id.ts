@@ -7,6 +7,7 @@
 import { formatUndeleteCommand } from '../../contract/expected-records.ts'
 import { errors, type HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
 import { type StoreReader, readObject, type Store, type MultipartUpload } from './store.ts'
+import { VERSION } from '../../core/version.ts'
 
 /**
  * The key of the object that holds the repository ID. The key has no directory part, because a directory created by one user might not be
@@ -29,11 +30,28 @@ export interface RepositoryMarker {
   id: string
   /** The new location, if `repository move` has closed this store for writes. The marker is unsigned, so use it only in messages. */
   movedTo?: string
+  /** The repository's version for writers, if it is higher than {@link WRITER_VERSION}. */
+  newerVersion?: number
 }
 
+/**
+ * The version of the rules by which this program writes and deletes. A later version raises the number in a repository before it does
+ * anything there that earlier versions could break. Readers ignore it.
+ */
+const WRITER_VERSION = 1
+
 /** Encodes a repository ID as the JSON content of the object {@link REPOSITORY_ID_KEY}. */
-export const encodeRepositoryId = (id: string, movedTo?: string): Buffer =>
-  Buffer.from(`${JSON.stringify({ format: 'holdfast/v1', type: 'repository', id, createdAt: new Date().toISOString(), movedTo })}\n`)
+export const encodeRepositoryId = (id: string, movedTo?: string): Buffer => {
+  const marker = {
+    format: 'holdfast/v1',
+    type: 'repository',
+    writerVersion: WRITER_VERSION,
+    id,
+    createdAt: new Date().toISOString(),
+    movedTo,
+  }
+  return Buffer.from(`${JSON.stringify(marker)}\n`)
+}
 
 /**
  * Returns the marker stored in the repository, or undefined if it has none.
@@ -44,7 +62,9 @@ export async function readRepositoryMarker(store: NamedReader, key = REPOSITORY_
   const bytes = await readObject(store, key).catch(ignoreErrorCodes('NOT_FOUND'))
   if (bytes === undefined) return undefined
   const id = /"id":\s*"([\w-]+)"/.exec(bytes.toString())?.[1]
-  if (id) return { id, movedTo: /"movedTo":\s*"([^"\p{C}]+)"/u.exec(bytes.toString())?.[1] }
+  const movedTo = /"movedTo":\s*"([^"\p{C}]+)"/u.exec(bytes.toString())?.[1]
+  const version = Number(/"writerVersion":\s*(\d+)/.exec(bytes.toString())?.[1])
+  if (id) return { id, movedTo, ...(version > WRITER_VERSION && { newerVersion: version }) }
   throw errors.repositoryMismatch(`Cannot read the repository ID of ${store.name}: ${key} is damaged`, {
     object: key,
     next: `delete ${key}, then store the configured ID again: holdfast repository init <name> --id <id>`,
@@ -63,6 +83,13 @@ export const repositoryMovedError = (name: string, location: string, movedTo: st
     next: `use the holdfast.yaml that "holdfast repository move" wrote, and try again. If that command was interrupted, repeat it. To use the old store anyway: holdfast repository attach ${name} --force`,
   })
 
+/** Throws UPGRADE_REQUIRED if the marker of the store at `location` admits only newer versions as writers. */
+export function requireWriterVersion(location: string, { newerVersion }: Partial<RepositoryMarker> = {}): void {
+  if (newerVersion === undefined) return
+  const reason = `its version for writers is ${newerVersion}, and Holdfast ${VERSION} knows only ${WRITER_VERSION}`
+  throw errors.upgradeRequired(`Cannot write to ${location}: ${reason}. Restores are not affected`, { object: location })
+}
+
 /** How long a successful call of `checkId`, with which an operation such as a backup begins, covers the writes to a bucket. */
 export const CHECK_MAX_AGE_MS = 30_000
 
@@ -70,13 +97,16 @@ export const CHECK_MAX_AGE_MS = 30_000
  * Wraps a store so that every write or deletion first checks the repository ID. On a file system the check is never cached, because a disk
  * can be unmounted or swapped at any moment. Reads are not checked.
  *
- * @returns A store whose writes, deletions and `checkId` throw REPOSITORY_MISMATCH if the ID is missing or different, or has moved.
+ * @returns A store whose writes, deletions and `checkId` throw REPOSITORY_MISMATCH if the ID is missing or different, or has moved,
+ *   and UPGRADE_REQUIRED if only a newer version may write.
  */
 export function guardWrites(store: Store, expected: ExpectedRepository): Store {
   const compareIds = async () => {
-    const { id: found, movedTo } = (await readRepositoryMarker(store)) ?? {}
+    const marker = await readRepositoryMarker(store)
+    const { id: found, movedTo } = marker ?? {}
     if (found === undefined || found !== expected.id) throw repositoryMismatchError(store.name, expected, found)
     if (movedTo) throw repositoryMovedError(expected.name, store.name, movedTo)
+    requireWriterVersion(store.name, marker)
   }
   let last: { at: number; result: Promise<void> } | undefined
   const findRecentCheck = (maxAgeMs = CHECK_MAX_AGE_MS) => {

@@ -20,7 +20,7 @@ import { Readable } from 'node:stream'
 import { bech32 } from '@scure/base'
 import { readKeyFile } from '../key-files.ts'
 import { abbreviateRecipient } from '../../core/format.ts'
-import { errors, isIntegrityError } from '../../core/errors.ts'
+import { errors, isUnusableRecordError } from '../../core/errors.ts'
 import type { StoreReader } from '../stores/store.ts'
 import type { StoredObject } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
@@ -275,7 +275,7 @@ async function findDecryptableHeader(
       const header = await read()
       if (header !== undefined && (await canDecrypt(Buffer.from(header)))) return Buffer.from(header)
     } catch (error) {
-      if (!isIntegrityError(error)) throw error
+      if (!isUnusableRecordError(error)) throw error
       problem ??= error
     }
   }

@@ -3,7 +3,7 @@ import { z } from 'zod'
 import { misplacedRecordError, readRecord } from '../catalog/signed-records.ts'
 import type { Verifier } from '../catalog/signing.ts'
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
-import { artifactSchema } from '../../core/records.ts'
+import { artifactSchema, defineRecord } from '../../core/records.ts'
 import { type StoreReader, findKeyProblem } from '../stores/store.ts'
 
 /** The key prefix of all WAL archives. Recovery points have a different prefix, so that listing them does not scan WAL segments. */
@@ -64,9 +64,7 @@ export function parseWalKey(archive: string, key: string): { name: string; isRec
 }
 
 /** The signed record of an archived file. It is written once, after the data; a file without a record is not archived. */
-export const walRecordSchema = z.looseObject({
-  format: z.literal('holdfast/v1'),
-  type: z.literal('wal'),
+export const walRecordSchema = defineRecord('wal', {
   archive: z.string(),
   name: z.string(),
   archivedAt: z.iso.datetime({ offset: true }),

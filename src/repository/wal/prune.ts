@@ -1,8 +1,8 @@
 /** Selects and deletes archived WAL files that are no longer needed. */
-import { errors } from '../../core/errors.ts'
+import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { type Store, compareKeys } from '../stores/store.ts'
 import type { ArchivedWalFile } from './list.ts'
-import { parseWalName, walRecordKey } from './layout.ts'
+import { parseWalName, walRecordKey, findWalRecord, type ReadableWalArchive } from './layout.ts'
 
 /**
  * Returns the files that precede the oldest segment to keep, in deletion order.
@@ -51,13 +51,15 @@ function parseWalPosition(name: string): { timeline: number; number: string } | 
  * incomplete file is never listed as archived.
  *
  * @returns The name of the first locked file, if any. Deletion stops at that file to avoid creating a gap.
+ * @throws UPGRADE_REQUIRED at the first file whose record needs a newer version.
  */
 export async function deleteWalFiles(
-  { archive, store }: { archive: string; store: Store },
+  { archive, store, verifier }: ReadableWalArchive & { store: Store },
   files: readonly ArchivedWalFile[],
   onRemoved?: (count: number) => void,
 ): Promise<string | undefined> {
   for (const [index, { name, objects }] of files.entries()) {
+    await findWalRecord({ archive, store, verifier }, parseWalName(name)).catch(ignoreErrorCodes('SIGNATURE_INVALID', 'INTEGRITY'))
     for (const key of [walRecordKey(archive, parseWalName(name)), ...objects]) if ((await store.delete(key)) === 'locked') return name
     onRemoved?.(index + 1)
   }

@@ -1,7 +1,7 @@
 /** Replicates archived WAL files to another repository with unchanged keys and bytes, so that a fetch can read from either. */
 import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { type ReplicateObjectsOptions, replicateObjects } from '../catalog/replicate-objects.ts'
-import { errors, isIntegrityError } from '../../core/errors.ts'
+import { errors, isUnusableRecordError } from '../../core/errors.ts'
 import { type Store, putOnce } from '../stores/store.ts'
 import { parseWalName, type ReadableWalArchive, walRecordKey, readWalRecord } from './layout.ts'
 
@@ -27,7 +27,7 @@ export async function replicateWal(from: ReadableWalArchive, to: Store, names: r
         done.segments += 1
         done.bytes += size
       } catch (error) {
-        if (!isIntegrityError(error)) throw error
+        if (!isUnusableRecordError(error)) throw error
         unusable.push({ name, message: error.message })
       }
     })

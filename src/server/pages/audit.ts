@@ -4,7 +4,7 @@ import { html } from 'ghtml'
 import { z } from 'zod'
 import { REPORTED_WORKFLOWS } from '../../contract/run-trace.ts'
 import { capitalize } from '../../core/format.ts'
-import type { AuditRecord } from '../../core/records.ts'
+import type { AuditRecord } from '../../core/audit-record.ts'
 import { listAuditRecords, readChainedRecord } from '../../status/audit-records.ts'
 import type { AuditEntry } from '../../repository/catalog/audit-log.ts'
 import { isManualRun } from '../../status/failed-runs.ts'
@@ -58,8 +58,16 @@ const reportSchema = z
 
 const formatName = (name: string, authentication = 'declared') => (authentication === 'declared' ? `${name} (not authenticated)` : name)
 
-function renderRow({ writer, number, record, problem }: AuditEntry): string[] {
+function renderRow({ writer, number, record, problem, needsUpgrade }: AuditEntry): string[] {
   const position = html` <small class="quiet">${writer}, record ${number}</small>`
+  if (needsUpgrade)
+    return [
+      html`<b>Record of a newer version</b><small class="quiet">${problem}</small>`,
+      '',
+      '',
+      '',
+      badge('warn', 'Upgrade Holdfast') + position,
+    ]
   // The content of an invalid record may be forged, so it is not shown.
   if (!record) return [html`<b>Untrusted record</b><small class="quiet">${problem}</small>`, '', '', '', badge('bad', 'Invalid') + position]
   const { at, workflow: type, subject } = record

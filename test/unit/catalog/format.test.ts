@@ -10,13 +10,13 @@ import { findProgram } from '../../../scripts/toolbox/find.ts'
 import { createCluster } from '../../../scripts/toolbox/postgres.ts'
 import { canonicalBytes } from '../../../src/repository/catalog/signing.ts'
 import { dataPrefix, manifestKey, parsePointKey } from '../../../src/repository/catalog/layout.ts'
+import { auditRecordSchema } from '../../../src/core/audit-record.ts'
 import {
   type Manifest,
   manifestSchema,
   verificationRecordSchema,
   holdSchema,
   keyRotationRecordSchema,
-  auditRecordSchema,
   artifactSchema,
   referenceSchema,
 } from '../../../src/core/records.ts'

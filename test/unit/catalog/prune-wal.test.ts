@@ -13,7 +13,7 @@ import { listWalFiles } from '../../../src/repository/wal/list.ts'
 import { parseWalName, walFilePrefix, walRecordKey } from '../../../src/repository/wal/layout.ts'
 import { openTestSource } from '../../conformance/driver.ts'
 import { inActivity } from '../../support/activity.ts'
-import { addPoint, catalogOn, buildTestVerificationRecord, signer, stranger } from '../../support/catalog.ts'
+import { addPoint, catalogOn, buildTestVerificationRecord, signer, stranger, SIGNING } from '../../support/catalog.ts'
 import { pagesSource } from '../../support/pages.ts'
 import type { WalPruneReport } from '../../../src/core/wal-retention.ts'
 import { formatPointId } from '../../../src/core/ids.ts'
@@ -24,7 +24,7 @@ const NEWEST = formatPointId(new Date(Date.now() - 3_600_000), 'full')
 const config = configSchema.parse({
   repositories: { hot: { type: 'folder', path: '/srv/hot' }, logs: { type: 'folder', path: '/srv/logs' } },
   encryption: { recipients: ['age1x'], check: false },
-  signing: { keyId: 'k', publicKeys: { k: 'x' } },
+  signing: { keyId: 'k', publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
   archives: {
     'pages-1': { repository: 'logs', keepWithin: '30d' },
     'pages-2': { repository: 'logs', keepWithin: '30d' },

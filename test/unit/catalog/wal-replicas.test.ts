@@ -13,7 +13,7 @@ import { pushWal } from '../../../src/repository/wal/push.ts'
 import { deleteWalFiles } from '../../../src/repository/wal/prune.ts'
 import { inActivity } from '../../support/activity.ts'
 import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'
-import { addPoint, catalogOn } from '../../support/catalog.ts'
+import { addPoint, catalogOn, verifier } from '../../support/catalog.ts'
 import { type PagesLog, pagesServices } from '../../support/pages.ts'
 import { openWalArchive } from '../../../src/storage/select-readable-replica.ts'
 import { formatPointId } from '../../../src/core/ids.ts'
@@ -55,7 +55,7 @@ const replicateWalArchives = (to = 'dr') =>
 const heldOf = async (repository: string, wanted: string) =>
   (await listWalFiles({ archive: 'pages-2', store: await store(repository) })).files.filter(({ name }) => name === wanted)
 const removeFrom = async (repository: string, name: string) =>
-  deleteWalFiles({ archive: 'pages-2', store: await store(repository) }, await heldOf(repository, name))
+  deleteWalFiles({ archive: 'pages-2', store: await store(repository), verifier }, await heldOf(repository, name))
 async function damage(repository: string, name: string): Promise<void> {
   const [key = ''] = (await heldOf(repository, name)).flatMap(({ objects }) => objects)
   const bytes = await readFile(join(dir, repository, key))

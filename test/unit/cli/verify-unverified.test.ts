@@ -57,7 +57,7 @@ it('skips and reports archived recovery points and their dependents, unless retr
 })
 
 it('reports an untrusted record and exits as degraded', async () => {
-  const problem = { key: 'holdfast/v1/orders/x/manifest.json', code: 'SIGNATURE_INVALID', message: 'planted' }
+  const problem = { key: 'holdfast/v1/orders/x/manifest.json', code: 'SIGNATURE_INVALID', message: 'planted' } as const
   expect(await run({ retrieve: true, problems: [problem] })).toMatchObject({
     exit: EXIT.degraded,
     stdout: expect.stringContaining('NOT TRUSTED holdfast/v1/orders/x/manifest.json: SIGNATURE_INVALID: planted'),

@@ -42,7 +42,7 @@ it('the first example has rules per kind and general rules', () => {
     keepWithin: '30d',
     weekly: 52,
     pitrWindow: '7d',
-    kinds: { full: { keepWithin: '90d', yearly: 7 }, incremental: { keepWithin: '30d' } },
+    kinds: { full: { keepWithin: '90d', monthly: 6 }, incremental: { keepWithin: '30d' } },
   })
 })
 

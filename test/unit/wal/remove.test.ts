@@ -7,7 +7,7 @@ import { parseWalName, walRecordKey } from '../../../src/repository/wal/layout.t
 import { pushWal } from '../../../src/repository/wal/push.ts'
 import { deleteUnrecordedWal, deleteWalFiles } from '../../../src/repository/wal/prune.ts'
 import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'
-import { keysIn } from '../../support/catalog.ts'
+import { keysIn, rewriteRecord } from '../../support/catalog.ts'
 
 const NAMES = ['1-10.wal', '11-20.wal', '21-30.wal']
 const DAY = 86_400_000
@@ -29,7 +29,7 @@ const held = async () => (await listWalFiles({ archive: 'shop', store })).files
 const remove = async (names: string[], on: Store = store) => {
   const files = await held()
   return deleteWalFiles(
-    { archive: 'shop', store: on },
+    under.on(on),
     files.filter(({ name }) => names.includes(name)),
   )
 }
@@ -82,4 +82,10 @@ it('keeps data without a record if it is newer than the cutoff or a push may sti
   expect(all).toHaveLength(4)
   await deleteUnrecordedWal({ store }, all, new Date(Date.now() + DAY))
   expect((await listWalFiles({ archive: 'shop', store })).unrecorded.map(({ name }) => name)).toEqual(['31-40.wal'])
+})
+
+it('stops at a file whose record needs a newer version', async () => {
+  await rewriteRecord(store, walRecordKey('shop', parseWalName('11-20.wal')), { features: ['wal-deltas'] })
+  await expect(remove(NAMES)).rejects.toMatchObject({ code: 'UPGRADE_REQUIRED' })
+  expect((await held()).map(({ name }) => name)).toEqual(NAMES.slice(1))
 })

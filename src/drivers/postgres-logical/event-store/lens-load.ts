@@ -33,6 +33,7 @@ import {
 } from './lenses.ts'
 import { type CopyHooks, generateCopyStatements, runPsqlScript } from './lens-script.ts'
 import { buildTriggerToggles, columnAsText, quoteEventNames, quoteQualifiedName } from './sql.ts'
+import { selectDigestMethod } from '../../../postgres/digest-methods.ts'
 
 type LensJob = Omit<RestoreJob<EventStoreConfig>, 'dir'>
 
@@ -102,6 +103,8 @@ export async function selectLenses(client: Client, job: LensJob): Promise<Select
 }
 
 async function selectLens(client: Client, { manifest, options }: LensJob, lens: Lens, all: CatalogTable[]): Promise<SelectedLens> {
+  // The load compares the digests of the tables with the manifest.
+  if (manifest.content) selectDigestMethod(manifest, { 'copy-1': true })
   const backedUp = Object.keys(manifest.content?.tables ?? {})
   requireNames(`restore ${lens.name}`, findPatternProblems(lens.patterns, backedUp))
   const artifact = requireLensArtifact(manifest, lens, backedUp)
