@@ -17,7 +17,7 @@ export interface TestFolder {
   compiled: string
   /** Directory for PostgreSQL data directory templates, which tests copy instead of running initdb. */
   templates: string
-  /** Directory for the npm package, which is packed once for all test files. */
+  /** Directory for the release archive, which is built once for all test files. */
   tarballs: string
   remove(): Promise<void>
 }

@@ -6,6 +6,8 @@ import { BaseSequencer, type TestSpecification } from 'vitest/node'
 /** The test folders, slowest first. Within a folder, vitest orders the files by size or previous duration. */
 export const FOLDERS = [
   'deploy',
+  'upgrade',
+  'frozen',
   'e2e',
   'chaos',
   'workflows',

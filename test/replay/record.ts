@@ -1,8 +1,7 @@
 /**
  * Runs the scenarios against a real Temporal server, and saves each history in the format of `temporal workflow show -o json`.
  * Usage: node test/replay/record.ts [name …]
- * Keep the histories of a released version unchanged for as long as its runs may still be open. Before a release, record again after
- * changing a workflow.
+ * These histories describe the current code. Those of released versions are in test/frozen, and are never recorded again.
  */
 import { mkdir, writeFile } from 'node:fs/promises'
 import { hostname } from 'node:os'

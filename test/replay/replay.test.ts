@@ -7,6 +7,7 @@ import { beforeAll, describe, expect, test } from 'vitest'
 import * as workflows from '../../workflows/index.ts'
 import { listActivities, type History, readHistory } from '../support/crash/history.ts'
 import { workflowCode } from '../support/workflows/bundle.ts'
+import { FROZEN_VERSIONS, getFrozenDir } from '../frozen/frozen.ts'
 
 Runtime.install({ logger: new DefaultLogger('ERROR'), telemetryOptions: { logging: { filter: 'ERROR', forward: {} } } })
 
@@ -42,6 +43,16 @@ describe('recorded histories replay on the current workflows (to record again: n
   test.each(NAMES)('%s', (name) => {
     expect(results.has(name)).toBe(true)
     expect(results.get(name)?.error).toBeUndefined()
+  })
+})
+
+describe.each(FROZEN_VERSIONS)('the frozen histories of %s', (version) => {
+  test('replay on the current workflows (do not record them again: use patched(), as CONTRIBUTING.md explains)', async () => {
+    const dir = join(getFrozenDir(version), 'histories')
+    const histories = readdirSync(dir).map((file) => ({ workflowId: file.replace('.json', ''), history: readHistory(join(dir, file)) }))
+    const results = await Array.fromAsync(Worker.runReplayHistories({ workflowBundle: today }, histories))
+    expect(results.length).toBeGreaterThan(60)
+    expect(results.filter(({ error }) => error).map(({ workflowId, error }) => `${workflowId}: ${error?.message}`)).toEqual([])
   })
 })
 

@@ -1,0 +1,10 @@
+/** Holdfast's workflows, with a new first step of `restore` that was added behind `patched()`. */
+import { patched, sleep } from '@temporalio/workflow'
+import { restore as original } from '../../workflows/index.ts'
+
+export * from '../../workflows/index.ts'
+
+export async function restore(...args: Parameters<typeof original>) {
+  if (patched('wait-first')) await sleep(1)
+  return original(...args)
+}
