@@ -1,13 +1,13 @@
-# The Holdfast image: the npm package, and the programs that its sources need. docs/containers.md explains how to use it.
+# The Holdfast image: the Debian package, and the programs that its sources need. docs/containers.md explains how to use it.
 
 FROM docker.io/library/node:24.24.0-trixie-slim AS package
 WORKDIR /source
 COPY package.json package-lock.json ./
 RUN npm ci --ignore-scripts --no-audit --no-fund
 COPY . .
-RUN npm pack --pack-destination /tmp
+RUN npm run release -- --native
 
-FROM docker.io/library/node:24.24.0-trixie-slim
+FROM docker.io/library/debian:trixie-slim
 
 # Debian has only PostgreSQL 17. The other versions come from the PostgreSQL project's repository.
 ARG POSTGRES_VERSIONS="14 15 16 17 18"
@@ -21,17 +21,14 @@ RUN groupadd --gid 999 postgres \
  && echo 'create_main_cluster = false' >> /etc/postgresql-common/createcluster.conf \
  && if [ "$POSTGRES_VERSIONS" != 17 ]; then /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y; fi \
  && apt-get install --yes --no-install-recommends \
-      $(for version in $POSTGRES_VERSIONS; do echo "postgresql-$version postgresql-$version-cron"; done) \
+      $(for version in $POSTGRES_VERSIONS; do echo "postgresql-$version postgresql-$version-cron postgresql-$version-pgvector postgresql-$version-postgis-3"; done) \
       age bind9-dnsutils bubblewrap git gnupg kubectl libgomp1 locales-all nats-server openssh-client openssl pgbackrest \
       redis-server redis-tools rocksdb-tools sqlite3 tini valkey-server zstd \
  && rm -rf /var/lib/apt/lists/* /etc/ssl/private/ssl-cert-snakeoil.key
 
 COPY --from=docker.io/temporalio/temporal:1.9.1 /usr/local/bin/temporal /usr/local/bin/temporal
 
-# The package's own Node is removed, because the base image has the same version.
-RUN --mount=type=bind,from=package,source=/tmp,target=/mnt \
-    npm install --global --ignore-scripts --no-audit --no-fund /mnt/holdfast-*.tgz \
- && rm -rf "$(npm root --global)"/holdfast/node_modules/node-linux-* /root/.npm
+RUN --mount=type=bind,from=package,source=/source/release,target=/mnt dpkg --install /mnt/holdfast_*.deb
 
 USER 999:999
 WORKDIR /var/lib/holdfast

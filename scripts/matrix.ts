@@ -1,6 +1,6 @@
 /**
  * `npm run matrix`: runs the quickstart and a restore in place with every available PostgreSQL version, and writes the results into the
- * README.
+ * page docs/tested.md.
  *
  * It continues after a failure. `npm run matrix -- 17 18` tests only the given versions.
  */
@@ -17,10 +17,10 @@ import { findProgram } from './toolbox/find.ts'
 import { POSTGRES_BIN, postgresBin, type PostgresVersion, createAccessibleTempDir } from './toolbox/postgres.ts'
 import { QUICKSTART_PROGRAMS, PROGRAMS } from './toolbox/programs.ts'
 
-const README = join(import.meta.dirname, '../README.md')
+const PAGE = join(import.meta.dirname, '../docs/tested.md')
 const QUICKSTART = join(import.meta.dirname, 'quickstart/main.ts')
 const TABLE = /(<!-- written by npm run matrix -->\n)([\s\S]*?)(<!-- end -->)/
-/** Maps quickstart step names to the column titles of the README's compatibility table. */
+/** Maps quickstart step names to the column titles of the compatibility table. */
 const STEPS = {
   backup: 'backup',
   verifyRestore: 'full verification',
@@ -53,7 +53,7 @@ for (const major of all) {
     process.stdout.write(`PostgreSQL ${major}: ${messageOf(error)}\n`)
   }
 }
-process.stdout.write(`\n${TABLE.exec(await readFile(README, 'utf8'))?.[2]}\n`)
+process.stdout.write(`\n${TABLE.exec(await readFile(PAGE, 'utf8'))?.[2]}\n`)
 process.exitCode = stop.signal.aborted ? 130 : failed ? 1 : 0
 
 async function testVersion(major: string): Promise<{ ok: boolean; row: string }> {
@@ -102,15 +102,15 @@ async function prepareBinDir(major: string, folder: string): Promise<string> {
   return postgresBin(Number(major) as PostgresVersion)
 }
 
-/** Writes the result row of one PostgreSQL version into the README's compatibility table. Keeps the rows of other versions. */
+/** Writes the result row of one PostgreSQL version into the compatibility table. Keeps the rows of other versions. */
 async function writeReadmeRow(major: string, row: string): Promise<void> {
-  const text = await readFile(README, 'utf8')
+  const text = await readFile(PAGE, 'utf8')
   const rows = (TABLE.exec(text)?.[2] ?? '')
     .split('\n')
     .filter((line) => /^\| \d/.test(line) && Number.parseInt(line.slice(2), 10) !== Number(major))
   const table = `${HEAD}${[...rows, row].sort().join('\n')}\n`
   await writeFile(
-    README,
+    PAGE,
     text.replace(TABLE, (_, begin: string, __, end: string) => `${begin}${table}${end}`),
   )
 }

@@ -102,6 +102,6 @@ jobs:
     steps:
       - uses: actions/checkout@v7.0.1
         with: { persist-credentials: false }
-      - run: npm run prepack
+      - run: node scripts/bootstrap.mjs scripts/package/build.ts
       - uses: google/osv-scanner-action/osv-scanner-action@9a498708959aeaef5ef730655706c5a1df1edbc2 # v2.3.8
         with: { scan-args: --lockfile=dist/sbom.cdx.json --config=.github/osv-scanner.toml }

@@ -36,7 +36,7 @@ spec:
             - { name: falkordb, mountPath: /opt/falkordb }
       containers:
         - name: worker
-          image: registry.example.com/holdfast:0.1.0
+          image: registry.example.com/holdfast:1.0.0
           args: [worker, --roles, data]
           env:
             - { name: HOLDFAST_CONFIG, value: /etc/holdfast/holdfast.yaml }

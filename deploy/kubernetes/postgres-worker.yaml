@@ -29,7 +29,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: worker
-          image: registry.example.com/holdfast:0.1.0
+          image: registry.example.com/holdfast:1.0.0
           args: [worker, --roles, "host:postgres"]
           env:
             - { name: HOLDFAST_CONFIG, value: /etc/holdfast/holdfast.yaml }

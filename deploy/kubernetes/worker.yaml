@@ -35,7 +35,7 @@ spec:
             - { name: falkordb, mountPath: /opt/falkordb }
         # Creates and updates the schedules.
         - name: apply
-          image: &image registry.example.com/holdfast:0.1.0
+          image: &image registry.example.com/holdfast:1.0.0
           args: [apply]
           env: &env
             - { name: HOLDFAST_CONFIG, value: /etc/holdfast/holdfast.yaml }

@@ -132,7 +132,7 @@ async function startServer({ cleanup, signal }: Bench, command: Command, logFile
 /** Packs Holdfast and installs it in the benchmark's directory, unless `--command` was given. Returns the path of the `holdfast` command. */
 export async function installPackage({ dir, say, signal, command }: Bench): Promise<string> {
   if (command) return command
-  say('packing Holdfast and installing it into an empty prefix')
+  say('building the release archive, and unpacking it')
   return installHoldfast(join(dir, 'prefix'), { signal })
 }
 

@@ -19,7 +19,7 @@ const NAMES = Object.keys(SCENARIOS)
 const USAGE = `npm run disasters [-- SCENARIO …] [--seed N [--count 30]] [--prefix FOLDER] [--keep]
 Needs root. Without arguments, runs the drill of the guide and then every scenario.
   --seed    run a random sequence of scenarios
-  --prefix  test the package that is installed in this npm prefix, instead of packing this checkout
+  --prefix  test the release that is unpacked in this folder, instead of building this checkout
   --keep    keep the logs; after a failure, also keep the hosts running until Ctrl-C
 Scenarios: ${NAMES.join(', ')}
 `

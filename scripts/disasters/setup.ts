@@ -47,7 +47,7 @@ export interface Layout {
 export interface TestBedOptions {
   /** An empty folder that all users can enter. */
   dir: string
-  /** The npm prefix in which Holdfast is installed. */
+  /** The folder in which Holdfast is installed. */
   prefix: string
   layout: Layout
   say(line: string): void

@@ -1,17 +1,25 @@
 /**
- * Builds `dist`, the compiled code of the npm package. `npm pack` runs this script. A clone does not use `dist`.
+ * Builds `dist`, the compiled code of a release. archive.ts runs this script. A clone does not use `dist`.
  *
  * All code is bundled, except for the packages in `dependencies`. CONTRIBUTING.md has the rules that code must follow to work in the package.
  */
 import { hash } from 'node:crypto'
-import { globSync, readFileSync } from 'node:fs'
+import { existsSync, globSync, readFileSync } from 'node:fs'
 import { readFile, rm, writeFile } from 'node:fs/promises'
 import { basename, dirname, join, relative } from 'node:path'
 import { build, type BuildOptions, type Plugin } from 'esbuild'
 import { bundleWorkflows, prebuiltBundlePath } from '../../workers/workflow-bundle.ts'
+import {
+  ARCHITECTURES,
+  type Architecture,
+  getCompiledLibraryPath,
+  LOCKED,
+  listCopiedPackages,
+  ROOT,
+  SINGLE_FILE_LIBRARIES,
+} from './libraries.ts'
 import { createSbom } from './sbom.ts'
 
-const ROOT = join(import.meta.dirname, '..', '..')
 const DIST = join(ROOT, 'dist')
 const DEPENDENCIES = Object.keys(JSON.parse(readFileSync(join(ROOT, 'package.json'), 'utf8')).dependencies)
 
@@ -118,15 +126,27 @@ for (const traced of [false, true]) {
   // webpack uses the path of each file as the key of its module.
   addBundledFiles(code.match(/(?<=^\/\*\*\*\/ ")[^"]+/gm) ?? [])
 }
+for (const name of SINGLE_FILE_LIBRARIES) await compileLibrary(name)
+const copiedFolders = (Object.keys(ARCHITECTURES) as Architecture[]).flatMap(listCopiedPackages)
+const folders = [...new Set([...bundledFolders, ...copiedFolders])].sort()
 await writeFile(join(DIST, 'LICENSES.txt'), collectLicenses())
-await writeFile(join(DIST, 'sbom.cdx.json'), await createSbom(ROOT, [...bundledFolders]))
+await writeFile(join(DIST, 'sbom.cdx.json'), await createSbom(ROOT, folders))
 
-/** Returns the license texts of the bundled packages. */
+/** Compiles a library into one file. It shares only the other single files, such as the HTTP client. */
+async function compileLibrary(name: string): Promise<void> {
+  const external = SINGLE_FILE_LIBRARIES.filter((other) => other !== name && !(`node_modules/${name}/node_modules/${other}` in LOCKED))
+  const stdin = { contents: `module.exports = require('${name}')`, resolveDir: ROOT }
+  await bundle({ ...COMMON_OPTIONS, outdir: undefined, outfile: getCompiledLibraryPath(name), stdin, format: 'cjs', external })
+}
+
+/** Returns the license texts of all packages. A native package for another processor has the license of the installed one. */
 function collectLicenses(): string {
-  const sections = [...bundledFolders].sort().map((folder) => {
-    const { name, version, license } = JSON.parse(readFileSync(join(ROOT, folder, 'package.json'), 'utf8'))
-    const files = globSync('{LICEN[CS]E,licen[cs]e,NOTICE}{,.*,-*}', { cwd: join(ROOT, folder) })
-    return [`${name} ${version} (${license})`, ...files.map((file) => readFileSync(join(ROOT, folder, file), 'utf8'))].join('\n\n')
-  })
+  const sections = folders
+    .filter((folder) => existsSync(join(ROOT, folder)))
+    .map((folder) => {
+      const { name, version, license } = JSON.parse(readFileSync(join(ROOT, folder, 'package.json'), 'utf8'))
+      const files = globSync('{LICEN[CS]E,licen[cs]e,NOTICE}{,.*,-*}', { cwd: join(ROOT, folder) })
+      return [`${name} ${version} (${license})`, ...files.map((file) => readFileSync(join(ROOT, folder, file), 'utf8'))].join('\n\n')
+    })
   return sections.join(`\n\n${'='.repeat(80)}\n\n`)
 }

@@ -1,38 +1,38 @@
-/** Packs and installs Holdfast with the commands of the README, for tests and benchmarks. */
+/** Builds and unpacks the release archive of this machine, for tests and benchmarks. */
 import { existsSync } from 'node:fs'
-import { mkdir } from 'node:fs/promises'
+import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { VERSION } from '../../src/core/version.ts'
 import { withLock } from '../../src/process/lock.mjs'
 import { run } from '../../src/process/run.ts'
+import { buildPackages, getArchiveName } from './archive.ts'
+import type { Architecture } from './libraries.ts'
 
-const ROOT = join(import.meta.dirname, '..', '..')
-
-/** Names a directory in which the files of one test run share a tarball. */
+/** Names a directory in which the files of one test run share an archive. */
 export const TARBALL_DIR_VARIABLE = 'HOLDFAST_TARBALL_DIR'
 
-/** Runs `npm pack` unless `dir` has a tarball, and returns the path of the tarball. */
-export async function packHoldfast(dir: string, signal?: AbortSignal): Promise<string> {
-  const tarball = join(dir, `holdfast-${VERSION}.tgz`)
-  // Every build writes to the same directory of the checkout.
-  await withLock(`pack ${ROOT}`, async () => {
-    if (!existsSync(tarball)) await run({ program: 'npm', args: ['pack', '--pack-destination', dir], cwd: ROOT }, { signal })
+/** Builds the archive unless `dir` has it, and returns its path. */
+export async function ensureArchive(dir: string, signal?: AbortSignal): Promise<string> {
+  const architecture = process.arch as Architecture
+  const archive = join(dir, getArchiveName(architecture))
+  await withLock(`pack ${dir}`, async () => {
+    if (!existsSync(archive)) await buildPackages(dir, { architectures: [architecture], signal })
   })
-  return tarball
+  return archive
 }
 
-/**
- * Packs Holdfast, and installs the tarball with `npm install --global` into the prefix `dir`. Runs no install scripts.
- *
- * @param user - The user that installs the package, if this process is root. That user must be able to write to `dir`.
- * @returns The path of the installed `holdfast` command.
- */
-export async function installHoldfast(dir: string, { user, signal }: { user?: string; signal?: AbortSignal } = {}): Promise<string> {
+/** Unpacks a release archive, so that `dir` is the installation's folder. Returns the path of the `holdfast` command. */
+export async function unpackRelease(archive: string, dir: string, signal?: AbortSignal): Promise<string> {
   await mkdir(dir, { recursive: true })
-  const tarball = await packHoldfast(process.env[TARBALL_DIR_VARIABLE] ?? dir, signal)
-  const args = ['install', '--global', '--prefix', dir, '--ignore-scripts', '--no-audit', '--no-fund', '--prefer-offline', tarball]
-  // `npm run` passes the settings of the calling user, such as the cache directory, as environment variables.
-  if (user) args.push('--cache', join(dir, 'npm-cache'), '--userconfig', join(dir, 'npmrc'))
-  await run({ program: 'npm', args, cwd: dir, user }, { signal })
+  await run({ program: 'tar', args: ['--extract', '--strip-components=1', '--file', archive, '--directory', dir] }, { signal })
   return join(dir, 'bin', 'holdfast')
+}
+
+/** Builds this checkout, and installs it in `dir`. Returns the path of the `holdfast` command. */
+export async function installHoldfast(dir: string, { signal }: { signal?: AbortSignal } = {}): Promise<string> {
+  await mkdir(dir, { recursive: true })
+  const shared = process.env[TARBALL_DIR_VARIABLE]
+  const archive = await ensureArchive(shared ?? dir, signal)
+  const command = await unpackRelease(archive, dir, signal)
+  if (!shared) await rm(archive)
+  return command
 }

@@ -1,5 +1,5 @@
 /**
- * Replaces workers/command-line.ts in the npm package, and loads the bundle that was built from it.
+ * Replaces workers/command-line.ts in a release, and loads the bundle that was built from it.
  *
  * Node's compile cache has only the top level of a file, and in a bundle nearly all code is inside functions. This module therefore saves
  * V8's code cache after a command has run, when it has every function that the command called.

@@ -1,4 +1,4 @@
-/** Creates and validates the CycloneDX software bill of materials (SBOM) of the npm package. */
+/** Creates and validates the CycloneDX software bill of materials (SBOM) of a release. */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Version } from '@cyclonedx/cyclonedx-library/Spec'
@@ -20,22 +20,21 @@ export interface Sbom {
 }
 
 /**
- * Returns the SBOM as JSON. It has the production packages of the lock file, and the development packages that are compiled into `dist`.
- * The same lock file, sources and version of npm always give the same text.
+ * Returns the SBOM as JSON. The same lock file, sources and version of npm always give the same text.
  *
- * @param bundledFolders - The packages that are compiled into `dist`, as keys of the lock file, such as `node_modules/fastify`.
+ * @param folders - The packages that have code in the release, as keys of the lock file, such as `node_modules/fastify`.
  */
-export async function createSbom(root: string, bundledFolders: readonly string[]): Promise<string> {
+export async function createSbom(root: string, folders: readonly string[]): Promise<string> {
   const args = ['sbom', '--sbom-format=cyclonedx', '--sbom-type=application', '--package-lock-only', '--include=dev', '--include=optional']
   const { stdout } = await run({ program: 'npm', args, cwd: root }, { maxOutputBytes: 64 * 1024 * 1024 })
   const { serialNumber: _, metadata, components, dependencies, ...header }: Sbom = JSON.parse(stdout)
 
-  const lock: { packages: Record<string, { name?: string; version: string; dev?: boolean }> } = JSON.parse(
+  const lock: { packages: Record<string, { name?: string; version: string }> } = JSON.parse(
     await readFile(join(root, 'package-lock.json'), 'utf8'),
   )
   const shipped = new Set<string>()
-  for (const [folder, { name = folder.split('node_modules/').at(-1), version, dev }] of Object.entries(lock.packages))
-    if (!dev || bundledFolders.includes(folder)) shipped.add(`${name}@${version}`)
+  for (const [folder, { name = folder.split('node_modules/').at(-1), version }] of Object.entries(lock.packages))
+    if (folder === '' || folders.includes(folder)) shipped.add(`${name}@${version}`)
   // Older versions of npm list a package once for each of its folders.
   const selectShipped = <T>(items: T[], getRef: (item: T) => string): T[] => [
     ...new Map(items.filter((item) => shipped.has(getRef(item))).map((item) => [getRef(item), item])).values(),

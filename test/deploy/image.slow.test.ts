@@ -1,5 +1,5 @@
 /**
- * Builds the Dockerfile with Podman, and starts docker-compose.yml with Docker Compose. The two base images are stand-ins, and the image has
+ * Builds the Dockerfile with Podman, and starts docker-compose.yml with Docker Compose. The base images are stand-ins, and the image has
  * only Debian's PostgreSQL, so that the test needs neither a registry nor PostgreSQL's own packages. The GitHub workflow builds the real image.
  */
 import { mkdir, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
@@ -31,8 +31,9 @@ describe.skipIf(process.getuid?.() !== 0 || !['podman', 'mmdebstrap', 'docker-co
     dir = await mkdtemp(join(tmpdir(), 'image-'))
     podman = await openPodman(dir)
     await removeImageAndContainers()
-    const [node = '', , temporal = ''] = (await readFile(join(ROOT, 'Dockerfile'), 'utf8')).match(/docker\.io\/\S+/g) ?? []
+    const [node = '', debian = '', temporal = ''] = (await readFile(join(ROOT, 'Dockerfile'), 'utf8')).match(/docker\.io\/\S+/g) ?? []
     await ensureNodeStandIn(podman, node)
+    await podman.run('tag', node, debian)
     // The real program is mounted over this file, because copying it into each layer would take long.
     await podman.ensureImage(temporal, async (root) => {
       await mkdir(join(root, 'usr/local/bin'), { recursive: true })
@@ -56,6 +57,11 @@ describe.skipIf(process.getuid?.() !== 0 || !['podman', 'mmdebstrap', 'docker-co
     const script = 'id -u; for program; do command -v "$program" >/dev/null || echo "$program is missing"; done'
     const { stdout } = await podman.run('run', '--rm', '--network=none', '--entrypoint=sh', IMAGE, '-c', script, 'sh', ...programs)
     expect(stdout).toBe('999\n')
+  })
+
+  it('has pgvector and PostGIS', async () => {
+    const files = ['postgis', 'vector'].map((name) => `/usr/share/postgresql/17/extension/${name}.control`)
+    expect((await podman.run('run', '--rm', '--network=none', '--entrypoint=ls', IMAGE, ...files)).stdout).toBe(`${files.join('\n')}\n`)
   })
 
   it('docker compose up ends with the page, the schedules and a verified backup, and keeps them', { timeout: 900_000 }, async () => {

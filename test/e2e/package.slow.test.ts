@@ -1,11 +1,12 @@
-/** Packs Holdfast, installs the tarball into an empty prefix without root, and uses the installed command. */
-import { readFile, rm, symlink, writeFile } from 'node:fs/promises'
+/** Unpacks the release archive, and uses its command as a user without root. */
+import { glob, mkdir, readFile, rm, symlink, writeFile } from 'node:fs/promises'
 import { createServer } from 'node:http'
-import { delimiter, join } from 'node:path'
+import { delimiter, dirname, join } from 'node:path'
 import { text } from 'node:stream/consumers'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { parseDocument } from 'yaml'
 import { installHoldfast } from '../../scripts/package/install.ts'
+import { LOCKED, ROOT, SINGLE_FILE_LIBRARIES } from '../../scripts/package/libraries.ts'
 import type { Sbom } from '../../scripts/package/sbom.ts'
 import { createCleanup } from '../../scripts/quickstart/stack.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
@@ -37,8 +38,8 @@ function asUser(program: string, args: string[], env: Record<string, string> = {
 beforeAll(async () => {
   dir = await createAccessibleTempDir('holdfast-package-')
   if (process.getuid?.() === 0) await run({ program: 'chown', args: [USER, dir] })
-  holdfast = await installHoldfast(dir, { user: USER })
-  installed = join(dir, 'lib/node_modules/holdfast')
+  installed = join(dir, 'holdfast')
+  holdfast = await installHoldfast(installed)
   cluster = await createCluster({ dbname: 'orders' })
   await fillShop(cluster, 'orders')
 }, 900_000)
@@ -49,20 +50,32 @@ afterAll(async () => {
 
 it('runs without any Node on PATH', async () => {
   const bin = join(dir, 'bin')
+  await mkdir(bin)
   await symlink(requireProgram({ program: 'readlink' }), join(bin, 'readlink'))
   expect((await run(asUser(holdfast, ['--version'], { PATH: bin }))).stdout).toBe(`${VERSION}\n`)
 })
 
+it('has at most 3,000 files and 300 MB', async () => {
+  const { stdout } = await run({ program: 'find', args: [installed, '!', '-type', 'd', '-printf', '%k\\n'] })
+  const sizes = stdout.trim().split('\n').map(Number)
+  expect(sizes.length).toBeLessThanOrEqual(3_000)
+  expect(sizes.reduce((sum, size) => sum + size * 1024, 0)).toBeLessThanOrEqual(300e6)
+})
+
 it('has the locked version of every package that it loads from node_modules', async () => {
-  const readJson = async (...path: string[]) => JSON.parse(await readFile(join(...path), 'utf8'))
-  const lock: Record<string, { version: string; inBundle?: boolean }> = (await readJson(import.meta.dirname, '../../package-lock.json'))
-    .packages
-  const { dependencies } = await readJson(installed, 'package.json')
-  const pinned = Object.entries(lock).filter(([path, { inBundle }]) => inBundle || path.replace('node_modules/', '') in dependencies)
-  // typescript is only a peer dependency of the Qdrant client, and npm leaves it out.
-  const loaded = pinned.filter(([path]) => !path.includes('typescript'))
-  expect(loaded.length).toBeGreaterThan(50)
-  for (const [path, { version }] of loaded) expect((await readJson(installed, path, 'package.json')).version, path).toBe(version)
+  const files = await Array.fromAsync(glob('**/node_modules/{*,@*/*}/package.json', { cwd: installed }))
+  expect(files.length).toBeGreaterThan(50)
+  for (const file of files)
+    expect(JSON.parse(await readFile(join(installed, file), 'utf8')).version, file).toBe(LOCKED[dirname(file)]?.version)
+})
+
+it('loads every library, with the same exports as in a clone', async () => {
+  const names = [...new Set([...Object.keys(LOCKED['']?.dependencies ?? {}), ...SINGLE_FILE_LIBRARIES])].filter(
+    (name) => name !== '@swc/core',
+  )
+  const script = 'for (const name of process.argv.slice(1)) console.log(name, Object.keys(require(name)).sort().join())'
+  const listExports = async (cwd: string) => (await run({ program: process.execPath, args: ['-e', script, ...names], cwd })).stdout
+  expect(await listExports(installed)).toBe(await listExports(ROOT))
 })
 
 it('has a reproducible SBOM with the installed and the compiled libraries, and without development tools', async () => {

@@ -1,4 +1,4 @@
-/** Tests `holdfast service` under a real systemd, as a user without root who installed the package into their own prefix. */
+/** Tests `holdfast service` under a real systemd, as a user without root who unpacked the archive in their home folder. */
 import { glob, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
