@@ -206,7 +206,8 @@ export function missingNamespace(error: unknown): HoldfastError | undefined {
 }
 
 function parseMissingNamespace(error: unknown): string | undefined {
-  if (isGrpcServiceError(error)) return error.code === NOT_FOUND ? /^Namespace (\S+) is not found/.exec(error.details)?.[1] : undefined
+  // Read the message, because the errors of a NativeConnection have empty `details`.
+  if (isGrpcServiceError(error)) return error.code === NOT_FOUND ? /Namespace (\S+) is not found/.exec(error.message)?.[1] : undefined
   // A worker's error is not a gRPC error, and includes the status code only in its message.
   return /^Namespace (\S+) was not found .*code: NotFound/.exec(messageOf(error))?.[1]
 }

@@ -3,9 +3,10 @@ import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { Client } from '@temporalio/client'
+import { NativeConnection } from '@temporalio/worker'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { startTemporal, type TemporalServer } from '../../scripts/toolbox/temporal.ts'
-import { connectClient } from '../../src/network/temporal-connection.ts'
+import { connectClient, missingNamespace } from '../../src/network/temporal-connection.ts'
 import { answer, holdfast, refusal } from '../support/cli.ts'
 
 let server: TemporalServer
@@ -49,6 +50,13 @@ describe('a missing Temporal namespace', () => {
     const { code, stderr } = await holdfast(['--config', fileOf('defalt'), 'worker', '--roles', 'data'])
     expect([code, stderr]).toEqual([2, expect.stringMatching(/^CONFIG_INVALID: .*"defalt"/)])
     expect(stderr).toContain(made)
+  })
+
+  it("is recognized in the error of a worker's connection", async () => {
+    const connection = await NativeConnection.connect({ address: server.address })
+    const describing = connection.workflowService.describeNamespace({ namespace: 'defalt' })
+    const error = await describing.then(() => undefined, missingNamespace).finally(() => connection.close())
+    expect(error).toMatchObject({ code: 'CONFIG_INVALID', next: expect.stringContaining(made) })
   })
 
   it('is reported by doctor', async () => {
