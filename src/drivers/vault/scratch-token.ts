@@ -37,11 +37,8 @@ export const withRestoredToken = (job: VaultJob, { url, tls }: VaultEndpoint) =>
  * @throws SOURCE_UNFIT if the token may not be valid after the restore.
  */
 export async function requireSealingToken(job: RestoreJob<VaultSourceConfig>, { url }: ScratchServerConfig): Promise<void> {
-  const token = await lookUpToken(job).catch(async (error: unknown) => {
+  const explainFailedLookup = (error: unknown) => {
     job.signal.throwIfAborted()
-    // If the source is unavailable, use the expiry recorded at backup time, so that its backups can still be verified.
-    const { digest, ends } = job.manifest.inventory?.[TOKEN_INVENTORY_KEY] ?? {}
-    if (digest === (await digestToken(job))) return { expire_time: ends?.toString() }
     throw errors.sourceUnfit(
       `Cannot restore to the scratch server ${url}: the token may be unable to seal it afterwards. The backup has no record of this token, and the lookup on the source failed: ${messageOf(error)}`,
       {
@@ -50,11 +47,16 @@ export async function requireSealingToken(job: RestoreJob<VaultSourceConfig>, { 
         next: 'retry when the source is reachable, or set scratch.restoredToken to its value at backup time; without "scratch", a restore writes the snapshot to a file',
       },
     )
-  })
+  }
+
+  // The backup's own record comes first: the source may be down or rebuilt, or may have revoked the token since.
+  const { digest, ends } = job.manifest.inventory?.[TOKEN_INVENTORY_KEY] ?? {}
+  const isRecorded = digest === (await digestToken(job))
+  const token = isRecorded ? { expire_time: ends?.toString() } : await lookUpToken(job).catch(explainFailedLookup)
   const problem = findTokenProblem(token, Date.parse(job.manifest.consistency.time))
   if (!problem) return
   throw errors.sourceUnfit(
-    `Cannot restore to the scratch server ${url}: it could not be sealed afterwards. The source reports a problem with the token: ${problem}`,
+    `Cannot restore to the scratch server ${url}: it could not be sealed afterwards. There is a problem with the token: ${problem}`,
     { object: url, next: 'set scratch.restoredToken to a long-lived token of the source, then take and verify a new backup' },
   )
 }

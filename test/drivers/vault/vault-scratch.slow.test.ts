@@ -91,6 +91,18 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
     expect(await verified(driverWith({}, down), manifest)).toEqual([])
   })
 
+  it('verifies a backup although the source no longer knows restoredToken, as after a rotation or a rebuild', async () => {
+    const restoredToken = await createToken({ ttl: '48h' })
+    // The shared scratch server holds an older snapshot, which lacks this token.
+    const fresh = await openVault(undefined, program)
+    onTestFinished(() => fresh.stop())
+    const driver = driverWith({ ...scratchFor(source, fresh), restoredToken })
+    const manifest = await takePoint(driver, repository, nextRequest())
+    await requestVault(source.url, source.rootToken, 'POST', 'auth/token/revoke', { token: restoredToken })
+    expect(await verified(driver, manifest)).toEqual([])
+    expect(await isSealed(fresh.url)).toBe(true)
+  })
+
   it('is not verifiable on a scratch server with another key threshold, until that server is restarted', async () => {
     const options = { program, dir: join(dir, 'other-threshold'), port: await freePort() }
     await mkdir(options.dir)
