@@ -3,7 +3,7 @@ import { until } from '../../src/concurrency/wait.ts'
 import { listReplicaTargets } from '../../src/config/lookup.ts'
 import { listGroupServers, listSiteServers, pointToServer } from '../../src/config/nodes.ts'
 import { type Config, type FailoverGroupConfig, isCluster, type SourceConfig, usesPgbackrest } from '../../src/config/schema.ts'
-import { findGroupOfPhysicalSource, findSourceGroup, listSourceNodes } from '../../src/config/sites.ts'
+import { findGroupOfPhysicalSource, findGroupOfSource, findSourceGroup, listSourceNodes } from '../../src/config/sites.ts'
 import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import type { PhysicalSourceConfig } from '../../src/drivers/postgres-physical/config.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
@@ -55,7 +55,7 @@ async function probeServers(config: Config, name: string): Promise<ServerProbe[]
 }
 
 /** @throws SOURCE_UNREACHABLE unless exactly one server accepts writes. It is retryable while a cluster may be electing its leader. */
-function requireOnePrimary(probes: ServerProbe[]): ServerProbe {
+function requireOnePrimary(probes: ServerProbe[], groupName = '<group>'): ServerProbe {
   const [primary, second] = probes.filter(({ role }) => role === 'primary')
   if (primary && !second) return primary
   const summary = probes.map(({ name, role, error }) => `${name}: ${role === 'primary' ? 'accepts writes' : (error ?? role)}`).join('; ')
@@ -70,7 +70,7 @@ function requireOnePrimary(probes: ServerProbe[]): ServerProbe {
   throw errors.sourceUnreachable(`no ${isGroup ? 'site' : 'node'} accepts writes: ${summary}`, {
     next:
       isGroup && !isElecting
-        ? 'fail over: holdfast failover <group> --reason <text>'
+        ? `fail over: holdfast failover ${groupName} --reason <text>`
         : 'see why the cluster has no leader: patronictl list',
     retryable: isElecting,
     // With this delay, the attempts of a dump outlast an election.
@@ -92,7 +92,7 @@ export const findPrimarySite = async (group: FailoverGroupConfig): Promise<strin
  */
 export async function findPrimaryServer(config: Config, name: string): Promise<NodeConfig | undefined> {
   const probes = await probeServers(config, name)
-  return probes.length > 0 ? requireOnePrimary(probes) : undefined
+  return probes.length > 0 ? requireOnePrimary(probes, findGroupOfSource(config, name)?.[0]) : undefined
 }
 
 /** Returns the connection string of a source's own login on the node of `host`. */
