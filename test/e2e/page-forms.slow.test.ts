@@ -5,7 +5,7 @@
 import { mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Browser, Locator, Page } from 'playwright-core'
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { createCleanup } from '../../scripts/quickstart/stack.ts'
 import type { SamplePage } from '../../scripts/sample-page.ts'
 import type { SampleSource } from '../../scripts/sources/sample.ts'
@@ -34,6 +34,7 @@ const { UPDATE_BUTTONS } = await import('../../src/server/pages/run-decision.ts'
 const { createSignInLink } = await import('../../src/server/sessions.ts')
 const { createToken } = await import('../../src/server/tokens.ts')
 const { openServices } = await import('../../workers/services.ts')
+const { openStandbyLab } = await import('../support/warm-standby.ts')
 
 let browser: Browser
 let tab: Page
@@ -301,6 +302,29 @@ describe('with a real source', () => {
     await submit('Sign in as bo')
     await see('bo, admin')
   })
+})
+
+it('verifies the first backup of a source, and promotes its warm standby', async () => {
+  const cleanup = createCleanup()
+  onTestFinished(() => cleanup.end())
+  const lab = await openStandbyLab({ sources: { shop: {} } })
+  cleanup.add(() => lab.close())
+  await lab.write('shop', 'create table orders as select generate_series(1, 100) as id')
+  await lab.backUp('shop')
+  const config = await loadConfig(lab.stack.configFile)
+  const server = await startWebServer({ services: openServices(config), config, port: 0 })
+  cleanup.add(() => server.stop())
+  tab = await signInAs(server.url, await createToken(config.access.tokensFile, { name: 'ana', role: 'admin' }))
+  cleanup.add(() => tab.close())
+
+  await tab.goto('/sources/shop')
+  await submit('Verify now')
+  await see(/has passed (\d+) of \1 checks/)
+  await tab.goto('/sources/shop')
+  await submit('Promote the standby…')
+  await submit('Yes, promote it')
+  await see('shop on dr is open')
+  expect(await lab.compare('shop')).toEqual([])
 })
 
 it('filters many sources', async () => {

@@ -62,7 +62,8 @@ export async function startFlakyProxy(upstream: string): Promise<FlakyProxy> {
     incoming.pipe(onward)
   }
 
-  const server = createServer(handle)
+  // Closing an idle connection would reset a request that reuses it at that moment, which is a fault that no test has asked for.
+  const server = createServer({ keepAliveTimeout: 0 }, handle)
   await new Promise<void>((resolve) => server.listen(0, '127.0.0.1', resolve))
   return {
     endpoint: `http://127.0.0.1:${(server.address() as AddressInfo).port}`,

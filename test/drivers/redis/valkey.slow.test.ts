@@ -31,7 +31,7 @@ describe.each(PROGRAMS)('%s', (program) => {
     const failed = async (checkRdb: string) => {
       const checks = createDoctorRecorder('tools')
       const sources = { cache: redisConfig('redis://127.0.0.1', tmpdir(), { programs: { ...programs, checkRdb } }) }
-      await checkTools({ sources, repositories: {}, failoverGroups: {}, applications: {} } as unknown as Config, checks)
+      await checkTools({ sources, servers: {}, repositories: {}, failoverGroups: {}, applications: {} } as unknown as Config, checks)
       return checks.all.filter(({ ok }) => !ok).map(({ object }) => object)
     }
     expect([await failed(programs.checkRdb), await failed('false')]).toEqual([[], ['false']])
