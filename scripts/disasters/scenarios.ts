@@ -162,7 +162,8 @@ async function loseControl(disaster: Disaster): Promise<void> {
   if (health === 'recoverable' || !sources[0]?.points)
     throw new Error('Without Temporal, the status must list the backups, and not be green')
   await bed.hosts.control.powerOn()
-  await awaitCommand(bed.hosts.control, 'temporal operator cluster health')
+  // Control is still cut off from DNS, which the Temporal CLI 1.7.0 asks even for its default address, localhost.
+  await awaitCommand(bed.hosts.control, 'temporal operator cluster health --address 127.0.0.1:7233')
 }
 
 /** Cuts east from control, or from everything, at the moment at which a planned switch schedules the activity `step`. */
