@@ -3,7 +3,7 @@ import type { Config } from '../config/schema.ts'
 import { capitalize, formatDuration, plural } from '../core/format.ts'
 import { runName } from '../temporal/runs/format.ts'
 import type { RepositoryOpener } from '../storage/audit-replication.ts'
-import { describeChain, listIntegrityProblems, verifyAuditLogs } from './audit-integrity.ts'
+import { describeChain, listIntegrityProblems, verifyAuditLogs, isChainDamaged } from './audit-integrity.ts'
 import { findDatabasesWithoutSource, readSourceCoverage } from './backup-coverage.ts'
 import { formatUtcTime, type Report, type ReportDocument, type ReportSection, type RichText } from './document.ts'
 import type { Period } from './period.ts'
@@ -62,6 +62,12 @@ const formatMinute = (at: string): string => at.slice(0, 16).replace('T', ' ')
 /** Shows a count of problems, and emphasizes it unless it is zero. */
 const flagCount = (count: number): RichText => (count === 0 ? '0' : { status: String(count), tone: 'bad' })
 
+function describeAuditFault({ chains }: Evidence['auditLog']): string {
+  if (chains.some(isChainDamaged)) return 'The audit log is damaged'
+  const hasNewerRecords = chains.some(({ problems }) => problems.length > 0)
+  return hasNewerRecords ? 'Upgrade Holdfast: the audit log has records of a newer version' : 'The audit log was not read completely'
+}
+
 function summarize({ sources, backups, tests, failures, auditLog, notBackedUp }: Evidence): ReportDocument['summary'] {
   const due = sum(tests, ({ due, pendingAt }) => due - (pendingAt ? 1 : 0))
   const passed = sum(tests, ({ passed }) => passed)
@@ -69,7 +75,7 @@ function summarize({ sources, backups, tests, failures, auditLog, notBackedUp }:
   const withoutBackup = backups.filter(({ completed }) => completed === 0).length
   const unverified = sources.filter(({ newestVerifiedAt }) => newestVerifiedAt === undefined).length
   const findings = [
-    !auditLog.ok && 'The audit log is damaged or was not read completely, so runs may be missing from this report.',
+    !auditLog.ok && `${describeAuditFault(auditLog)}, so runs may be missing from this report.`,
     withoutBackup > 0 && `${plural(withoutBackup, 'source')} had no backup in the period.`,
     unverified > 0 && `${plural(unverified, 'source')} ${unverified === 1 ? 'has' : 'have'} no verified recovery point.`,
     passed < due && `${plural(due - passed, 'due test')} failed or did not run.`,

@@ -7,13 +7,15 @@ import type { AuditRecord } from '../core/audit-record.ts'
 import type { CatalogProvider } from '../status/list-points.ts'
 import { listAuditRecords, readAuditRecords } from '../status/audit-records.ts'
 import type { Period } from './period.ts'
+import { VERIFICATION_DEPTHS } from '../core/verification-depths.ts'
+import { getDepthRank } from '../core/verification-failures.ts'
 
 const optional = <T extends z.ZodType>(schema: T) => schema.optional().catch(undefined)
 const text = optional(z.string())
 /** The fields of a record's report that a period report uses. Each workflow has its own report, so any field may be absent. */
 const detailsSchema = z
   .object({
-    ...{ code: text, message: text, requestedBy: text, kind: text, depth: text, location: text },
+    ...{ code: text, message: text, requestedBy: text, kind: text, depth: optional(z.enum(VERIFICATION_DEPTHS)), location: text },
     ...{ drill: text, scope: text, target: text, verdict: text, host: text, dueAt: text },
     trace: optional(z.object({ kind: text })),
     verification: optional(z.object({ ok: z.boolean(), depth: z.string() })),
@@ -76,7 +78,7 @@ export function summarizeBackups({ sources }: Config, runs: readonly PeriodRun[]
 
 /**
  * Groups the failed runs by job and error code, without the runs that drills started. `resolvedAt` is the first success of the same job
- * after the group's last failure.
+ * after the group's last failure. A verification must also be as deep as those that failed.
  */
 export function summarizeFailures(runs: readonly PeriodRun[]) {
   const jobs = runs.filter(({ workflow, workflowId }) => !isPartOfDrill(workflow, workflowId))
@@ -86,7 +88,8 @@ export function summarizeFailures(runs: readonly PeriodRun[]) {
     return [...Map.groupBy(failed, ({ code }) => code).values()].map((group) => {
       const first = group[0] as PeriodRun
       const last = group.at(-1) as PeriodRun
-      const resolved = job.find(({ at, result }) => at > last.at && result === 'passed')
+      const failedRank = group.reduce((deepest, run) => Math.max(deepest, rankDepth(run)), 0)
+      const resolved = job.find((run) => run.at > last.at && run.result === 'passed' && rankDepth(run) >= failedRank)
       const { workflow, subject, drill, code, message = `See holdfast report ${last.runId}` } = last
       const times = { firstAt: toIsoTime(first.at), lastAt: toIsoTime(last.at), resolvedAt: resolved && toIsoTime(resolved.at) }
       return { workflow, subject: drill ?? subject, code, message, count: group.length, ...times }
@@ -94,6 +97,9 @@ export function summarizeFailures(runs: readonly PeriodRun[]) {
   })
   return groups.sort((a, b) => a.firstAt.localeCompare(b.firstAt))
 }
+
+/** Runs without a depth all have the same rank. */
+const rankDepth = ({ depth = 'restore' }: PeriodRun): number => getDepthRank({ depth })
 
 /** Counts the passed verifications by source, host and depth. `host` is absent if the records do not name it. */
 export function summarizeVerificationHosts(runs: readonly PeriodRun[]) {

@@ -19,6 +19,7 @@ import { findInternalValue } from '../../src/contract/input-fields.ts'
 /** The run of this workflow execution. Each execution has its own copy of the module's state. */
 let currentRun: Run | undefined
 
+type TextFields = Record<string, string | undefined>
 type WithoutCompletion<R> = R extends RunCompletion ? Omit<R, keyof RunCompletion> : R
 
 interface WorkflowDefinition<T extends WorkflowType> {
@@ -39,13 +40,13 @@ interface WorkflowDefinition<T extends WorkflowType> {
 export function defineWorkflow<T extends WorkflowType>(workflow: T, { kind, isAudited, lock, execute }: WorkflowDefinition<T>) {
   return async (rawInput: WorkflowInput<T>): Promise<WorkflowResult<T>> => {
     const input = parseInput(workflow, rawInput)
-    const { source, group, set, recoveryPoint, actor, requestedBy = actor, reason, asOf } = input as Record<string, string | undefined>
+    const { source, group, set, recoveryPoint, actor, requestedBy = actor, reason, asOf, depth } = input as TextFields
     readRepositoriesAsOf(asOf)
     const run = new Run({ source, group: group ?? set, kind: typeof kind === 'function' ? kind(input) : kind })
     run.trace.restore = toRestoreScope(workflow, input)
     currentRun = run
     const body = () => (lock ? withLocks(run, lock(input), () => execute(input, run)) : execute(input, run))
-    const subject = { workflow, source, group, recoveryPoint, requestedBy, reason, details: { asOf } }
+    const subject = { workflow, source, group, recoveryPoint, requestedBy, reason, details: { asOf, depth } }
     const result = isAudited === false ? withOutcome(run, body) : withAuditRecord(run, subject, body)
     return result as Promise<WorkflowResult<T>>
   }

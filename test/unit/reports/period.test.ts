@@ -4,7 +4,7 @@ import { hostname } from 'node:os'
 import { join } from 'node:path'
 import { expect, it } from 'vitest'
 import { auditRecordKey } from '../../../src/repository/catalog/layout.ts'
-import { addPoint } from '../../support/catalog.ts'
+import { addPoint, rewriteRecord } from '../../support/catalog.ts'
 import { createAuditFixture, WRITER } from './audit-fixture.ts'
 
 const PERIOD = ['--since', '2026-01-01', '--until', '2026-04-30']
@@ -104,6 +104,25 @@ it('warns at the top if a record of the period was removed', async () => {
   await rm(join(dir, 'hot', auditRecordKey(WRITER, 6)))
   const [, , summary] = (await holdfast('report', ...PERIOD)).stdout.split('\n\n')
   expect(summary).toContain('The audit log is damaged')
+})
+
+it('asks for an upgrade at the top if a newer version wrote a record', async () => {
+  const { holdfast, append, hot } = await createAuditFixture()
+  await append('2026-01-02', 'backup')
+  await rewriteRecord(hot, auditRecordKey(WRITER, 1), { features: ['erasure-coding'] })
+  const [, , summary] = (await holdfast('report', ...PERIOD)).stdout.split('\n\n')
+  expect(summary).toContain('Upgrade Holdfast')
+  expect(summary).not.toContain('damaged')
+})
+
+it('does not count a failed verification as resolved by a shallower one', async () => {
+  const { holdfast, append } = await createAuditFixture()
+  await append('2026-01-02', 'verifyRestore', { outcome: 'failed', report: { code: 'VERIFY_FAILED', depth: 'full' } })
+  await append('2026-01-03', 'verifyRestore', { outcome: 'failed', report: { code: 'VERIFY_FAILED', depth: 'read' } })
+  await append('2026-01-04', 'verifyRestore', { report: { depth: 'read' } })
+  await append('2026-01-05', 'verifyRestore', { report: { depth: 'full' } })
+  const { failures } = JSON.parse((await holdfast('--json', 'report', ...PERIOD)).stdout)
+  expect(failures).toMatchObject([{ count: 2, resolvedAt: '2026-01-05T00:00:00.000Z' }])
 })
 
 it('reads only the last record before the period, and notices a gap after it', async () => {
