@@ -14,6 +14,9 @@ import { attributeWarnings, toWarnings } from '../src/core/warnings.ts'
 
 type ReplicaTarget = Awaited<ReturnType<ReplicationActivities['listReplicaTargets']>>['targets'][number]
 
+/** The errors of a verification that show a fault of the replica, and not of the worker or the network. */
+const DAMAGE_CODES = ['VERIFY_FAILED', 'INTEGRITY', 'SIGNATURE_INVALID', 'NOT_FOUND']
+
 interface ReplicationJob {
   run: Run
   worker: DataWorker
@@ -97,6 +100,7 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
     remaining,
     toRetrieve = [],
     toReturn = [],
+    newerRecord,
   } = await worker.planReplication({ source, to, retrieve }, to)
   const summary: ReplicationSummary = { to, replicated: [], bytes: 0, verified: 0, ...summaries.get(to), skipped, unlistedSkips }
   summaries.set(to, summary)
@@ -138,20 +142,28 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
   // A failed verification is recorded in the replica repository, so the next run replicates the recovery point again.
   for (const id of [...copied, ...unverified]) {
     const input = { source, recoveryPoint: id, depth: target.verify, isReadBack: true, repository: to }
-    const verification = await runChild('verifyRestore', `${to}/${id}`, input).catch(warnOnFailure(`the replica of ${id} is damaged`))
+    const verification = await runChild('verifyRestore', `${to}/${id}`, input).catch(
+      tolerate(({ code, message }) =>
+        warn(`the replica of ${id} ${DAMAGE_CODES.includes(code) ? 'is damaged' : 'was not verified'}: ${message}`),
+      ),
+    )
     if (!verification) continue
     warn(describeMissingRecord(verification))
     summary.verified += 1
   }
   if (remaining > 0) warn(`${remaining} more wait for the next run. To replicate them now: holdfast point replicate ${source} --to ${to}`)
 
-  // Retention is skipped if the recovery points are locked, for example by a restore.
-  const reports = await runChild('retention', `${to}/retention`, { source, repository: to }).catch(
-    tolerate(({ code, message }) => warn(code === 'BUSY' ? undefined : `retention: ${message}`)),
-  )
-  if (reports) summary.pruned = unlessEmpty([...(summary.pruned ?? []), ...listPruned(reports)])
+  // An unreadable record may protect recovery points that the replica has.
+  if (newerRecord) warn(`the replica may be incomplete, and is not pruned until you upgrade Holdfast. ${newerRecord}`)
+  else {
+    // Retention is skipped if the recovery points are locked, for example by a restore.
+    const reports = await runChild('retention', `${to}/retention`, { source, repository: to }).catch(
+      tolerate(({ code, message }) => warn(code === 'BUSY' ? undefined : `retention: ${message}`)),
+    )
+    if (reports) summary.pruned = unlessEmpty([...(summary.pruned ?? []), ...listPruned(reports)])
+    await worker.removeIncompleteReplicas({ source, to }, to)
+  }
 
-  await worker.removeIncompleteReplicas({ source, to }, to)
   run.setStep(['named', to], 'done', `${summary.replicated.length} replicated, ${summary.verified} verified`)
   return toRetrieve.map((point) => ({ source, ...point }))
 }

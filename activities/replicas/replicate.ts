@@ -26,6 +26,7 @@ import { getObjectDamage, recordDamage } from '../verify/record-result.ts'
 import { type AttemptContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, openSourceRepository, type Services } from '../runtime/services.ts'
 import { partitionByReadability, type PendingRetrieval } from '../restore/retrieve-archived.ts'
+import { needsUpgrade } from '../../src/repository/catalog/signed-records.ts'
 
 interface ReplicationRoute {
   source: string
@@ -39,6 +40,8 @@ type PlanReplicationResult = ReplicationSelection & {
   toRetrieve?: PendingRetrieval[]
   /** IDs of the fallback recovery points to copy in the opposite direction, to the source's own repository. */
   toReturn?: string[]
+  /** The error message of a record in the source's own repository that needs a newer version, if there is one. */
+  newerRecord?: string
 }
 
 /**
@@ -92,7 +95,7 @@ export function createReplicationActivities(services: Services) {
         const rules = resolveRetentionRules(getSourceConfig(config, source), to)
         const { store, catalog } = await openSourceRepository(services, source)
         await (await services.catalog(to)).checkRepositoryId()
-        const points = await catalog.listPoints(source)
+        const { points, problems } = await catalog.scan(source)
         const replicas = await (await services.catalog(to)).listPoints(source)
         const now = new Date()
         const choose = (retrieved?: ReadonlySet<string>) =>
@@ -105,7 +108,13 @@ export function createReplicationActivities(services: Services) {
           hasOwnVerification || selection.points.some((point) => point.id === id) ? [] : [id],
         )
         const toReturn = (await listPointsToReturn(services, source, replicas)).slice(0, MAX_POINTS_PER_RUN)
-        return { ...selection, toReturn, unverified: unverified.slice(0, MAX_POINTS_PER_RUN), ...(toRetrieve.length > 0 && { toRetrieve }) }
+        return {
+          ...selection,
+          toReturn,
+          newerRecord: problems.find(needsUpgrade)?.message,
+          unverified: unverified.slice(0, MAX_POINTS_PER_RUN),
+          ...(toRetrieve.length > 0 && { toRetrieve }),
+        }
       })
     },
 

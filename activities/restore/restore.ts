@@ -20,7 +20,7 @@ import { markPointIfDamaged } from './mark-damaged-point.ts'
 import { getRestoredDataTime, type NewInstanceInput, restoreToNewInstance } from './new-instance.ts'
 import { trySwitchWal } from './point-in-time.ts'
 import { createServerActivities } from './servers.ts'
-import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
+import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services, requireSameDriver } from '../runtime/services.ts'
 import { recordTimeline } from './record-timeline.ts'
 
 interface RestorePointRef extends RecoveryPointRef, Pick<RestoreAccess, 'credentials'> {
@@ -154,6 +154,7 @@ const getServer = (destination: RestoreDestination) => (isLiveDestination(destin
 
 async function openPoint(services: Services, context: AttemptContext, { options = {}, destination, ...point }: RestorePointRef) {
   const { manifest, artifacts } = await openRecoveryPoint(services, point, context.signal)
+  requireSameDriver(services.config, manifest)
   const server = getServer(destination)
   return { context, manifest, artifacts, options: server ? { ...options, server } : options }
 }

@@ -3,7 +3,7 @@ import type { Client } from '@temporalio/client'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { getSourceConfig, selectRepositories } from '../../src/config/lookup.ts'
 import { errors } from '../../src/core/errors.ts'
-import { listStoredObjects } from '../../src/core/records.ts'
+import { listStoredObjects, type Manifest } from '../../src/core/records.ts'
 import type { RestoreAccess } from '../../src/config/restore-credentials.ts'
 import type { Config, SourceConfig } from '../../src/config/schema.ts'
 import type { Source } from '../../src/drivers/source.ts'
@@ -75,6 +75,16 @@ export async function openRecoveryPoint(services: Services, { source, id, reposi
   const onBytes = measureTransfer(async () => listStoredObjects(manifest).reduce((sum, { storedBytes }) => sum + storedBytes, 0))
   const readOptions = { store, identityFile: services.config.encryption.identityFile, findHeaders: catalog.headers(), signal, onBytes }
   return { store, catalog, manifest, digest, readOptions, artifacts: createArtifactSource(readOptions) }
+}
+
+/** Throws CONFIG_INVALID if the source had another driver when it took this backup. Its present driver would take the backup for damaged. */
+export function requireSameDriver(config: Config, { source, id, driver }: Pick<Manifest, 'source' | 'id' | 'driver'>): void {
+  const current = getSourceConfig(config, source).driver
+  if (current === driver) return
+  throw errors.configInvalid(`Cannot restore ${id}: it was taken with the driver ${driver}, but ${source} now has the driver ${current}`, {
+    object: id,
+    next: `set the former driver in sources.${source} again, or unpack the backup: holdfast restore ${source} ${id} --offline --into FOLDER`,
+  })
 }
 
 /**

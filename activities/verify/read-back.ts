@@ -38,9 +38,7 @@ export async function findRecentReads(catalog: Catalog, manifest: Manifest, modi
   // The previous backup usually lists all shared objects. The parents are needed if several backups are replicated at once.
   const newest = points.findLast((point) => point.id !== id && point.verification?.ok && point.parents.includes(oldest))
   for (const other of new Set([newest?.id ?? [], parents.slice(-MAX_PARENTS_SEARCHED).reverse()].flat())) {
-    const records = await catalog
-      .listVerifications(source, other)
-      .catch(ignoreErrorCodes('INTEGRITY', 'SIGNATURE_INVALID', 'UPGRADE_REQUIRED', 'NOT_FOUND'))
+    const records = await catalog.listVerifications(source, other).catch(ignoreErrorCodes('INTEGRITY', 'SIGNATURE_INVALID', 'NOT_FOUND'))
     for (const { object = '', lastRead } of records?.flatMap(({ ok, checks }) => (ok ? checks : [])) ?? []) {
       if (!lastRead || lastRead.modifiedAt !== modifiedAt.get(object)) continue
       if (Math.abs(Date.now() - Date.parse(lastRead.at)) < MAX_READ_AGE_MS) reads.set(object, lastRead)

@@ -24,6 +24,23 @@ const FEATURE_TESTS: Record<string, Tests<never>> = {
 /** The features that this version can read. */
 export const KNOWN_FEATURES: readonly string[] = Object.values(FEATURE_TESTS).flatMap(Object.keys)
 
+/** The drivers whose recovery points this version can restore. */
+export const KNOWN_DRIVERS = [
+  'bucket',
+  'command',
+  'files',
+  'nats',
+  'postgres-logical',
+  'postgres-physical',
+  'qdrant',
+  'raft-cluster',
+  'redis',
+  'rocksdb',
+  'sqlite',
+  'temporal',
+  'vault',
+] as const
+
 /** Returns false for a hold record that only notes an event, and whose field `held` has no meaning. */
 export const isHoldOrRelease = ({ acceptsShrink, acceptsGap, sighting, repair }: Hold): boolean =>
   !acceptsShrink && !acceptsGap && !sighting && !repair

@@ -482,7 +482,7 @@ export interface PointSummary
    * RPO, and for nothing else.
    */
   applied?: { at: string; isVerified: boolean }
-  /** True if a verification, hold or key rotation of the recovery point needs a newer version. No backup may then build on it. */
+  /** True if its digest method, or a verification, hold or key rotation, needs a newer version. No backup may then build on it. */
   hasNewerRecords?: true
   /** IDs of the keys that signed the recovery point's manifest, verifications and holds. */
   signers?: string[]

@@ -1,6 +1,6 @@
 /** Orders recovery points by age, and selects one by `latest`, `random` or id, or as the default for a restore. */
 import { getDataTime, type PointSummary } from './records.ts'
-import { describeVerificationFailure } from './verification-failures.ts'
+import { describeVerificationFailure, describeNewerRecords } from './verification-failures.ts'
 import { errors } from './errors.ts'
 import { describeFork, isAbandonedPoint } from './forked-history.ts'
 import { formatTimeSpan } from './format.ts'
@@ -175,6 +175,7 @@ export function listPointWarnings(point: PointSummary, points: readonly PointSum
   const failure = describeVerificationFailure(point, points)
   return [
     ...toWarnings('verification-failed', failure && `${point.id}: ${failure}`),
+    ...toWarnings('repository-unreadable', describeNewerRecords(point)),
     ...(point.kind === 'pre_restore'
       ? toWarnings('point-choice', `${point.id} is the safety backup of a restore`)
       : toWarnings('forked-history', describeFork(point))),

@@ -31,6 +31,10 @@ function findFailed(ids: readonly string[], points: readonly PointSummary[]): Po
   return undefined
 }
 
+/** Returns a warning if a recovery point has records that only a newer version can read. */
+export const describeNewerRecords = ({ id, hasNewerRecords }: PointSummary): string | undefined =>
+  hasNewerRecords && `${id} has records of a newer version, so this version cannot tell whether it is verified. Upgrade Holdfast`
+
 /** The depth, time and result of one verification. */
 export type VerificationOutcome = NonNullable<PointSummary['verification']>
 

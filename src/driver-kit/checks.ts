@@ -25,7 +25,7 @@ export function equalCheck(id: string, name: string, expected: string | number, 
 
 /**
  * Creates a verification check that compares the result of `read` with the expected value, as text. If `read` throws, the check fails with
- * the error message, unless the job was cancelled.
+ * the error message, except as {@link rethrowWorkerError} says.
  */
 export async function runCheck(
   { signal }: { signal: AbortSignal },
@@ -37,9 +37,17 @@ export async function runCheck(
   try {
     return equalCheck(id, name, expected, await read())
   } catch (error) {
-    if (signal.aborted) throw error
+    rethrowWorkerError(error, signal)
     return { id, name, ok: false, expected: String(expected), actual: messageOf(error) }
   }
+}
+
+/**
+ * Rethrows the error of a check if the job was cancelled, or if the worker lacks a program. Neither says anything about the backup, and a
+ * failed check would make restores avoid it.
+ */
+export function rethrowWorkerError(error: unknown, signal: AbortSignal): void {
+  if (signal.aborted || hasErrorCode(error, 'TOOL_MISSING')) throw error
 }
 
 /** Returns the message of an INTEGRITY error, to report it as a failed check. Rethrows other errors, including a cancellation. */

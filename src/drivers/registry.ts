@@ -14,6 +14,7 @@ import { sqlite } from './sqlite/config.ts'
 import { temporal } from './temporal/config.ts'
 import { vault } from './vault/config.ts'
 import type { BackupFormat } from '../core/driver-results.ts'
+import type { KNOWN_DRIVERS } from '../core/record-features.ts'
 import type { SourceTraits } from '../driver-kit/description.ts'
 
 /** The description and the lazy loader of each driver, by the value of a source's `driver`. */
@@ -31,7 +32,7 @@ export const DRIVERS = {
   sqlite: { ...sqlite, load: () => import('./sqlite/driver.ts') },
   temporal: { ...temporal, load: () => import('./temporal/driver.ts') },
   vault: { ...vault, load: () => import('./vault/driver.ts') },
-} as const
+} as const satisfies Record<(typeof KNOWN_DRIVERS)[number], object>
 
 /** Loads the driver of a source, with the capabilities that its configuration allows. */
 export async function loadDriver<C extends { driver: DriverName }>(config: C): Promise<Driver<C>> {

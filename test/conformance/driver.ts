@@ -45,8 +45,8 @@ export interface DriverHarness {
   tamperings: Tampering[]
   /** Lists the gaps in the isolation of a restored instance. Empty if the instance is fully quarantined. */
   leaks(target: RestoredInstance): Promise<string[]>
-  /** User-defined checks: `holds` passes on the source's contents, and each of `red` fails or cannot be run. */
-  checks: { holds: UserDefinedCheck; red: UserDefinedCheck[] }
+  /** User-defined checks: `holds` passes, each of `red` fails or is invalid, and `missingProgram` runs a program that is not installed. */
+  checks: { holds: UserDefinedCheck; red: UserDefinedCheck[]; missingProgram?: UserDefinedCheck }
   close(): Promise<void>
 }
 
@@ -194,9 +194,10 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
 
       it('runs its servers in the sandbox', () => expectSandboxed(harness.driver.kind, target))
 
-      it('reports user-defined checks that fail or cannot run as failed results, without throwing', async () => {
-        const { red } = harness.checks
+      it('reports user-defined checks that fail or are invalid as failed results, and throws for a missing program', async () => {
+        const { red, missingProgram } = harness.checks
         expect(failures(await verify(target, red)).map(({ name }) => name)).toEqual(red.map(({ name }) => name))
+        if (missingProgram) await expect(verify(target, [missingProgram])).rejects.toMatchObject({ code: 'TOOL_MISSING' })
       })
 
       it('fails only the expected checks for each tampering', async () => {

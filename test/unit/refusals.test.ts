@@ -18,11 +18,13 @@ const config = (failoverGroups: object = {}) =>
     encryption: {},
     failoverGroups,
   }) as unknown as Config
+const DRIVERS: Record<string, string> = { shop: 'postgres-physical', temporal: 'postgres-logical', photos: 'bucket' }
+const readManifest = async (source: string) => ({ manifest: { source, driver: DRIVERS[source] } })
 const services = {
   config: config(),
   driver: async (source: string) => ({ kind: source === 'orders' ? 'postgres-logical' : 'postgres-physical' }),
   store: async () => ({}),
-  catalog: async () => ({ readManifest: async () => ({ manifest: {} }), headers: () => undefined }),
+  catalog: async () => ({ readManifest, headers: () => undefined }),
 } as unknown as Services
 
 async function refusalOf(act: () => unknown): Promise<HoldfastError> {

@@ -12,12 +12,13 @@ const live = {
     return { database: 'orders' }
   },
 }
+const manifest = { source: 'orders', driver: 'command' }
 const services = {
   config: { sources: { orders: { driver: 'command' } }, encryption: {} },
   scratchRoot: () => '/scratch',
   driver: async () => ({ inPlace: live }),
   store: async () => ({}),
-  catalog: async () => ({ readManifest: async () => ({ manifest: {} }), headers: () => undefined, scan: async () => ({ points: [] }) }),
+  catalog: async () => ({ readManifest: async () => ({ manifest }), headers: () => undefined, scan: async () => ({ points: [] }) }),
 } as unknown as Services
 /** Runs the commit activity as `attempt`, while Temporal reports attempt 2 as current. */
 const commitRestore = (attempt: number) =>

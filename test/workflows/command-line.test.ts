@@ -140,9 +140,9 @@ test('rotate-keys prints counts and recipients, and check-keys prints which reco
       code: EXIT.refused,
       stderr: expect.stringMatching(/^KEY_WRONG: .*oldest point/m),
     })
-    expect(await holdfast('keys', 'check', 'users')).toMatchObject({ code: EXIT.ok, stdout: 'users: no recovery point is encrypted\n' })
+    expect(await holdfast('keys', 'check', 'users')).toMatchObject({ code: EXIT.ok, stdout: 'users: no encrypted data to check\n' })
     expect((await holdfast('keys', 'check', 'plans')).stdout).toBe(
-      `plans: no readable recovery point is encrypted; 2 recovery points in an archive storage class were not checked
+      `plans: no readable encrypted data to check; 2 recovery points in an archive storage class were not checked
 plans in dr: ${POINT} can be decrypted (a, read completely)
 `,
     )

@@ -84,6 +84,6 @@ function formatKeyCheckResult({ source, replicas = [], ...own }: WorkflowResult<
 
 function formatOldestPoint({ point, part, extent, archived }: DecryptionCheck): string {
   const skippedNote = archived === undefined ? '' : `; ${archived} recovery points in an archive storage class were not checked`
-  if (point === undefined) return `no ${archived === undefined ? '' : 'readable '}recovery point is encrypted${skippedNote}`
+  if (point === undefined) return `no ${archived === undefined ? '' : 'readable '}encrypted data to check${skippedNote}`
   return `${point} can be decrypted (${part}, ${extent === 'whole' ? 'read completely' : 'only its beginning was read'})${skippedNote}`
 }

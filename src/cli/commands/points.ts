@@ -43,6 +43,7 @@ import { addDiffCommand } from './diff.ts'
 import { addHistoryCommand } from './history.ts'
 import { describeFork, FORK_LABELS } from '../../core/forked-history.ts'
 import { formatWarning } from '../../core/warnings.ts'
+import { describeNewerRecords } from '../../core/verification-failures.ts'
 
 /** Registers `point` and its subcommands. */
 export function addPointCommands(program: CliCommand): void {
@@ -154,6 +155,7 @@ function showPoint(context: CommandContext, { source, recoveryPoint, repository:
       [
         ...formatManifest(manifest),
         summary && describeFork(summary),
+        summary && describeNewerRecords(summary),
         dependents.length > 0 ? `base of ${formatShortList(dependents)}` : undefined,
         storageClasses && `storage classes: ${storageClasses.join(', ')}`,
         others.length > 0 ? `in ${repository}; also in ${others.join(', ')}` : undefined,
@@ -223,8 +225,7 @@ function formatPointTable(points: PointWithCost[]): string[] {
         : point.kind,
     formatBytes(point.storedBytes),
     formatFreedBytes(point),
-    verification(point),
-    point.held ? 'held' : '',
+    ...(point.hasNewerRecords ? ['unknown', 'unknown'] : [verification(point), point.held ? 'held' : '']),
     point.tags.join(','),
     point.repositories?.join(',') ?? '',
     point.storageClasses?.join(',') ?? '',

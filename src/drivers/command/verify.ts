@@ -2,7 +2,7 @@
 import { messageOf } from '../../core/errors.ts'
 import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
 import type { UserDefinedCheck } from '../../driver-kit/job.ts'
-import { equalCheck } from '../../driver-kit/checks.ts'
+import { equalCheck, rethrowWorkerError } from '../../driver-kit/checks.ts'
 import { ANY_EXIT_CODE, type CommandJob, type CommandVariables, parseCounts, parseTapOutput, runCommand } from './runner.ts'
 
 const SUCCESS = 'exits with 0'
@@ -31,7 +31,7 @@ export async function verifyStore(
   return [...(check.ok ? compareCounts(inventory, parseCounts(stdout)) : [check]), ...checks]
 }
 
-/** Runs a command, and returns its output and a check that passes on exit code 0. Throws only after a cancellation. */
+/** Runs a command, and returns its output and a check that passes on exit code 0. Throws if cancelled, or if the program is missing. */
 async function runCheckCommand(job: CommandJob, id: string, name: string, argv: readonly string[], variables: CommandVariables) {
   job.signal.throwIfAborted()
   job.onProgress({ phase: 'verify' })
@@ -40,7 +40,7 @@ async function runCheckCommand(job: CommandJob, id: string, name: string, argv: 
     const reason = stderr.trim().slice(-500)
     return { stdout, check: equalCheck(id, name, SUCCESS, exitCode === 0 ? SUCCESS : `exited with ${exitCode}${reason && `: ${reason}`}`) }
   } catch (error) {
-    if (job.signal.aborted) throw error
+    rethrowWorkerError(error, job.signal)
     return { stdout: '', check: equalCheck(id, name, SUCCESS, messageOf(error)) }
   }
 }

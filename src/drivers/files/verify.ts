@@ -7,7 +7,7 @@ import type { VerificationCheck } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import { pathExists } from '../../filesystem/missing-files.ts'
 import type { UserDefinedCheck, VerifyJob } from '../../driver-kit/job.ts'
-import { equalCheck, runCheck } from '../../driver-kit/checks.ts'
+import { equalCheck, runCheck, rethrowWorkerError } from '../../driver-kit/checks.ts'
 import { archiveTree } from './archive.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { getRecordedIndexDigest, readIndexFile } from './extract.ts'
@@ -27,7 +27,7 @@ export async function verify(job: FilesVerifyJob): Promise<VerificationCheck[]> 
   try {
     if (index.ok) checks.push(...(await checkTree(job)))
   } catch (error) {
-    if (job.signal.aborted) throw error
+    rethrowWorkerError(error, job.signal)
     checks.push(equalCheck('tree-readable', 'tree', 'readable', messageOf(error)))
   }
   for (const check of job.checks) checks.push({ ...(await runUserCheck(job, check)), object: check.name })

@@ -41,6 +41,7 @@ import { formatNewInstanceHint } from './require-complete.ts'
 import { describeOmittedData, LIVE_PROPERTIES, prepareStaging, stageDatabase, stagingReplacedError } from './stage-database.ts'
 import { toProblemWarning } from './load/load-problems.ts'
 import type { LoginRights } from '../../postgres/login-rights.ts'
+import { requireKnownDigestMethod } from '../../core/digest-methods.ts'
 
 type CheckJob = Omit<ConfirmedJob<LogicalSourceConfig>, 'dir'>
 
@@ -52,7 +53,10 @@ type CheckJob = Omit<ConfirmedJob<LogicalSourceConfig>, 'dir'>
 export const databaseInPlace = {
   restoreOptions: ['server', 'roles', 'createRoles', 'skipUnrestorable'],
   identify: async ({ connection }, options) => identifyDatabase(await connectToServer({ connection, options })),
-  check: async (job) => checkTarget(await connectToServer(job)),
+  async check(job) {
+    requireKnownDigestMethod(job.manifest)
+    return checkTarget(await connectToServer(job))
+  },
   diff: async (job) => estimateLoss({ ...job, isDump: true, connection: withDatabase(job.connection, (await locateTarget(job)).live) }),
   stage: stageDatabase,
   commit: async (job, oid) => commitStagingDatabase(await connectToServer(job), oid),

@@ -26,7 +26,7 @@ import { removePrintingDifferences } from './definitions/reprint.ts'
 import { matchNames, measureRestored } from './dump/measure-restored.ts'
 import type { LoadJob } from './load/load-job.ts'
 import { CONTENTS_FILE, startScratchInstance } from './restore.ts'
-import { selectDigestMethod } from '../../postgres/digest-methods.ts'
+import { selectDigestMethod } from '../../core/digest-methods.ts'
 
 /** A restored database to compare with its manifest. */
 interface ContentCheck extends Pick<VerifyJob<LogicalSourceConfig>, 'config' | 'connection' | 'manifest' | 'depth'>, DriverContext {

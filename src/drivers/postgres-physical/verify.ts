@@ -25,7 +25,7 @@ import { promoteRestoredInstance, type ReplayStopPosition } from './replay.ts'
 import { readPhysicalContent } from './backup-end-barrier.ts'
 import { listInstanceMounts, resolveServerBinDir, STOP_FILE } from './restore.ts'
 import { checkVisibilityMaps } from './visibility-maps.ts'
-import { selectDigestMethod } from '../../postgres/digest-methods.ts'
+import { selectDigestMethod } from '../../core/digest-methods.ts'
 
 type PhysicalVerifyJob = VerifyJob<PhysicalSourceConfig>
 

@@ -1,10 +1,10 @@
 /** Verifies restored Raft data: file checksums, the engine's own check, and queries on a scratch node. */
-import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../core/errors.ts'
 import type { VerificationCheck } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import { LOCAL_IO_MS } from '../../concurrency/watchdog.ts'
 import type { VerifyJob } from '../../driver-kit/job.ts'
-import { equalCheck, runCheck } from '../../driver-kit/checks.ts'
+import { equalCheck, runCheck, rethrowWorkerError } from '../../driver-kit/checks.ts'
 import { digestFiles, getInventoryValue, listStateFiles, restoredDataDir, sumFileBytes } from './artifacts.ts'
 import { buildOfflineCommand, type RaftNode, runAdminCommand, toCommand } from './client.ts'
 import type { RaftClusterConfig } from './config.ts'
@@ -16,9 +16,8 @@ const EXITS_WITH_ZERO = 'exit code 0'
 
 export async function verify(job: VerifyJob<RaftClusterConfig>): Promise<VerificationCheck[]> {
   const { config, signal } = job
-  // A missing program is a problem of the worker, and must not fail the recovery point.
   const describeFailure = (error: unknown) => {
-    if (signal.aborted || hasErrorCode(error, 'TOOL_MISSING')) throw error
+    rethrowWorkerError(error, signal)
     return messageOf(error)
   }
   job.onProgress({ phase: 'compare' })

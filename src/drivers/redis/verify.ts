@@ -1,10 +1,10 @@
 /** Verifies a restored Redis scratch server against the manifest's inventory and runs user-defined checks. */
 import { link } from 'node:fs/promises'
 import { join } from 'node:path'
-import { hasErrorCode, messageOf } from '../../core/errors.ts'
+import { messageOf } from '../../core/errors.ts'
 import type { Inventory, VerificationCheck } from '../../core/records.ts'
 import type { UserDefinedCheck, VerifyJob } from '../../driver-kit/job.ts'
-import { compareFacts, compareInventories, runCheck } from '../../driver-kit/checks.ts'
+import { compareFacts, compareInventories, runCheck, rethrowWorkerError } from '../../driver-kit/checks.ts'
 import { withServerDir } from '../../driver-kit/scratch-server.ts'
 import type { RedisClient } from './client.ts'
 import type { RedisSourceConfig } from './config.ts'
@@ -24,7 +24,7 @@ export async function verify(job: RedisVerifyJob): Promise<VerificationCheck[]> 
   if (!engine.ok) return checks
 
   const actual = await withScratch(dir, (client) => buildInventory(job, client, depth)).catch((error: unknown) => {
-    if (job.signal.aborted) throw error
+    rethrowWorkerError(error, job.signal)
     return messageOf(error)
   })
   if (typeof actual === 'string') return [...checks, { id: 'contents', name: 'contents', ok: false, expected: 'readable', actual }]
@@ -50,7 +50,7 @@ async function checkRdbFile({ config, manifest, dir, signal }: RedisVerifyJob): 
     const { bytes, keys, expires } = await checkRdb(config.programs.checkRdb, rdbPath(dir), signal)
     return compare({ bytes, keys, expires })
   } catch (error) {
-    if (signal.aborted || hasErrorCode(error, 'TOOL_MISSING')) throw error
+    rethrowWorkerError(error, signal)
     return { ...compare(), actual: messageOf(error) }
   }
 }

@@ -7,7 +7,7 @@ import { describeCommand } from '../../process/command.ts'
 import { runAllOrStop } from '../../concurrency/parallel.ts'
 import { run } from '../../process/run.ts'
 import type { UserDefinedCheck, VerifyJob } from '../../driver-kit/job.ts'
-import { describeCorruption, equalCheck } from '../../driver-kit/checks.ts'
+import { describeCorruption, equalCheck, rethrowWorkerError } from '../../driver-kit/checks.ts'
 import { digestOfFile } from '../../filesystem/digest.ts'
 import type { RocksdbJob, RocksdbSourceConfig } from './config.ts'
 import { estimateKeyCount, getValueHex, listColumnFamilies, scanAllKeys } from './ldb.ts'
@@ -122,7 +122,7 @@ async function runUserCheck(job: RocksdbJob, folder: string, check: UserDefinedC
       actual: value === undefined ? 'no such key' : formatValue(value, expected),
     }
   } catch (error) {
-    if (job.signal.aborted) throw error
+    rethrowWorkerError(error, job.signal)
     return { id: 'user-check', object: name, name, ok: false, expected, actual: messageOf(error) }
   }
 }
@@ -142,7 +142,7 @@ async function runCheckCommand({ signal }: RocksdbJob, folder: string, name: str
     const { durationMs } = await run({ program, args }, { signal, timeoutMs: CHECK_TIMEOUT_MS })
     return { id: 'user-check', object: name, name, ok: true, expected, actual: `exit code 0 after ${(durationMs / 1000).toFixed(1)} s` }
   } catch (error) {
-    if (signal.aborted) throw error
+    rethrowWorkerError(error, signal)
     return {
       id: 'user-check',
       object: name,

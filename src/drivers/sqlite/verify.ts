@@ -2,7 +2,7 @@
 import { createHash } from 'node:crypto'
 import { messageOf } from '../../core/errors.ts'
 import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
-import { compareInventories, runCheck } from '../../driver-kit/checks.ts'
+import { compareInventories, runCheck, rethrowWorkerError } from '../../driver-kit/checks.ts'
 import { digestOfFile } from '../../filesystem/digest.ts'
 import { requireManifestPart } from '../../driver-kit/manifest.ts'
 import { getSqliteStderr, runSqlite, SCHEMA_ERROR, type SqliteJob } from './sqlite3.ts'
@@ -60,7 +60,7 @@ export async function verifyCopy(job: CopyJob, path: string, depth: string): Pro
     const wasCounted = Object.values(schemaObjects).some((facts) => 'rows' in facts)
     checks.push(...compareInventories(schemaObjects, objects, !wasCounted || (limitation && !isCounted) ? ['rows'] : []))
   } catch (error) {
-    if (job.signal.aborted) throw error
+    rethrowWorkerError(error, job.signal)
     checks.push({ id: 'schema', name: 'schema', ok: false, expected: 'readable', actual: messageOf(error) })
   }
   const { contentBlake3 = '' } = requireManifestPart(job.manifest, DATABASE_PART)

@@ -5,7 +5,7 @@ import type { VerificationCheck } from '../../core/records.ts'
 import { blake3Hex } from '../../repository/catalog/signing.ts'
 import type { NamespaceSession } from './source-namespace.ts'
 import type { UserDefinedCheck } from '../../driver-kit/job.ts'
-import { compareFacts, equalCheck, runCheck } from '../../driver-kit/checks.ts'
+import { compareFacts, equalCheck, runCheck, rethrowWorkerError } from '../../driver-kit/checks.ts'
 import {
   type BundleIndexLine,
   type BundleRecords,
@@ -97,7 +97,7 @@ async function runUserCheck(job: TemporalVerifyJob, session: NamespaceSession, g
     const expected = `at least ${atLeast} runs of ${runs}${status ? `, ${status}` : ''}`
     return { id: 'user-check', name, ok: count >= atLeast, expected, actual: `${count} runs` }
   } catch (error) {
-    if (job.signal.aborted) throw error
+    rethrowWorkerError(error, job.signal)
     return { id: 'user-check', name, ok: false, expected: 'a result', actual: messageOf(error) }
   }
 }
@@ -121,7 +121,7 @@ async function checkBundles(job: TemporalVerifyJob): Promise<VerificationCheck[]
         actual[part] = summarizeBundle(group, lines, bytes)
         if (problem !== undefined) problems.push(`${part}: ${problem}`)
       } catch (error) {
-        if (job.signal.aborted) throw error
+        rethrowWorkerError(error, job.signal)
         problems.push(`${part}: ${messageOf(error)}`)
       }
     }

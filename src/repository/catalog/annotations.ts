@@ -25,6 +25,7 @@ import {
 import { readManifest, pointNotFoundError } from './manifests.ts'
 import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 import { isHoldOrRelease } from '../../core/record-features.ts'
+import { ignoreErrorCodes } from '../../core/errors.ts'
 
 type PointRef = Pick<Manifest, 'source' | 'id'>
 
@@ -54,6 +55,15 @@ function defineAnnotation<T extends PointRef>(
     /** Returns the records of a recovery point, oldest first. Throws if a record was altered, moved or signed with an unknown key. */
     async list(context: CatalogReadContext, source: string, id: string): Promise<T[]> {
       return mapConcurrently(await listObjects(context.store, getPrefix(source, id)), ({ key }) => read(context, source, id, key))
+    },
+
+    /** Like `list`, but leaves out the records of a newer version. A listing reports those, and counts the recovery point as unverified. */
+    async listReadable(context: CatalogReadContext, source: string, id: string): Promise<T[]> {
+      const objects = await listObjects(context.store, getPrefix(source, id))
+      const records = await mapConcurrently(objects, ({ key }) =>
+        read(context, source, id, key).catch(ignoreErrorCodes('UPGRADE_REQUIRED')),
+      )
+      return records.filter((record) => record !== undefined)
     },
 
     /**

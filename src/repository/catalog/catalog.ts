@@ -90,7 +90,7 @@ export function createCatalog(context: CachingContext) {
     rebuildIndex: bind(rebuildIndex),
 
     appendVerification: bind(verificationRecords.append),
-    listVerifications: bind(verificationRecords.list),
+    listVerifications: bind(verificationRecords.listReadable),
     addHold: bind(holdRecords.append),
     listHolds: bind(holdRecords.list),
     addKeyRotation: bind(keyRotationRecords.append),

@@ -22,7 +22,8 @@ import {
 import { blake3Hex } from './signing.ts'
 import { summarizePoint } from './point-summary.ts'
 import { markForks } from '../../core/forked-history.ts'
-import { KNOWN_FEATURES } from '../../core/record-features.ts'
+import { KNOWN_FEATURES, KNOWN_DRIVERS } from '../../core/record-features.ts'
+import { KNOWN_DIGEST_METHODS, requireKnownDigestMethod } from '../../core/digest-methods.ts'
 
 /** The recovery points of a repository, and the invalid records found while listing them. */
 export interface CatalogListing {
@@ -149,8 +150,8 @@ export async function rebuildIndex(context: CatalogContext): Promise<CatalogList
 
 /** The version of the summary format. Increment it whenever the output of `summarizePoint` changes, to invalidate existing indexes. */
 const SUMMARY_VERSION = 13
-/** Part of each fingerprint. With the features, no version uses the summary of records that it could not read itself. */
-const SUMMARY_RULES = `rules ${SUMMARY_VERSION} ${KNOWN_FEATURES.join()}`
+/** Part of each fingerprint. With these lists, no version uses the summary of records that it could not read itself. */
+const SUMMARY_RULES = `rules ${SUMMARY_VERSION} ${[KNOWN_FEATURES, KNOWN_DRIVERS, KNOWN_DIGEST_METHODS].join()}`
 
 async function findPoints(objects: ObjectListing['objects']): Promise<{ points: ListedPoint[]; reservations: PointObject[] }> {
   const folders = new Map<string, { records: PointObject[]; classes: Set<string | undefined> }>()
@@ -194,6 +195,7 @@ async function readPoint(context: CatalogContext, { fingerprint, ...objects }: L
 
   const [published] = written?.key === key ? [written] : await readValid([objects.manifest], () => readManifest(context, source, id))
   if (!published) return point
+  await readOrReport(point.problems, key, async () => requireKnownDigestMethod(published.manifest))
   const verifications = await readValid(objects.verifications, async (key) => {
     const verification = await verificationRecords.read(context, source, id, key)
     if (verification.manifestDigest !== published.digest) throw misplacedRecordError(key, 'it belongs to another manifest')

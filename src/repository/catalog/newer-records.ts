@@ -1,7 +1,7 @@
 /** Recognizes the records that a newer version of Holdfast wrote, and that this version cannot read. */
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { formatShortList } from '../../core/format.ts'
-import { KNOWN_FEATURES } from '../../core/record-features.ts'
+import { KNOWN_FEATURES, KNOWN_DRIVERS } from '../../core/record-features.ts'
 import { VERSION } from '../../core/version.ts'
 import { parsePointKey } from './layout.ts'
 import type { Warning } from '../../core/warnings.ts'
@@ -10,9 +10,10 @@ import { compareKeys } from '../stores/store.ts'
 /** The records that stop an old primary or control plane. They must take effect in every version, so their features are ignored. */
 const ALWAYS_READ_TYPES: readonly unknown[] = ['promotion', 'takeover']
 
-/** Describes the format or the features of a record that this version does not know. Returns undefined if it knows all. */
-export function describeUnknownFeatures({ format, type, features }: Record<string, unknown>): string | undefined {
+/** Describes the format, the driver or the features of a record that this version does not know. Returns undefined if it knows all. */
+export function describeUnknownFeatures({ format, type, driver, features }: Record<string, unknown>): string | undefined {
   if (format !== 'holdfast/v1') return `it has the format ${JSON.stringify(format)}`
+  if (type === 'manifest' && !KNOWN_DRIVERS.some((known) => known === driver)) return `it needs the driver ${JSON.stringify(driver)}`
   const unknown = Array.isArray(features) ? features.filter((feature) => !KNOWN_FEATURES.includes(feature)) : []
   if (unknown.length === 0 || ALWAYS_READ_TYPES.includes(type)) return undefined
   return `it needs the ${unknown.length > 1 ? 'features' : 'feature'} ${formatShortList(unknown.map((feature) => JSON.stringify(feature)))}`

@@ -5,8 +5,8 @@
  * an interruption never publishes an incomplete replica.
  */
 import { z } from 'zod'
-import { errors, ignoreErrorCodes } from '../../core/errors.ts'
-import { isRestoreDepth, listStoredObjects, VERIFICATION_DEPTHS } from '../../core/records.ts'
+import { errors, ignoreErrorCodes, hasErrorCode } from '../../core/errors.ts'
+import { isRestoreDepth, listStoredObjects, VERIFICATION_DEPTHS, type VerificationDepth } from '../../core/records.ts'
 import { readObject, type Store, abortPendingUploads, compareKeys, listObjects, type StoreReader } from '../stores/store.ts'
 import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { describeShortLock, extendLocks } from './extend-locks.ts'
@@ -22,7 +22,7 @@ import {
   SETS_PREFIX,
 } from './layout.ts'
 import { type PublishOptions, readManifest, writeManifest } from './manifests.ts'
-import { misplacedRecordError, type CatalogProblem, type CatalogReadContext, readOrReport, readRecord } from './signed-records.ts'
+import { misplacedRecordError, type CatalogProblem, type CatalogReadContext, parseSignedRecord, readOrReport } from './signed-records.ts'
 import { readSet } from './set-records.ts'
 import { blake3Hex } from './signing.ts'
 import { putAnnotation, requireAnnotationKey } from './annotations.ts'
@@ -156,23 +156,35 @@ type PointIdentity = { source: string; id: string; digest: string }
 
 /**
  * Copies the verification, hold and key rotation records in `keys` to a replica of the recovery point. Skips invalid records, and returns
- * one problem for each.
+ * one problem for each. Signed records of a newer version are copied unchanged.
  */
 async function copyAnnotations(from: CatalogReadContext, to: Store, point: PointIdentity, keys: string[]): Promise<CatalogProblem[]> {
   const problems: CatalogProblem[] = []
   const copy = async (key: string) => {
-    const { record, bytes } = await readRecord(from, annotationSchema, key)
+    const bytes = await readObject(from.store, key)
+    try {
+      await copyKnownRecord(key, bytes)
+    } catch (error) {
+      if (!hasErrorCode(error, 'UPGRADE_REQUIRED')) throw error
+      // The record may be a hold or the only usable key. In the replica, it also stops this version from pruning.
+      if (appliesToReplicas(JSON.parse(String(bytes)))) await to.put(key, bytes, { ifAbsent: true })
+    }
+  }
+  const copyKnownRecord = async (key: string, bytes: Buffer) => {
+    const { record } = parseSignedRecord(from.verifier, annotationSchema, key, bytes)
     const prefix = key.slice(0, key.lastIndexOf('/') + 1)
     const at = record.completedAt ?? record.at ?? ''
     requireAnnotationKey(key, { ...point, prefix }, record, at)
     if (record.manifestDigest !== undefined && record.manifestDigest !== point.digest)
       throw misplacedRecordError(key, 'it belongs to another manifest')
-    // A test restore is valid for every replica. Verifications at depth `list` or `read` test only one repository, and are not replicated.
-    if (record.depth === undefined || isRestoreDepth(record.depth)) await putAnnotation(to, prefix, at, bytes)
+    if (appliesToReplicas(record)) await putAnnotation(to, prefix, at, bytes)
   }
   await mapConcurrently(keys, (key) => readOrReport(problems, key, () => copy(key)))
   return problems.sort((a, b) => compareKeys(a.key, b.key))
 }
+
+/** A test restore is valid for every replica. Verifications at other depths test only one repository. */
+const appliesToReplicas = ({ depth }: { depth?: VerificationDepth }): boolean => depth === undefined || isRestoreDepth(depth)
 
 /** Lists the manifests and the verification, hold and key rotation records below a prefix. */
 const listMetadata = (store: StoreReader, prefix: string): Promise<PointObject[]> =>

@@ -98,7 +98,7 @@ export function parseSignedRecord<T>(verifier: Verifier, schema: z.ZodType<T>, k
   const json = parseJsonObject(key, bytes)
   verifier.verify(json, key)
   const unknown = describeUnknownFeatures(json)
-  const parsed = schema.safeParse(json)
+  const parsed = schema.safeParse(json, { reportInput: true })
   if (parsed.success && !unknown) return { record: parsed.data, bytes, digest: blake3Hex(bytes) }
 
   // Anyone with write access can copy a signed record over another one, which must not pass for the work of a newer version.
@@ -109,9 +109,12 @@ export function parseSignedRecord<T>(verifier: Verifier, schema: z.ZodType<T>, k
     throw misplacedRecordError(key, `it belongs to ${json['source']} ${json['id']}`)
 
   // Every version validates a record before it signs it, so a mismatch of the schema is no damage either.
-  const reason = unknown ?? formatShortList(issues.map(({ path, message }) => `${path.join('.')}: ${message}`))
+  const reason = unknown ?? formatShortList(issues.map(describeIssue))
   throw newerRecordError(key, json, reason)
 }
+
+const describeIssue = ({ code, path, input, message }: z.core.$ZodIssue): string =>
+  `${path.join('.')}: ${code === 'invalid_value' ? `the value ${JSON.stringify(input)} is unknown` : message}`
 
 /** A record that could not be used, with its object key and error code. */
 export interface CatalogProblem {

@@ -87,7 +87,7 @@ export const repositoryMovedError = (name: string, location: string, movedTo: st
 export function requireWriterVersion(location: string, { newerVersion }: Partial<RepositoryMarker> = {}): void {
   if (newerVersion === undefined) return
   const reason = `its version for writers is ${newerVersion}, and Holdfast ${VERSION} knows only ${WRITER_VERSION}`
-  throw errors.upgradeRequired(`Cannot write to ${location}: ${reason}. Restores are not affected`, { object: location })
+  throw errors.upgradeRequired(`Cannot write to ${location}: ${reason}. It can still read the backups`, { object: location })
 }
 
 /** How long a successful call of `checkId`, with which an operation such as a backup begins, covers the writes to a bucket. */

@@ -373,10 +373,8 @@ async function openHarness(): Promise<DriverHarness> {
     leaks: async (target) => (((await stat(target.dir)).mode & 0o077) === 0 ? [] : ['others may enter']),
     checks: {
       holds: { name: 'entries', run: ['sh', '-c', 'test -d "$HOLDFAST_DIR/entries" && test "$HOLDFAST_TARGET" = scratch'] },
-      red: [
-        { name: 'fails', run: ['false'] },
-        { name: 'no program', run: ['/no/such/program'] },
-      ],
+      red: [{ name: 'fails', run: ['false'] }],
+      missingProgram: { name: 'no program', run: ['/no/such/program'] },
     },
     tamperings: [
       {

@@ -68,8 +68,8 @@ async function openHarness(): Promise<DriverHarness> {
         { name: 'too many', path: 'zero', exists: false },
         { name: 'outside', path: '../index.jsonl', exists: true },
         { name: 'fails', run: ['false'] },
-        { name: 'no program', run: ['/no/such/program'] },
       ],
+      missingProgram: { name: 'no program', run: ['/no/such/program'] },
     },
     tamperings: [
       { name: 'one flipped bit', change: inTree('binary', flip), undo: inTree('binary', flip), red: /^contents$/ },

@@ -36,8 +36,8 @@ async function openHarness(): Promise<DriverHarness> {
       red: [
         { name: 'false', sql: 'select count(*) = 0 from event_core.event_log' },
         { name: 'a command that fails', run: ['false'] },
-        { name: 'a command that is not there', run: ['/no/such/program'] },
       ],
+      missingProgram: { name: 'a command that is not there', run: ['/no/such/program'] },
     },
     leaks: async ({ connection }) =>
       (

@@ -50,8 +50,8 @@ async function openHarness(): Promise<DriverHarness> {
         { name: 'no key', get: 'nope', equals: 'v1' },
         { name: 'no column family', get: 'k1', equals: 'v1', columnFamily: 'nope' },
         { name: 'program', run: ['false'] },
-        { name: 'no program', run: ['/no/such/program', '{path}'] },
       ],
+      missingProgram: { name: 'no program', run: ['/no/such/program', '{path}'] },
     },
     leaks: async ({ connection }) => (((await stat(connection)).mode & 0o777) === 0o700 ? [] : ['others may enter the copy']),
     tamperings: [

@@ -70,7 +70,8 @@ describe('a new record', () => {
 describe.each([
   ['an unknown feature', NEWER, 'needs the feature "erasure-coding"'],
   ['another format', { format: 'holdfast/v2', artifacts: {} }, 'has the format "holdfast/v2"'],
-  ['an unknown value', { kind: 'continuous' }, 'kind: '],
+  ['an unknown value', { kind: 'continuous' }, 'kind: the value "continuous" is unknown'],
+  ['an unknown driver', { driver: 'mongodb' }, 'needs the driver "mongodb"'],
 ])('a manifest with %s', (_, changes, reason) => {
   beforeEach(() => rewriteRecord(store, NEW_KEY, { ...changes, holdfastVersion: '9.1.0' }))
 
@@ -135,6 +136,28 @@ describe('other newer records', () => {
   it('a hold keeps its recovery point', async () => {
     await rewriteRecord(store, await catalog.addHold({ ...HOLD, held: false }), NEWER)
     await expect(catalog.deletePoint('orders', NEW)).rejects.toMatchObject(UPGRADE)
+  })
+
+  it.each([NEWER, { format: 'holdfast/v2', at: 17 }])('a hold also keeps the replica: %o', async (changes) => {
+    const replica = createMemoryStore()
+    await catalog.replicatePoint(replica, 'orders', NEW)
+    await rewriteRecord(store, await catalog.addHold({ ...HOLD, held: true }), changes)
+    await catalog.replicateAnnotations(replica, 'orders')
+    await expect(catalogOn(replica).deletePoint('orders', NEW)).rejects.toMatchObject(UPGRADE)
+  })
+
+  it.each([
+    ['full', signer, 1],
+    ['read', signer, 0],
+    ['sample', signer, 0],
+    ['full', stranger, 0],
+  ])('a verification is replicated only if it is a trusted test restore: case %#', async (depth, author, copies) => {
+    const replica = createMemoryStore()
+    const { manifest, digest } = await catalog.readManifest('orders', NEW)
+    const key = await catalog.appendVerification(buildTestVerificationRecord(manifest, digest))
+    await rewriteRecord(store, key, { ...NEWER, depth }, author)
+    await catalog.replicatePoint(replica, 'orders', NEW)
+    expect(await keysIn(replica, key)).toHaveLength(copies)
   })
 
   it('an index is ignored without a problem', async () => {

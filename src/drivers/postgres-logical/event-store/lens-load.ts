@@ -33,7 +33,7 @@ import {
 } from './lenses.ts'
 import { type CopyHooks, generateCopyStatements, runPsqlScript } from './lens-script.ts'
 import { buildTriggerToggles, columnAsText, quoteEventNames, quoteQualifiedName } from './sql.ts'
-import { selectDigestMethod } from '../../../postgres/digest-methods.ts'
+import { selectDigestMethod } from '../../../core/digest-methods.ts'
 
 type LensJob = Omit<RestoreJob<EventStoreConfig>, 'dir'>
 
