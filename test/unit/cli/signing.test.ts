@@ -68,7 +68,7 @@ describe('a new signing key', () => {
     await expect(stat(file())).rejects.toThrow('ENOENT')
   })
 
-  it.each(['key-2027', 'Db1', 'host.example.com', 'a_b'])('may have the ID %s', async (id) => {
+  it.each(['key-2020', 'Db1', 'host.example.com', 'a_b'])('may have the ID %s', async (id) => {
     expect(await make('--id', id)).toMatchObject({ code: 0, stdout: expect.stringContaining(`"keyId": "${id}"`) })
   })
 
