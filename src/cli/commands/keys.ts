@@ -33,7 +33,7 @@ export function addKeyCommands(program: CliCommand): void {
   keys
     .command('generate <file>')
     .description('create a signing key, and print how to configure it')
-    .requiredOption('--id <name>', 'unique name of the key, such as key-2027')
+    .requiredOption('--id <name>', 'unique name of the key, such as key-2027-06')
     .handle(writeSigningKey)
 }
 
@@ -47,13 +47,13 @@ async function writeSigningKey(context: CommandContext, { file: path, id }: { fi
   if (!KEY_ID.test(id))
     throw errors.inputInvalid(
       `${JSON.stringify(id)} is not a valid key ID: use a letter, then up to 62 letters, digits, ".", "_" and "-"`,
-      { object: '--id', next: 'choose one like key-2027' },
+      { object: '--id', next: 'choose one like key-2027-06' },
     )
   const { signing } = await loadConfig(context.options.config)
   if (Object.hasOwn(signing.publicKeys, id))
     throw errors.inputInvalid(
       `Cannot reuse the ID "${id}": signing.publicKeys has a key of that name, and the records that it signed would no longer be trusted`,
-      { object: id, next: 'choose another ID: --id key-2027' },
+      { object: id, next: `choose an ID other than ${Object.keys(signing.publicKeys).join(', ')}` },
     )
   const file = resolve(path)
   const { privateKeyPem, publicKey } = generateSigningKey()

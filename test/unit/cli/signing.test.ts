@@ -38,7 +38,10 @@ describe('a new signing key', () => {
 
   it('cannot reuse an existing key ID or overwrite a file', async () => {
     const { signing } = await loadConfig(config)
-    expect(await make('--id', signing.keyId)).toMatchObject({ code: 2, stderr: expect.stringContaining('has a key') })
+    expect(await make('--id', signing.keyId)).toMatchObject({
+      code: 2,
+      stderr: expect.stringMatching(`has a key.*an ID other than ${signing.keyId}`),
+    })
     expect((await make('--id', 'next')).code).toBe(0)
     const before = await readFile(file(), 'utf8')
     expect(await make('--id', 'next')).toMatchObject({ code: 2, stderr: expect.stringContaining('it already exists') })
