@@ -50,7 +50,7 @@ async function collectEvidence(services: RepositoryOpener, config: Config, perio
     backups: summarizeBackups(config, runs, recorded),
     tests,
     recoveries: listRecoveries(runs),
-    failures: summarizeFailures(runs),
+    failures: summarizeFailures(config, runs),
     verifications: summarizeVerificationHosts(runs),
     auditLog,
   }

@@ -1,5 +1,6 @@
 /** Reads the audit records of a period, and condenses them into backups, failures and the places of verifications. */
 import { z } from 'zod'
+import { listReplicaTargets } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
 import { isPartOfDrill } from '../contract/drills.ts'
 import { REPORTED_WORKFLOWS } from '../contract/run-trace.ts'
@@ -16,7 +17,7 @@ const text = optional(z.string())
 const detailsSchema = z
   .object({
     ...{ code: text, message: text, requestedBy: text, kind: text, depth: optional(z.enum(VERIFICATION_DEPTHS)), location: text },
-    ...{ drill: text, scope: text, target: text, verdict: text, host: text, dueAt: text },
+    ...{ drill: text, scope: text, target: text, verdict: text, host: text, dueAt: text, repository: text },
     trace: optional(z.object({ kind: text })),
     verification: optional(z.object({ ok: z.boolean(), depth: z.string() })),
   })
@@ -77,25 +78,38 @@ export function summarizeBackups({ sources }: Config, runs: readonly PeriodRun[]
 }
 
 /**
- * Groups the failed runs by job and error code, without the runs that drills started. `resolvedAt` is the first success of the same job
- * after the group's last failure. A verification must also be as deep as those that failed.
+ * Groups the failed runs by job, repositories and error code, without the runs that drills started. `resolvedAt` is the first success of the
+ * same job in those repositories after the group's last failure. A verification must also be as deep as those that failed.
  */
-export function summarizeFailures(runs: readonly PeriodRun[]) {
+export function summarizeFailures(config: Config, runs: readonly PeriodRun[]) {
   const jobs = runs.filter(({ workflow, workflowId }) => !isPartOfDrill(workflow, workflowId))
   const byJob = Map.groupBy(jobs, ({ workflow, subject, drill, scope }) => JSON.stringify([workflow, subject, drill, scope]))
   const groups = [...byJob.values()].flatMap((job) => {
     const failed = job.filter(({ result }) => result === 'failed')
-    return [...Map.groupBy(failed, ({ code }) => code).values()].map((group) => {
+    return [...Map.groupBy(failed, (run) => JSON.stringify([run.code, listRepositories(config, run)])).values()].map((group) => {
       const first = group[0] as PeriodRun
       const last = group.at(-1) as PeriodRun
       const failedRank = group.reduce((deepest, run) => Math.max(deepest, rankDepth(run)), 0)
-      const resolved = job.find((run) => run.at > last.at && run.result === 'passed' && rankDepth(run) >= failedRank)
+      const coversRepositories = (run: PeriodRun) =>
+        listRepositories(config, last).every((name) => listRepositories(config, run).includes(name))
+      const resolved = job.find(
+        (run) => run.at > last.at && run.result === 'passed' && rankDepth(run) >= failedRank && coversRepositories(run),
+      )
       const { workflow, subject, drill, code, message = `See holdfast report ${last.runId}` } = last
       const times = { firstAt: toIsoTime(first.at), lastAt: toIsoTime(last.at), resolvedAt: resolved && toIsoTime(resolved.at) }
       return { workflow, subject: drill ?? subject, code, message, count: group.length, ...times }
     })
   })
   return groups.sort((a, b) => a.firstAt.localeCompare(b.firstAt))
+}
+
+/** Returns the repositories of a verification or a replication. Other runs have none, because they may succeed in any repository. */
+function listRepositories({ sources }: Config, { workflow, subject = '', repository }: PeriodRun): string[] {
+  if (!['verifyRestore', 'replicate'].includes(workflow)) return []
+  if (repository !== undefined) return [repository]
+  const source = sources[subject]
+  if (!source) return []
+  return workflow === 'replicate' ? listReplicaTargets(source).map(({ to }) => to) : [source.repository]
 }
 
 /** Runs without a depth all have the same rank. */

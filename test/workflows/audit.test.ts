@@ -59,6 +59,13 @@ test.each([
   })
 })
 
+test('records the repository and the depth of a failed verification', async () => {
+  await recording({ verifyPoint: fail }, async (told) => {
+    await awaitFailureDetails((await start('verifyRestore', { source: 'orders', repository: 'dr', depth: 'read' })).result())
+    expect(told).toMatchObject([{ outcome: 'failed', report: { repository: 'dr', depth: 'read' } }])
+  })
+})
+
 test.each([true, false])('records who set the hold of a recovery point to %s, and why', async (held) => {
   await recording({}, async (told) => {
     await (await start('holdRecoveryPoint', { source: 'orders', recoveryPoint: POINT, held, actor: 'ana', reason: 'legal case' })).result()

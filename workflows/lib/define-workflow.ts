@@ -46,7 +46,8 @@ export function defineWorkflow<T extends WorkflowType>(workflow: T, { kind, isAu
     run.trace.restore = toRestoreScope(workflow, input)
     currentRun = run
     const body = () => (lock ? withLocks(run, lock(input), () => execute(input, run)) : execute(input, run))
-    const subject = { workflow, source, group, recoveryPoint, requestedBy, reason, details: { asOf, depth } }
+    const repository = (input as TextFields)[workflow === 'replicate' ? 'to' : 'repository']
+    const subject = { workflow, source, group, recoveryPoint, requestedBy, reason, details: { asOf, depth, repository } }
     const result = isAudited === false ? withOutcome(run, body) : withAuditRecord(run, subject, body)
     return result as Promise<WorkflowResult<T>>
   }

@@ -125,6 +125,21 @@ it('does not count a failed verification as resolved by a shallower one', async 
   expect(failures).toMatchObject([{ count: 2, resolvedAt: '2026-01-05T00:00:00.000Z' }])
 })
 
+it.each([
+  ['verifyRestore', 'dr', undefined, 'dr'],
+  ['verifyRestore', undefined, 'dr', 'hot'],
+  ['verifyRestore', 'hot', 'dr', undefined],
+  ['replicate', 'dr', 'archive', undefined],
+] as const)('does not count a failed %s in repository %s as resolved in repository %s', async (workflow, failed, other, same) => {
+  const orders = { driver: 'files', root: '/etc', repository: 'hot', replicas: ['dr'] }
+  const { holdfast, append } = await createAuditFixture({ sources: { orders } })
+  await append('2026-01-02', workflow, { outcome: 'failed', report: { code: 'STORE_DENIED', repository: failed } })
+  await append('2026-01-03', workflow, { report: { repository: other } })
+  await append('2026-01-04', workflow, { report: { repository: same } })
+  const { failures } = JSON.parse((await holdfast('--json', 'report', ...PERIOD)).stdout)
+  expect(failures).toMatchObject([{ resolvedAt: '2026-01-04T00:00:00.000Z' }])
+})
+
 it('reads only the last record before the period, and notices a gap after it', async () => {
   const { holdfast, append, dir } = await createAuditFixture()
   const pathOf = (number: number) => join(dir, 'hot', auditRecordKey(WRITER, number))
