@@ -3,7 +3,7 @@ import { mkdir, rm } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { basename, join } from 'node:path'
 import type { VerificationResult } from '../../src/contract/results.ts'
-import { ERRORS, hasErrorCode, HoldfastError, errors } from '../../src/core/errors.ts'
+import { ERRORS, hasErrorCode, HoldfastError } from '../../src/core/errors.ts'
 import {
   type Artifact,
   listStoredObjects,
@@ -25,9 +25,7 @@ import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Service
 import { findRecentReads, type ObjectReads } from './read-back.ts'
 import { findPageViolation, getObjectDamage, type ObjectDamage, recordDamage, recordVerification } from './record-result.ts'
 import { formatFailedCheck } from '../../src/driver-kit/checks.ts'
-import { listRestoreNeeds } from '../../src/core/restore-needs.ts'
-import { checkExtensions } from '../../src/postgres/collations-and-extensions.ts'
-import { findBinDir, readProgramVersion } from '../../src/postgres/programs.ts'
+import { ruleOutMissingExtensions } from './missing-extensions.ts'
 
 interface VerifyPointInput extends RecoveryPointRef {
   depth: VerificationDepth
@@ -177,12 +175,12 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
   try {
     const onCreated = () => recordUnfinishedInstance(context, job.source, job.id, dir)
     const restored = await driver.restore(context, manifest, artifacts, { dir, onCreated, depth }).catch(toFailedCheck(context, 'restore'))
-    if (Array.isArray(restored)) return { checks: await ruleOutMissingExtensions(job, restored) }
+    if (Array.isArray(restored)) return { checks: await ruleOutMissingExtensions(source, manifest, restored, context.signal) }
     const { target, warnings = [] } = restored
     const checks = await driver
       .verify(context, manifest, target, { depth, artifacts, checks: source.verify.checks.map(withDefaultName) })
       .catch(toFailedCheck(context, 'comparison'))
-    await ruleOutMissingExtensions(job, checks)
+    await ruleOutMissingExtensions(source, manifest, checks, context.signal)
     const unchecked = checks.filter(({ isSkipped }) => isSkipped).map(({ name, actual }) => `${name}: ${actual}`)
     const notes = warnings.length + unchecked.length > 0 ? [...warnings.map(formatWarning), ...unchecked] : undefined
     if (job.keep)
@@ -195,26 +193,6 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
       await rm(dir, { recursive: true, force: true })
     }
   }
-}
-
-/**
- * Returns the checks of a test restore, unless they failed on a worker that lacks an extension of the dump.
- *
- * @throws TOOL_MISSING in that case. A recorded failure would make restores avoid an intact backup.
- */
-async function ruleOutMissingExtensions({ services, context, source, manifest }: VerificationJob, checks: VerificationCheck[]) {
-  const { postgresql, extensions } = listRestoreNeeds(manifest) ?? {}
-  const settings = getSourceConfig(services.config, source)
-  if (checks.every(({ ok }) => ok) || !extensions || settings.driver !== 'postgres-logical') return checks
-
-  const binDir = settings.binDir ?? (await findBinDir({ version: String(postgresql), newer: true, server: true }))
-  const version = await readProgramVersion(join(binDir, 'pg_restore'))
-  const installed = await checkExtensions(binDir, extensions, version, context.signal)
-  if (installed?.ok !== false) return checks
-  throw errors.toolMissing(`Cannot verify ${source} ${manifest.id} on ${hostname()}, because ${installed.detail}`, {
-    object: manifest.id,
-    next: `${installed.next}. Then run: holdfast verify ${source} ${manifest.id}`,
-  })
 }
 
 /** Matches the failures of a program that ran out of disk space or memory on the worker. */

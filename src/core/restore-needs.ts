@@ -5,7 +5,9 @@ import type { Manifest, RestoreNeeds } from './records.ts'
 export function listRestoreNeeds({ versions, artifacts, reference, consistency }: Manifest): RestoreNeeds | undefined {
   // The restore of a dump leaves out these entries, which are named like the keys of `versions`.
   const skipped = [consistency['providerOnly'], consistency['unrestorable']].flat()
-  const extensions = Object.keys(versions).flatMap((key) => (skipped.includes(key) ? [] : (/^extension (.+)$/.exec(key)?.[1] ?? [])))
+  const extensions = Object.keys(versions).flatMap((key) =>
+    skipped.includes(key) ? [] : (/^(?:cluster )?extension (.+)$/.exec(key)?.[1] ?? []),
+  )
 
   // pg_restore cannot read the archive of a newer pg_dump.
   const majors = [versions['postgresql'], versions['pg_dump']].map((version = '') => Number.parseInt(version, 10)).filter(Number.isFinite)

@@ -3,7 +3,7 @@ import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { SourcePreflightCheck } from '../driver-kit/job.ts'
 import { warningCheck } from '../driver-kit/checks.ts'
-import { type Client, queryColumn, withClient } from './client.ts'
+import { type Client, queryColumn, queryRows, withClient } from './client.ts'
 import { findBinDir, parseMajorVersion, readProgramProperty } from './programs.ts'
 import { checkServerSettings } from './scratch-settings.ts'
 
@@ -79,26 +79,41 @@ export async function checkExtensions(
   return warningCheck('extensions', missing.length === 0, detail, next)
 }
 
+interface ClusterExtensions {
+  /** The version of each extension, by name. If databases have different versions, one of them. */
+  versions: Record<string, string>
+  /** The databases whose extensions could not be read. */
+  unreachable: string[]
+}
+
+/** Reads the extensions of all databases of a cluster, except templates. Opens one additional session at a time. */
+export async function readClusterExtensions(client: Client, connection: string, signal: AbortSignal): Promise<ClusterExtensions> {
+  const found: ClusterExtensions = { versions: {}, unreachable: [] }
+  const read = (session: Client) =>
+    queryRows<{ name: string; version: string }>(session, 'select extname as name, extversion as version from pg_extension')
+  for (const database of await queryColumn(client, 'select datname from pg_database where datallowconn and not datistemplate order by 1'))
+    try {
+      for (const { name, version } of await withClient(connection, { database, signal }, read)) found.versions[name] = version
+    } catch {
+      found.unreachable.push(database)
+    }
+  return found
+}
+
 /**
  * Checks that the worker has every PostgreSQL extension and preloaded library that the cluster uses. Checks only the access to the settings
  * if the cluster's PostgreSQL version is not installed on the worker.
  */
 export async function checkClusterExtensions(
   client: Client,
-  { connection, binDir, version }: { connection: string; binDir: string | undefined; version: string },
+  { versions, unreachable }: ClusterExtensions,
+  { binDir, version }: { binDir: string | undefined; version: string },
   signal: AbortSignal,
 ): Promise<SourcePreflightCheck[]> {
   const programs = binDir ?? (await findBinDir({ version, server: true }).catch(() => undefined))
   const settings = await checkServerSettings(client, programs)
   if (programs === undefined) return settings
-  const extensions: string[] = []
-  const unreachable: string[] = []
-  for (const database of await queryColumn(client, 'select datname from pg_database where datallowconn and not datistemplate'))
-    await withClient(connection, { database, signal }, (other) => queryColumn(other, 'select extname from pg_extension')).then(
-      (names) => extensions.push(...names),
-      () => unreachable.push(database),
-    )
-  const check = await checkExtensions(programs, [...new Set(extensions)], version, signal)
+  const check = await checkExtensions(programs, Object.keys(versions), version, signal)
   const unchecked = unreachable.length > 0 ? ` (cannot connect to check ${unreachable.join(', ')})` : ''
   return [...(check ? [{ ...check, detail: `${check.detail}${unchecked}` }] : []), ...settings]
 }

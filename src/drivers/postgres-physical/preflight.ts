@@ -1,7 +1,7 @@
 /** Read-only checks of a cluster before a physical backup. */
 import { parseDurationSeconds } from '../../core/format.ts'
 import { type Client, queryRow, withClient } from '../../postgres/client.ts'
-import { checkClusterExtensions, checkCollations } from '../../postgres/collations-and-extensions.ts'
+import { checkClusterExtensions, checkCollations, readClusterExtensions } from '../../postgres/collations-and-extensions.ts'
 import type { Job, PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
 import { adviceCheck, requiredCheck, warningCheck } from '../../driver-kit/checks.ts'
 import { checkArchiveHealth, readArchiveHealth } from './archiver-health.ts'
@@ -15,16 +15,17 @@ export function preflight(engine: PhysicalEngine, job: Job<PhysicalSourceConfig>
   return withClient(connection, { isDirect: true }, async (client) => {
     const server = await describeCluster(client)
     const { versions, checks } = await engine.preflight(job, client, server)
+    const extensions = await readClusterExtensions(client, connection, signal)
     const checksums = server.hasChecksums ? 'data checksums are on' : 'data checksums are off, so damaged pages are not detected'
     return {
-      versions: { postgresql: server.version, ...versions, ...(await readContentVersions(client)) },
+      versions: { postgresql: server.version, ...versions, ...(await readContentVersions(client, extensions.versions)) },
       estimateBytes: server.bytes,
       checks: [
         ...checkArchiveHealth(await readArchiveHealth(client), { ...engine.describeArchiver(config), rpoSeconds }),
         ...checks,
         adviceCheck('data_checksums', server.hasChecksums, checksums, 'stop the cluster and run pg_checksums --enable'),
         await checkCollations(client),
-        ...(await checkClusterExtensions(client, { connection, binDir: config.binDir, version: server.version }, signal)),
+        ...(await checkClusterExtensions(client, extensions, { binDir: config.binDir, version: server.version }, signal)),
         ...(await checkFunctionPrivileges(client, config.barrier)),
       ],
     }
@@ -62,11 +63,17 @@ async function checkFunctionPrivileges(client: Client, barrier: boolean): Promis
 /**
  * Returns the versions of extensions and collations. Restoring with other collation versions changes the sort order and silently
  * invalidates text indexes.
+ *
+ * An extension that only other databases use is named `cluster extension NAME`. The status warns if no worker has it, but a restore does not
+ * require its library.
  */
-async function readContentVersions(client: Client): Promise<Record<string, string>> {
+async function readContentVersions(client: Client, clusterExtensions: Record<string, string>): Promise<Record<string, string>> {
   const { rows } = await client.query<{ name: string; version: string }>(`
     select 'extension ' || extname as name, extversion as version from pg_extension
     union all select 'collation ' || datcollate, coalesce(to_jsonb(d) ->> 'datcollversion', 'none') from pg_database d where datname = current_database()
     union all select distinct 'collation provider ' || collprovider::text, max(collversion) from pg_collation where collversion is not null group by collprovider`)
-  return Object.fromEntries(rows.map(({ name, version }) => [name, version]))
+  const versions = Object.fromEntries(rows.map(({ name, version }) => [name, version]))
+  for (const [name, version] of Object.entries(clusterExtensions))
+    if (!(`extension ${name}` in versions)) versions[`cluster extension ${name}`] = version
+  return versions
 }

@@ -276,6 +276,39 @@ describe('a recovery point without artifacts or a backup reference', () => {
   })
 })
 
+describe('a cluster in which another database uses an extension that the worker lacks', () => {
+  const ID = '20260301_120000_incremental'
+  beforeAll(async () => {
+    await source.cluster.query('create database shop template postgres strategy file_copy')
+    await source.cluster.query(
+      `create extension citext; create table customers (email citext primary key); insert into customers values ('ana'), ('ben');
+       update pg_extension set extname = 'abandoned' where extname = 'citext';
+       update pg_proc set probin = '$libdir/abandoned' where probin like '%citext'`,
+      'shop',
+    )
+    const { versions } = await source.driver.preflight(quiet())
+    await catalog.publishManifest({ ...(await source.take(ID, 'incremental')), versions })
+    await source.cluster.query('drop database shop')
+  })
+
+  test('lists that extension as needed', async () => {
+    const { points } = await catalog.scan()
+    expect(points.find(({ id }) => id === ID)?.needs?.extensions).toContain('abandoned')
+  })
+
+  test('is not marked as failed', async () => {
+    expect(await runVerification(ID, 'full')).toMatchObject({ code: 'TOOL_MISSING', message: expect.stringContaining('library abandoned') })
+    expect(await catalog.listVerifications('orders', ID)).toEqual([])
+  })
+
+  test('is marked as failed if another check fails too', async () => {
+    const verify: typeof source.driver.verify = (context, manifest, target, options) =>
+      source.driver.verify(context, manifest, target, { ...options, checks: [{ name: 'has orders', sql: 'select false' }] })
+    expect(await runVerification(ID, 'full', { ...source.driver, verify })).toMatchObject({ code: 'VERIFY_FAILED' })
+    expect(await failed(ID)).toEqual(['has orders', 'amcheck'])
+  })
+})
+
 test('the result of a verification names an extension that was not checked', async () => {
   const check = {
     id: 'extension',
