@@ -1,17 +1,19 @@
 /**
- * Watches the parts of `holdfast up` that the workflow `notify` depends on: Temporal and the disks. Notifications go out directly, and
+ * Watches the parts of `holdfast up` that the workflow `notify` depends on: Temporal, the schedules and the disks. Notifications go out directly, and
  * their state is in memory.
  */
 import type { Config } from '../src/config/schema.ts'
 import type { IncidentThread } from '../src/contract/notify.ts'
 import { messageOf } from '../src/core/errors.ts'
+import { formatShortList } from '../src/core/format.ts'
 import { listDueMessages, updateThreads } from '../src/notify/due-messages.ts'
 import type { Incident } from '../src/notify/incidents.ts'
 import { send } from '../src/notify/send.ts'
 import { formatDiskProblem, inspectDisk, inspectDisks } from '../src/status/disks.ts'
 import type { EmbeddedServer } from '../src/temporal/embedded-server.ts'
 import { findStall, MAX_STALL_MS } from '../src/temporal/liveness.ts'
-import { writeNotice } from '../src/temporal/notices.ts'
+import { readNotices, writeNotice } from '../src/temporal/notices.ts'
+import { listMissingSchedules, NOTIFY_SCHEDULE_ID } from '../src/temporal/schedules.ts'
 import { withNewClient } from './background-tasks.ts'
 
 export const SELF_CHECK_INTERVAL_MS = 10_000
@@ -20,10 +22,15 @@ const FAILURES_UNTIL_ALARM = 3
 const FAILURES_UNTIL_RESTART = MAX_STALL_MS / SELF_CHECK_INTERVAL_MS
 
 const TEMPORAL_PROBLEM = 'Temporal runs no workflows'
+const SCHEDULE_PROBLEM = 'Temporal lacks schedules of Holdfast'
 
 interface SelfCheckOptions {
   getConfig(): Config
   temporal: Pick<EmbeddedServer, 'restart' | 'isDown' | 'takeFailure'>
+  /** Returns false from each start of Temporal until it has received its schedules. */
+  isInService(): boolean
+  /** False if `holdfast up` does not manage the schedules. */
+  hasSchedules: boolean
   stateDir: string
   report(line: string): void
   /** Returns the current time in epoch milliseconds. */
@@ -31,29 +38,46 @@ interface SelfCheckOptions {
 }
 
 /** Creates the self-check. The caller runs `check` periodically. `listProblems` returns the titles of the current problems. */
-export function createSelfCheck({ getConfig, temporal, stateDir, report, now = Date.now }: SelfCheckOptions) {
+export function createSelfCheck({ getConfig, temporal, isInService, hasSchedules, stateDir, report, now = Date.now }: SelfCheckOptions) {
   const notify = createNotifier(report)
   let failures = 0
   let problems: string[] = []
-  let diskNotice: string | undefined
+  let missingSchedules: string[] = []
+  let checksWithoutSchedules = 0
 
   async function checkTemporal(notice: string): Promise<Incident[]> {
     const problem = await withNewClient(getConfig(), async (client) => {
       const since = await findStall(client, now())
       if (since) return `It answers, but has run nothing since ${since}`
-      if (notice !== diskNotice) await writeNotice(client, 'stateDiskLow', notice)
-      diskNotice = notice
+      if (notice !== ((await readNotices(client)).stateDiskLow ?? '')) await writeNotice(client, 'stateDiskLow', notice)
       return undefined
     }).catch((error: unknown) => `It does not answer (${messageOf(error)})`)
     failures = problem ? failures + 1 : 0
     if (failures > 0 && failures % FAILURES_UNTIL_RESTART === 0) temporal.restart()
+
+    // A restart is over only when the schedules are back.
+    const isRestarting = temporal.isDown() || !isInService()
     const exit = temporal.takeFailure()
-    if (temporal.isDown() || failures >= FAILURES_UNTIL_ALARM) return [createIncident('temporal', TEMPORAL_PROBLEM, exit ?? problem)]
+    if (isRestarting || failures >= FAILURES_UNTIL_ALARM)
+      return [createIncident('temporal', TEMPORAL_PROBLEM, exit ?? problem ?? 'It has not received its schedules')]
     return exit ? [{ ...createIncident('temporal', 'Temporal was restarted', exit), endedAt: new Date().toISOString() }] : []
   }
 
+  async function checkSchedules(): Promise<Incident[]> {
+    if (!hasSchedules) return []
+    // While Temporal fails, the last result stays. The check of Temporal reports the failure.
+    const config = getConfig()
+    if (failures === 0 && isInService())
+      missingSchedules = await withNewClient(config, (client) => listMissingSchedules(client, config)).catch(() => missingSchedules)
+
+    // A reload creates its schedules a moment after the configuration has changed.
+    checksWithoutSchedules = missingSchedules.length > 0 ? checksWithoutSchedules + 1 : 0
+    if (checksWithoutSchedules < FAILURES_UNTIL_ALARM) return []
+    return [createIncident('schedules', SCHEDULE_PROBLEM, `Missing: ${formatShortList(missingSchedules)}`, 'holdfast apply')]
+  }
+
   return {
-    listProblems: () => [...new Set([...problems, ...(temporal.isDown() ? [TEMPORAL_PROBLEM] : [])])],
+    listProblems: () => [...new Set([...problems, ...(temporal.isDown() || !isInService() ? [TEMPORAL_PROBLEM] : [])])],
     async check(): Promise<void> {
       const [state, others] = await Promise.all([inspectDisk('the state folder', stateDir), inspectDisks(getConfig())])
       const incidents = [
@@ -62,15 +86,18 @@ export function createSelfCheck({ getConfig, temporal, stateDir, report, now = D
           .map((disk) => createIncident(`disk${disk.path}`, formatDiskProblem(disk), disk.detail)),
         ...(await checkTemporal(state.state === 'ok' ? '' : `${stateDir} is running out of space`)),
       ]
-      problems = incidents.flatMap(({ title, endedAt }) => (endedAt ? [] : title))
-      await notify(getConfig(), incidents)
+      const scheduleIncidents = await checkSchedules()
+      problems = [...incidents, ...scheduleIncidents].flatMap(({ title, endedAt }) => (endedAt ? [] : title))
+      // While its own schedule exists, the workflow `notify` reports the missing ones.
+      await notify(getConfig(), [...incidents, ...(missingSchedules.includes(NOTIFY_SCHEDULE_ID) ? scheduleIncidents : [])])
     },
   }
 }
 
-function createIncident(topic: string, title: string, detail = ''): Incident {
-  const text = { summary: `${title}. ${detail}.`, impact: 'Backups and restores may fail, or not start.', commands: ['holdfast doctor'] }
-  return { id: `up/${topic}`, kind: 'schedule', state: title, title, text }
+function createIncident(topic: string, title: string, detail = '', command = 'holdfast doctor'): Incident {
+  const text = { summary: `${title}. ${detail}.`, impact: 'Backups and restores may fail, or not start.', commands: [command] }
+  // Nothing else reports these incidents, so they skip the delay of their severity.
+  return { id: `up/${topic}`, kind: 'schedule', state: title, title, text, isImmediate: true }
 }
 
 /** Returns a function that reports each change of the incidents, in the log and on the channels. A failed delivery is repeated by the next call. */
@@ -82,9 +109,7 @@ function createNotifier(report: SelfCheckOptions['report']) {
     for (const { id, text, endedAt } of incidents) if (endedAt || !open.some((thread) => thread.id === id)) report(text.summary)
     for (const { id, title } of open) if (!incidents.some((incident) => incident.id === id)) report(`Resolved: ${title}`)
     threads = updateThreads({ since: '', threads, ended: {} }, { at, incidents, isUnknown: () => false }, config.notifications).threads
-    // Nothing else reports these incidents, so they skip the delay of their severity.
-    const overdue = threads.map((thread) => ({ ...thread, since: new Date(0).toISOString() }))
-    const deliveries = listDueMessages(overdue, at, config.notifications).map(async (message) => {
+    const deliveries = listDueMessages(threads, at, config.notifications).map(async (message) => {
       const delivered = threads.find(({ key }) => key === message.key)?.delivered ?? {}
       const isFirstAttempt = delivered[message.channel] === undefined
       delivered[message.channel] ??= ''

@@ -32,6 +32,7 @@ import { openStore } from '../src/repository/stores/open.ts'
 import type { Store } from '../src/repository/stores/store.ts'
 import { addRetiredSource, type RetiredSource, retiredSourceError } from '../src/storage/retired-sources.ts'
 import { openWalArchive } from '../src/storage/select-readable-replica.ts'
+import { mayHaveLostPauses, readNotices } from '../src/temporal/notices.ts'
 import { listGroupServers, pointToServer } from '../src/config/nodes.ts'
 import { findSourceGroup } from '../src/config/sites.ts'
 
@@ -40,7 +41,11 @@ export interface WiredServices extends Services {
 }
 
 /** Creates the services of a worker. Stores are opened on first use and stay open until `close`. */
-export const createServices = (config: Config, client: Client): WiredServices => ({ ...openServices(config, client), client })
+export const createServices = (config: Config, client: Client): WiredServices => ({
+  ...openServices(config, client),
+  client,
+  mayHaveLostPauses: async () => mayHaveLostPauses(await readNotices(client)),
+})
 
 /** Creates the services of a drill that simulates the outage of a site. They know nothing of that site, and reach no live source. */
 export function createOutageServices({ config, client, limits }: Services, outage: SiteOutage): WiredServices {

@@ -7,8 +7,6 @@ import type { Config } from '../src/config/schema.ts'
 import { messageOf } from '../src/core/errors.ts'
 import { describeTakeover, isNewerTakeover, selectNewestTakeover, type Takeover } from '../src/core/takeovers.ts'
 import { withShortConnection } from '../src/network/temporal-connection.ts'
-import { listDueMessages, updateThreads } from '../src/notify/due-messages.ts'
-import type { Incident } from '../src/notify/incidents.ts'
 import { send } from '../src/notify/send.ts'
 import { logger } from '../src/observability/logger.ts'
 import { type Repositories, readTakeovers, spreadTakeover } from '../src/temporal/repository-ownership.ts'
@@ -22,7 +20,8 @@ import {
 } from '../src/temporal/control-plane.ts'
 import { readNotices, writeNotice, writeOwnership } from '../src/temporal/notices.ts'
 import { deleteActiveSchedules, NOTIFY_SCHEDULE_ID } from '../src/temporal/schedules.ts'
-import { repeat, withNewClient } from './background-tasks.ts'
+import { listAnnouncements } from './announce.ts'
+import { repeat } from './background-tasks.ts'
 import { openServices } from './services.ts'
 
 const log = logger('takeover')
@@ -42,8 +41,8 @@ interface WatchOptions {
   stateDir: string
   isControl: boolean
   signal: AbortSignal
-  /** The ISO time at which `holdfast up` started its Temporal, if that had no state. */
-  emptySince?: string
+  /** True under `holdfast up`, whose Temporal can lose its state at any restart. */
+  isEmbedded?: boolean
   /** Receives the settings of the server to use, after each check that knows of a takeover. */
   onSelect?(temporal: Config['temporal']): void
   /** Receives the message that a control plane was stopped. */
@@ -80,7 +79,6 @@ export async function watchTakeovers(options: WatchOptions): Promise<void> {
     const recorded = await readTakeovers(services)
     // A known takeover keeps the address under which this machine reaches its server.
     learn([newest, ...recorded.map(({ takeover }) => takeover)])
-    if (newest && wasMadeByLostState(newest, options)) await withNewClient(getConfig(), (client) => writeOwnership(client, { own: newest }))
     if (!temporal.standby) await checkServer(temporal)
     if (!isControl || !newest || signal.aborted) return
 
@@ -104,17 +102,23 @@ export async function watchTakeovers(options: WatchOptions): Promise<void> {
 }
 
 /** Returns true if this `holdfast up` made the takeover before it lost its state. That loss must not stop the backups. */
-const wasMadeByLostState = ({ createdAt, address, actor }: Takeover, { emptySince = '', getConfig }: WatchOptions): boolean =>
-  createdAt < emptySince && address === getConfig().temporal.address && actor.endsWith(`@${hostname()}`)
+const wasMadeByLostState = ({ createdAt, address, actor }: Takeover, server: Config['temporal'], stateCreatedAt = ''): boolean =>
+  createdAt < stateCreatedAt && address === server.address && actor.endsWith(`@${hostname()}`)
 
 /** Marks a namespace as replaced, and deletes its schedules. Idempotent. */
-async function stopControlPlane(server: Config['temporal'], takeover: Takeover, { getConfig, report }: WatchOptions): Promise<void> {
+async function stopControlPlane(server: Config['temporal'], takeover: Takeover, options: WatchOptions): Promise<void> {
+  const { getConfig, report, isEmbedded } = options
   const summary = `${describeTakeover(takeover)}. The control plane at ${server.address} has stopped its schedules, retention and notifications.`
   const onDeleted = (id: string) => {
     // Only one of several workers succeeds in deleting this schedule, so the message is sent once.
     if (id === NOTIFY_SCHEDULE_ID) void announce(getConfig(), summary)
   }
   const stop = async (client: Client) => {
+    const { stateCreatedAt } = await readNotices(client)
+    // The server is still starting.
+    if (isEmbedded && !stateCreatedAt) return
+    if (wasMadeByLostState(takeover, server, stateCreatedAt)) return void (await writeOwnership(client, { own: takeover }))
+
     const { replacedBy } = await writeOwnership(client, { replacedBy: takeover })
     if (!replacedBy) return
     if ((await deleteActiveSchedules(client, onDeleted)) === 0) return
@@ -126,17 +130,10 @@ async function stopControlPlane(server: Config['temporal'], takeover: Takeover, 
 
 /** Sends the last message of a control plane to each channel for operators. Retries, and logs a failure. */
 async function announce(config: Config, summary: string): Promise<void> {
-  const at = new Date().toISOString()
   const impact = 'The new control plane takes the backups and sends the messages. Close any incident that the old one left open.'
   const title = 'Another control plane has taken over'
   const text = { summary, impact, commands: ['holdfast status'] }
-  const incident: Incident = { id: 'takeover', kind: 'schedule', state: 'replaced', title, text, once: true }
-  const now = { at, incidents: [incident], isUnknown: () => false }
-  const { threads } = updateThreads({ since: at, threads: [], ended: {} }, now, config.notifications)
-
-  // No later check would send the message, so it skips the delay of its severity.
-  const immediate = threads.map((thread) => ({ ...thread, isImmediate: true as const }))
-  const deliveries = listDueMessages(immediate, at, config.notifications).map((message) => {
+  const deliveries = listAnnouncements(config, { id: 'takeover', title, text }).map((message) => {
     const isSent = () =>
       send(config, message).then(
         () => true,

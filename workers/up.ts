@@ -5,10 +5,10 @@ import { createSemaphore, type Semaphore } from '../src/concurrency/semaphore.ts
 import { loadConfigOrLastValid, loadConfigVersion, saveLastValid } from '../src/config/last-valid.ts'
 import type { Config } from '../src/config/schema.ts'
 import { watchConfigFile } from '../src/config/watch.ts'
-import { errors, messageOf } from '../src/core/errors.ts'
+import { errors, hasErrorCode, messageOf } from '../src/core/errors.ts'
 import { plural } from '../src/core/format.ts'
 import { redact } from '../src/observability/redaction.ts'
-import { lockStateDir } from '../src/process/state-lock.ts'
+import { findLockHolder, lockStateDir } from '../src/process/state-lock.ts'
 import { ensureBackupPrograms } from '../src/programs/required-programs.ts'
 import { checkListenAddress, type RunningWebServer, startWebServer } from '../src/server/listen.ts'
 import { describeLostState } from '../src/status/lost-state.ts'
@@ -18,6 +18,7 @@ import { syncDatabaseSchedules } from '../src/temporal/database-schedules.ts'
 import { readNotices, writeNotice } from '../src/temporal/notices.ts'
 import { toFailure } from '../src/temporal/runs/convert-failure.ts'
 import { planSchedules, reconcileSchedules } from '../src/temporal/schedules.ts'
+import { announceFailure } from './announce.ts'
 import { ignoreOutputErrors, keepLivenessProbe, repeat, keepProgramsPublished } from './background-tasks.ts'
 import { openFirstBackupQueue, runDiscovery } from './database-watch.ts'
 import { listLocalRoles } from './local-roles.ts'
@@ -27,6 +28,9 @@ import { watchTakeovers } from './takeover-watch.ts'
 import { installRuntime, type RunningWorker, startWorker } from './worker.ts'
 import { removeOrphanedTempDirs } from '../src/filesystem/process-temp-dir.ts'
 
+/** How soon `up` notices that Temporal was restarted. */
+const RESTART_POLL_MS = 500
+
 /** The running parts, and the configuration that they currently use. */
 interface Installation {
   config: Config
@@ -34,90 +38,134 @@ interface Installation {
   worker: RunningWorker
   page: RunningWebServer
   listProblems(): string[]
+  /** Why the configuration file is not in use. Empty if it is. */
+  configNotice: string
+}
+
+/** What remains to be done when `up` ends. */
+interface Shutdown {
+  cleanups: (() => Promise<void>)[]
+  /** Returns the configuration whose channels learn of a failure. Absent until a configuration is loaded. */
+  getConfig?(): Config
 }
 
 /**
- * Runs until SIGINT or SIGTERM, and applies each change of the configuration file.
+ * Runs until SIGINT or SIGTERM, and applies each change of the configuration file. Sends a failure to the notification channels.
  *
  * @throws BUSY if another `holdfast up` uses the state directory, or a port is in use.
  * @throws TEMPORAL_UNREACHABLE if the Temporal server does not start.
  */
 export async function up(options: UpOptions): Promise<void> {
+  const { stateDir, report } = options
   const stopping = new AbortController()
   const stop = () => stopping.abort()
   for (const signal of ['SIGINT', 'SIGTERM'] as const) process.on(signal, stop)
-  const cleanups: (() => Promise<void>)[] = []
+  const shutdown: Shutdown = { cleanups: [] }
   try {
-    await runUntilStopped(options, stopping.signal, cleanups)
+    await runUntilStopped(options, stopping.signal, shutdown)
   } catch (error) {
-    if (!stopping.signal.aborted) throw error
+    if (stopping.signal.aborted) return
+    // If another `holdfast up` has the state directory, the backups continue.
+    const holder = await findLockHolder(stateDir).catch(() => undefined)
+    const isSecondInstance = holder !== undefined && shutdown.cleanups.length === 0
+    if (shutdown.getConfig && !isSecondInstance) await announceFailure(shutdown.getConfig(), stateDir, error, report)
+    throw error
   } finally {
     stop()
-    for (const cleanUp of cleanups.toReversed())
-      await cleanUp().catch((error: unknown) => options.report(describeFailure('Cannot shut down cleanly', error)))
+    for (const cleanUp of shutdown.cleanups.toReversed())
+      await cleanUp().catch((error: unknown) => report(describeFailure('Cannot shut down cleanly', error)))
     for (const signal of ['SIGINT', 'SIGTERM'] as const) process.off(signal, stop)
   }
 }
 
-/** Starts all parts, and appends a function to `cleanups` for each. */
-async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups: (() => Promise<void>)[]): Promise<void> {
-  const { configFile, stateDir, uiPort, report } = options
+/** Starts all parts, and appends a function to the cleanups for each. */
+async function runUntilStopped(options: UpOptions, signal: AbortSignal, shutdown: Shutdown): Promise<void> {
+  const { configFile, stateDir, uiPort, hasSchedules, report } = options
+  const { cleanups } = shutdown
   const stopped = once(signal, 'abort')
-  const startedAt = new Date().toISOString()
+
   // Watch before loading, so that a change during start-up is not missed.
   const changes = await watchConfigFile(configFile, signal)
   const { config: written, text, rejection } = await loadConfigOrLastValid(configFile, stateDir)
+  shutdown.getConfig = () => written
   refuseStandby(written)
   const config = await loadInventories(written)
+
+  // The cheap refusals come before the start of Temporal.
   const lock = await lockStateDir(stateDir)
   cleanups.push(lock.release)
   await checkListenAddress(options.page)
   await ensureBackupPrograms({ signal })
-  const temporal = await startEmbeddedServer({ ...config.temporal, stateDir, uiPort, signal })
+  let damage: string | undefined
+  const onDamage = (description: string) => {
+    damage = description
+    report(`Temporal's state file ${description}`)
+  }
+  const temporal = await startEmbeddedServer({ ...config.temporal, stateDir, uiPort, signal, onDamage })
   cleanups.push(temporal.stop)
   const { client, stateFile, uiUrl, sandboxProblem } = temporal
-  // After a long stop, Temporal may be too busy to answer. The status reports schedules that are missing or do not run.
-  if (options.hasSchedules)
-    await reconcileSchedules(client, config, { dryRun: false }).catch((error: unknown) =>
-      report(`Cannot update the schedules: ${toFailure(error).message}\n  next: holdfast apply`),
-    )
   signal.throwIfAborted()
+
   ignoreOutputErrors()
   installRuntime()
   const worker = await startWorker(config, await listLocalRoles(config, report))
   cleanups.push(worker.stop)
   signal.throwIfAborted()
+
   const getConfig = (): Config => installation.config
-  const { check, listProblems } = createSelfCheck({ getConfig, temporal, stateDir, report })
+  let servedStart = 0
+  const isInService = () => servedStart === temporal.getStartCount()
+  const { check, listProblems } = createSelfCheck({ getConfig, temporal, isInService, hasSchedules, stateDir, report })
   const page = await startWebServer({ ...options.page, ...openPageContext(config, uiUrl), listProblems })
   cleanups.push(page.stop)
   await lock.announce(page.url)
   signal.throwIfAborted()
-  const installation = { config, temporal, worker, page, listProblems }
+  const installation = { config, temporal, worker, page, listProblems, configNotice: '' }
+  shutdown.getConfig = getConfig
   await (rejection ? recordRejection(installation, options, rejection) : recordAppliedConfig(installation, options, text))
+
+  // The file, the servers and a restart of Temporal all change the schedules, one change at a time.
+  const changing = createSemaphore(1)
+  const queueFirstBackups = openFirstBackupQueue({ client, getConfig, report, signal })
+  const backUpNewSources = () => hasSchedules && queueFirstBackups()
+  const discover = async () => queueFirstBackups(await followDatabases(installation, options, changing, signal))
+  const ready = Promise.withResolvers<void>()
+  const stateChecked = Promise.withResolvers<void>()
+
+  /** Does everything that Temporal needs after a start. Any start may be on an empty state, so none relies on an earlier one. */
+  async function bringIntoService(): Promise<void> {
+    const start = temporal.getStartCount()
+    await changing.run(() => publishConfig(installation, options))
+    servedStart = start
+
+    // Not awaited, because an unreachable repository must not delay the start. Retention waits for the result, so a failure is repeated.
+    const checkState = async () => {
+      await checkForLostState(installation, damage, report)
+      damage = undefined
+      backUpNewSources()
+      stateChecked.resolve()
+    }
+    ready.promise.then(checkState).catch((error: unknown) => {
+      if (!signal.aborted) report(describeFailure("Cannot check whether Temporal's state was lost", error))
+      servedStart = 0
+    })
+  }
+
+  // After a long stop, Temporal may be too busy to answer. The periodic task below then tries again.
+  await bringIntoService().catch((error: unknown) => report(describeFailure('Cannot update the schedules yet', error)))
+  signal.throwIfAborted()
   await options.onReady({ config, pageUrl: page.url, stateFile, uiUrl, sandboxProblem })
+  ready.resolve()
 
   const checking = Promise.all([keepLivenessProbe(config, signal), repeat('check itself', SELF_CHECK_INTERVAL_MS, signal, check)])
   cleanups.push(async () => void (await checking))
-  const isEmpty = await readNotices(client).then(
-    ({ stateLost }) => stateLost === undefined,
-    () => false,
-  )
-  // Not awaited, because a silent repository must not delay the shutdown.
+  // Not awaited, because a silent repository or server must not delay the shutdown.
+  void repeat('bring Temporal into service', RESTART_POLL_MS, signal, async () => temporal.isDown() || isInService() || bringIntoService())
   void removeOrphanedTempDirs()
   void keepProgramsPublished(worker, signal)
-  void watchTakeovers({ getConfig, stateDir, isControl: true, signal, report, emptySince: isEmpty ? startedAt : undefined })
-  const queueFirstBackups = openFirstBackupQueue({ client, getConfig, report, signal })
-  const backUpNewSources = () => options.hasSchedules && queueFirstBackups()
-  // Not awaited, because an unreachable repository must not delay a reload.
-  const stateChecked = checkForLostState(installation, report)
-    .catch((error: unknown) => signal.aborted || report(describeFailure("Cannot check whether Temporal's state was lost", error)))
-    .then(backUpNewSources)
+  void watchTakeovers({ getConfig, stateDir, isControl: true, isEmbedded: true, signal, report })
+  void stateChecked.promise.then(() => repeat('discover databases', DISCOVERY_INTERVAL_MS, signal, discover))
 
-  // The file and the servers both change the configuration, one change at a time.
-  const changing = createSemaphore(1)
-  const discover = async () => queueFirstBackups(await followDatabases(installation, options, changing, signal))
-  void stateChecked.then(() => repeat('discover databases', DISCOVERY_INTERVAL_MS, signal, discover))
   const applying = (async () => {
     for await (const _ of changes) {
       if (!(await changing.run(() => reload(installation, options)))) continue
@@ -128,6 +176,17 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, cleanups
   })()
   cleanups.push(() => applying.then(() => changing.run(async () => {})))
   await Promise.race([stopped, applying, worker.ended, temporal.ended])
+}
+
+/** Writes the schedules and the notice about the configuration file to Temporal. Throws if Temporal does not answer. */
+async function publishConfig({ temporal: { client }, config, configNotice }: Installation, options: UpOptions): Promise<void> {
+  await writeNotice(client, 'configRejected', configNotice)
+  if (!options.hasSchedules) return
+  await reconcileSchedules(client, config, { dryRun: false }).catch((error: unknown) => {
+    // Another attempt would get the same refusal. The SDK throws a TypeError for a schedule that Temporal rejects.
+    if (!hasErrorCode(error, 'TAKEN_OVER', 'CONFIG_INVALID') && !(error instanceof TypeError)) throw error
+    options.report(describeFailure('Cannot update the schedules', error))
+  })
 }
 
 /** Applies the new and dropped databases of the server sources to the running parts. Returns the sources that need a first backup. */
@@ -187,21 +246,25 @@ async function reload(installation: Installation, options: UpOptions): Promise<b
 }
 
 /** Keeps the text of the configuration for the next start, and clears an earlier rejection from the status. Never throws. */
-async function recordAppliedConfig({ temporal }: Installation, { configFile, stateDir, report }: UpOptions, text: string): Promise<void> {
+async function recordAppliedConfig(installation: Installation, { configFile, stateDir, report }: UpOptions, text: string): Promise<void> {
   await saveLastValid(configFile, stateDir, text).catch((error: unknown) =>
     report(`Cannot keep a copy of ${configFile}: ${messageOf(error)}`),
   )
-  await setConfigNotice(temporal, '', report)
+  await setConfigNotice(installation, '', report)
 }
 
 /** Tells the user why the configuration file is not in use, in the log and in the status. Never throws. */
-async function recordRejection({ temporal }: Installation, { report }: UpOptions, error: unknown): Promise<void> {
+async function recordRejection(installation: Installation, { report }: UpOptions, error: unknown): Promise<void> {
   report(describeFailure('The previous configuration stays in use', error))
-  await setConfigNotice(temporal, redact(toFailure(error).message), report)
+  await setConfigNotice(installation, redact(toFailure(error).message), report)
 }
 
-const setConfigNotice = ({ client }: EmbeddedServer, text: string, report: UpOptions['report']): Promise<void> =>
-  writeNotice(client, 'configRejected', text).catch((error: unknown) => report(describeFailure('Cannot update the status', error)))
+async function setConfigNotice(installation: Installation, text: string, report: UpOptions['report']): Promise<void> {
+  installation.configNotice = text
+  await writeNotice(installation.temporal.client, 'configRejected', text).catch((error: unknown) =>
+    report(describeFailure('Cannot update the status', error)),
+  )
+}
 
 function requireSameServer({ temporal: before }: Config, { temporal: after }: Config): void {
   if (before.address === after.address && before.namespace === after.namespace) return
@@ -233,10 +296,14 @@ function openPageContext(config: Config, uiUrl: string | undefined) {
  * Tells the user what is missing if Temporal started empty although backups may exist. The result is stored in Temporal, so each new state
  * is checked once, even if its first start was interrupted.
  */
-async function checkForLostState({ config, temporal }: Installation, report: UpOptions['report']): Promise<void> {
+async function checkForLostState(
+  { config, temporal }: Installation,
+  damage: string | undefined,
+  report: UpOptions['report'],
+): Promise<void> {
   if ((await readNotices(temporal.client)).stateLost !== undefined) return
   const services = openServices(config)
-  const notice = await describeLostState(services, config, temporal.stateFile).finally(() => services.close())
+  const notice = await describeLostState(services, config, temporal.stateFile, damage).finally(() => services.close())
   if (notice) report(notice)
   await writeNotice(temporal.client, 'stateLost', notice ?? '')
 }

@@ -43,7 +43,7 @@ export const retention = defineWorkflow('retention', {
 async function pruneSource(run: Run, source: string, input: ParsedInput<'retention'>): Promise<RetentionReport> {
   const { dryRun, acceptGap } = input
   if (acceptGap && !dryRun) await control.acceptGap({ source, repository: input.repository, actor: getStartedBy() ?? 'unknown' })
-  const plan = await control.planRetention({ source, repository: input.repository })
+  const plan = await control.planRetention({ source, repository: input.repository, dryRun })
   const { repository, ownRepository, pruneHost, pitrWindow, keepSnapshots, walRetention = [], transitions = [] } = plan
   const pruner = pruneHost === undefined ? undefined : dataWorker(pruneHost, 'retention')
   if (!dryRun) await pruner?.removeLeftovers({ source, repository }, source)

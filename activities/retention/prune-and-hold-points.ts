@@ -66,7 +66,23 @@ function createUncheckedActivities(services: Services) {
       return Object.keys(config.sources)
     },
 
-    planRetention: ({ source, repository }: { source: string; repository?: string }) => buildRetentionPlan(services, source, repository),
+    /** Plans the retention of a source. After Temporal has lost its state, only the plan of a dry run changes anything. */
+    async planRetention({
+      source,
+      repository,
+      dryRun,
+    }: {
+      source: string
+      repository?: string
+      dryRun?: boolean
+    }): Promise<RetentionReport> {
+      const plan = await buildRetentionPlan(services, source, repository)
+      if (!(await services.mayHaveLostPauses?.())) return plan
+      const suspended = `Nothing of ${source} is pruned, because Temporal has lost its state and any pauses. To resume: holdfast apply`
+      if (dryRun) return { ...plan, suspended }
+      const keep = [...plan.keep, ...plan.delete.map(({ id }) => ({ id, reasons: ['retention waits for holdfast apply'] }))]
+      return { source, repository: plan.repository, keep, delete: [], locked: [], held: [], suspended }
+    },
 
     acceptGap: async ({ source, repository, actor }: { source: string; repository?: string; actor: string }) =>
       acceptGap(await openCatalog(source, repository), source, actor),

@@ -28,6 +28,8 @@ export interface Services {
   client: Client
   /** The name of the retired source for which `config` has stand-in settings, if any. */
   retiredSource?: string
+  /** Returns true if Temporal may have forgotten that retention was paused. Absent outside a worker. */
+  mayHaveLostPauses?(): Promise<boolean>
   store(repository: string): Promise<Store>
   /** With `isPresent`, a run that reads the repositories as of an earlier time gets the present, writable catalog. */
   catalog(repository: string, options?: { isPresent: boolean }): Promise<Catalog>

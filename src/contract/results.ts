@@ -334,7 +334,7 @@ export interface RetentionReport {
    * at the same or a greater depth.
    */
   failed?: string[]
-  /** Says why expired recovery points are kept after a gap in the backups. */
+  /** Says why expired recovery points are kept after a gap in the backups, or after Temporal has lost its state. */
   suspended?: string
   /** Recovery points that were kept because pgBackRest backups taken outside Holdfast (`dependents`) depend on them. */
   withDependents?: { id: string; dependents: string[] }[]

@@ -112,7 +112,8 @@ export function updateThreads(
   return { threads, ended: Object.fromEntries(incidents.flatMap(({ id, endedAt: end }) => (end === undefined ? [] : [[id, end]]))) }
 }
 
-function openThread({ id, kind, title, text, state, customers, once }: Incident, at: string, config: NotificationsConfig): IncidentThread {
+function openThread(incident: Incident, at: string, config: NotificationsConfig): IncidentThread {
+  const { id, kind, title, text, state, customers, once, isImmediate } = incident
   const key = hash('sha256', `${id} ${at}`).slice(0, 12)
   const thread = {
     id,
@@ -128,7 +129,7 @@ function openThread({ id, kind, title, text, state, customers, once }: Incident,
     delivered: {},
   }
   // The probes have already waited for the lag to pass.
-  return kind === 'lag' && !config.incidents.lag ? { ...thread, isImmediate: true } : thread
+  return isImmediate || (kind === 'lag' && !config.incidents.lag) ? { ...thread, isImmediate: true } : thread
 }
 
 function updateThread(thread: IncidentThread, { kind, text, state }: Incident, at: string, config: NotificationsConfig): IncidentThread {

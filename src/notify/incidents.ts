@@ -23,6 +23,8 @@ export interface Incident {
   customers?: true
   /** If set, the incident is reported once, and no message is sent when it ends. */
   once?: true
+  /** If set, the first message skips the delay of the severity. */
+  isImmediate?: true
   /** The time when the incident ended (ISO 8601). Absent while the incident is ongoing. */
   endedAt?: string
   /** If set, a closing message is sent only if an earlier message announced the incident. */
@@ -152,6 +154,8 @@ export function healthIncidents({ reasons, sources }: Overview, config: Config, 
       kind: REASONS[code].kind,
       state: group.map(getReasonState).join(' ').slice(0, 500),
       title: formatReasonTitle(worst),
+      // Only an operator ends this incident, so waiting cannot avoid a false alarm.
+      ...(code === 'stateLost' && { isImmediate: true as const }),
       text: {
         summary: group.map(formatReasonSentence).join(' '),
         impact,

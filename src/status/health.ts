@@ -412,7 +412,7 @@ function* noticeReasons({ notices: { stateLost, configRejected, stateDiskLow } =
   for (const disk of [...stateDisk, ...disks])
     yield { code: 'diskLow', subject: disk.path, text: formatDiskProblem(disk), detail: disk.detail, command, affects: [] }
   if (stateLost) {
-    const text = 'Temporal lost its state, including any pauses of backups and their retention'
+    const text = 'Temporal lost its state, including any pauses. Nothing is pruned, and a restore may be unfinished'
     yield { code: 'stateLost', text, detail: stateLost, command: 'holdfast apply', affects: [] }
   }
   if (configRejected) {

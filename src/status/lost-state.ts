@@ -3,8 +3,17 @@ import type { Config } from '../config/schema.ts'
 import { plural } from '../core/format.ts'
 import { type CatalogProvider, listRecoveryPoints } from './list-points.ts'
 
-/** Returns the notice, or undefined if the repositories are known to be empty, as in a new installation. */
-export async function describeLostState(provider: CatalogProvider, config: Config, stateFile: string): Promise<string | undefined> {
+/**
+ * Returns the notice, or undefined if the repositories are known to be empty, as in a new installation.
+ *
+ * @param cause - What happened to the state file, as the rest of a sentence that begins with its path.
+ */
+export async function describeLostState(
+  provider: CatalogProvider,
+  config: Config,
+  stateFile: string,
+  cause = 'was missing',
+): Promise<string | undefined> {
   const count = await countRecoveryPoints(provider, config).catch(() => undefined)
   if (count === 0) return undefined
   const finding =
@@ -12,10 +21,10 @@ export async function describeLostState(provider: CatalogProvider, config: Confi
       ? 'A repository is unavailable. Unless this is the first start:'
       : `The repositories have ${plural(count, 'recovery point')}.`
   return (
-    `${stateFile} was missing, so Temporal started empty. ${finding}\n` +
+    `${stateFile} ${cause}, so Temporal started empty. ${finding}\n` +
     '  Kept: recovery points, verifications, holds and the audit log.\n' +
     '  Lost: the list of runs, runs in progress, open approvals, and pauses of schedules. Repeat any restore that was running.\n' +
-    '  To acknowledge this notice: holdfast apply'
+    '  Backups resume, but nothing is pruned. Pause again any schedule that must not run, and then: holdfast apply'
   )
 }
 

@@ -3,23 +3,22 @@
  * a sandbox, whose ports only this user and root can reach.
  */
 import { once } from 'node:events'
-import { mkdir, readFile, rm, writeFile } from 'node:fs/promises'
+import { mkdir, readFile, rm } from 'node:fs/promises'
 import { createServer } from 'node:net'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Client } from '@temporalio/client'
 import { errors, type HoldfastError, hasErrorCode, messageOf } from '../core/errors.ts'
-import { quoteShellArg } from '../core/shell.ts'
-import { requireFreeSpace } from '../filesystem/free-space.ts'
 import { markerEnv, stopMarked } from '../process/find-processes.ts'
-import { run, startDaemon } from '../process/run.ts'
+import { startDaemon } from '../process/run.ts'
 import { findSandboxProblem, type SandboxProblem, sandboxed } from '../process/sandbox.ts'
 import { findListenerUid } from '../process/socket-owner.mjs'
 import { isPortOpen, until } from '../concurrency/wait.ts'
 import { ensureTemporal } from '../programs/required-programs.ts'
-import { pathExists } from '../filesystem/missing-files.ts'
 import { connectClient, parseLocalPort, type TemporalEndpoint } from '../network/temporal-connection.ts'
+import { readNotices, writeNotice } from './notices.ts'
 import { registerSearchAttributes } from './search-attributes.ts'
+import { describeReset, markStateFileComplete, prepareStateFile } from './state-file.ts'
 
 const LOOPBACK = '127.0.0.1'
 const STARTUP_TIMEOUT_MS = 120_000
@@ -46,6 +45,8 @@ interface EmbeddedServerOptions extends TemporalEndpoint {
   /** The port of the Temporal UI. If absent, the UI is disabled. */
   uiPort?: number
   signal: AbortSignal
+  /** Called if a start has set a damaged state file aside. `damage` continues a sentence that begins with the file's path. */
+  onDamage(damage: string): void
 }
 
 export interface EmbeddedServer {
@@ -58,6 +59,8 @@ export interface EmbeddedServer {
   ended: Promise<void>
   /** Returns true from the exit of the server until it is ready again. */
   isDown(): boolean
+  /** Returns how often the server has become ready, including the first time. */
+  getStartCount(): number
   /** Returns why the server is down, or why it was restarted since the last call. */
   takeFailure(): string | undefined
   /** Stops a server that hangs, so that it is started again. */
@@ -72,8 +75,7 @@ export interface EmbeddedServer {
  *
  * @throws CONFIG_INVALID if the address is not 127.0.0.1.
  * @throws BUSY if a port is in use.
- * @throws INTEGRITY if the state file is corrupt.
- * @throws TEMPORAL_UNREACHABLE if the server exits during start-up.
+ * @throws TEMPORAL_UNREACHABLE if the state file cannot be checked, or the server exits during start-up.
  */
 export async function startEmbeddedServer(options: EmbeddedServerOptions): Promise<EmbeddedServer> {
   const stopping = new AbortController()
@@ -84,6 +86,7 @@ export async function startEmbeddedServer(options: EmbeddedServerOptions): Promi
   const { client, stateFile, uiUrl, sandboxProblem } = server
   let failure: string | undefined
   let isDown = false
+  let startCount = 1
   let restarting: Promise<void> | undefined
   const supervise = async () => {
     for (;;) {
@@ -96,6 +99,7 @@ export async function startEmbeddedServer(options: EmbeddedServerOptions): Promi
           await Promise.all([restarting, server.stop()])
           server = await startServer({ ...options, signal })
           await server.client.connection.close()
+          startCount += 1
           isDown = false
         } catch (error) {
           if (hasErrorCode(error, 'BUSY')) throw error
@@ -110,6 +114,7 @@ export async function startEmbeddedServer(options: EmbeddedServerOptions): Promi
   return {
     ...{ client, stateFile, uiUrl, sandboxProblem, ended },
     isDown: () => isDown,
+    getStartCount: () => startCount,
     takeFailure() {
       const last = failure
       if (!isDown) failure = undefined
@@ -157,7 +162,8 @@ async function startServer(options: EmbeddedServerOptions) {
   )
   if (uiPort) await requireFreePort(uiPort, 'choose another port with --ui-port')
   await mkdir(dir, { recursive: true, mode: 0o700 })
-  await prepareStateFile(stateFile)
+  const damage = await prepareStateFile(stateFile)
+  if (damage) options.onDamage(damage)
   const args = [
     ...['server', 'start-dev', '--ip', LOOPBACK, '--port', String(port), '--namespace', namespace, '--log-level', 'error'],
     ...['--db-filename', stateFile, '--sqlite-pragma', 'journal_mode=WAL'],
@@ -174,7 +180,7 @@ async function startServer(options: EmbeddedServerOptions) {
   const exited = daemon.exited.then((code) => serverExitedError(code, stateFile, logFile))
   try {
     const client = await connectWhenReady(options, exited)
-    await rm(incompleteMarker(stateFile), { force: true })
+    await markStateFileComplete(stateFile)
     const uiUrl = uiPort ? `http://${LOOPBACK}:${uiPort}` : undefined
     return { client, stateFile, uiUrl, sandboxProblem, exited, stop }
   } catch (error) {
@@ -197,41 +203,6 @@ async function requireFreePort(port: number, next: string): Promise<void> {
   const object = `${LOOPBACK}:${port}`
   if (await isPortOpen(LOOPBACK, port)) throw errors.busy(`Cannot start Temporal: another program listens on ${object}`, { object, next })
 }
-
-/** Returns the path of a file that exists while Temporal creates its schema. Temporal cannot start on a partly created schema. */
-const incompleteMarker = (stateFile: string): string => `${stateFile}.incomplete`
-
-/** Checks an existing state file, or prepares the creation of a new one. */
-async function prepareStateFile(file: string): Promise<void> {
-  if ((await pathExists(file)) && !(await pathExists(incompleteMarker(file)))) return checkStateFile(file)
-  await writeFile(incompleteMarker(file), '')
-  for (const suffix of ['', '-wal', '-shm']) await rm(`${file}${suffix}`, { force: true })
-}
-
-const QUICK_CHECK = `
-  try {
-    const database = new (require('node:sqlite').DatabaseSync)(process.argv[1])
-    database.prepare('select 1 from namespaces').get()
-    console.log(database.prepare('pragma quick_check(1)').get().quick_check)
-  } catch (error) {
-    console.log(error.message)
-  }`
-
-/**
- * Temporal starts on a partly corrupt file, and then fails only the affected workflows and schedules. The check runs in a child process,
- * because `node:sqlite` blocks and prints a warning that it is experimental.
- */
-async function checkStateFile(file: string): Promise<void> {
-  const { stdout } = await run({ program: process.execPath, args: ['--eval', QUICK_CHECK, file] })
-  const verdict = stdout.trim().split('\n').at(-1)
-  if (verdict === 'ok') return
-  // SQLite cannot open a sound file on a full disk.
-  await requireFreeSpace(file, 1e6, 'start Temporal')
-  throw errors.integrity(`Cannot use Temporal's state file ${file}: ${verdict}`, { object: file, next: describeReset(file) })
-}
-
-const describeReset = (file: string): string =>
-  `start again after mv ${quoteShellArg(file)} ${quoteShellArg(`${file}.old`)}. This loses the history of runs, but no backups`
 
 async function connectWhenReady({ address, namespace, signal }: EmbeddedServerOptions, exited: Promise<Error>): Promise<Client> {
   const port = parseLoopbackPort(address)
@@ -261,6 +232,9 @@ async function connectWhenReady({ address, namespace, signal }: EmbeddedServerOp
 
 async function prepareNamespace(client: Client): Promise<void> {
   const { namespace } = client.options
+  // This comes first, because it keeps retention from running until the new state was compared with the repositories.
+  if (!(await readNotices(client)).stateCreatedAt) await writeNotice(client, 'stateCreatedAt', new Date().toISOString())
+
   const { config } = await client.workflowService.describeNamespace({ namespace })
   // Replace only Temporal's default, so that users can set their own retention.
   const retention = config?.workflowExecutionRetentionTtl?.seconds

@@ -9,6 +9,8 @@ import { isNewerTakeover, type Takeover } from '../core/takeovers.ts'
 export interface Notices {
   /** Describes a loss of Temporal's state, until `holdfast apply` acknowledges it. */
   stateLost?: string
+  /** The ISO time at which `holdfast up` created the state of its Temporal. Absent on any other Temporal server. */
+  stateCreatedAt?: string
   /** Explains why the configuration file is not in use. */
   configRejected?: string
   /** Names the state folder if its disk is nearly full. */
@@ -27,7 +29,7 @@ export interface Ownership {
   replacedBy?: Takeover
 }
 
-const NOTICE_NAMES = ['stateLost', 'configRejected', 'stateDiskLow', 'discoveryFailed', 'standbyUnreachable']
+const NOTICE_NAMES = ['stateLost', 'stateCreatedAt', 'configRejected', 'stateDiskLow', 'discoveryFailed', 'standbyUnreachable']
 
 const KEY_PREFIX = 'holdfast.'
 
@@ -40,6 +42,10 @@ export async function readNotices({ workflowService, options: { namespace } }: C
   const notices = Object.fromEntries(NOTICE_NAMES.map((name) => [name, data?.[KEY_PREFIX + name]]))
   return { ...notices, own, replacedBy: isNewerTakeover(other, own) ? other : undefined }
 }
+
+/** Returns true if Temporal may have forgotten a pause of retention: its state was lost, or is new and not checked yet. */
+export const mayHaveLostPauses = ({ stateLost, stateCreatedAt }: Notices): boolean =>
+  stateLost === undefined ? stateCreatedAt !== undefined : stateLost !== ''
 
 /** Returns the ownership of the client's namespace. */
 export const readOwnership: (client: Client) => Promise<Ownership> = readNotices

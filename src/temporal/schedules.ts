@@ -3,6 +3,7 @@ import { hash } from 'node:crypto'
 import type { Duration, Workflow } from '@temporalio/common'
 import type { Client, ScheduleDescription, ScheduleOptions, ScheduleOptionsStartWorkflowAction, ScheduleSummary } from '@temporalio/client'
 import canonicalize from 'canonicalize'
+import { mapConcurrently } from '../concurrency/parallel.ts'
 import { listReplicaTargets, findWarmStandby } from '../config/lookup.ts'
 import type { Config, SourceConfig } from '../config/schema.ts'
 import { isDropped } from '../config/server-sources.ts'
@@ -306,6 +307,17 @@ export async function requireOwnNamespace(client: Client, config: Config): Promi
     const found = scheduleId.startsWith(SCHEDULE_PREFIX) && (await describeSchedule(client, scheduleId))
     if (found) return refuseForeignSchedule(found, config)
   }
+}
+
+/** Returns the IDs of the configured schedules that Temporal lacks. Returns none after a takeover, which deletes them on purpose. */
+export async function listMissingSchedules(client: Client, config: Config): Promise<string[]> {
+  const unlisted = new Set(planSchedules(config).map(({ id }) => id))
+  for await (const { scheduleId } of client.schedule.list()) unlisted.delete(scheduleId)
+  if (unlisted.size === 0 || (await readOwnership(client)).replacedBy) return []
+
+  // The listing may lack new schedules.
+  const isMissing = await mapConcurrently([...unlisted], async (id) => (await describeSchedule(client, id)) === undefined)
+  return [...unlisted].filter((_, index) => isMissing[index])
 }
 
 /** A week of runs, for a schedule that runs every minute. */

@@ -1,5 +1,5 @@
 /** `holdfast up` notices that its own Temporal, disks and mounts are in trouble. */
-import { mkdir, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
+import { mkdir, mkdtemp, readFile, rm, utimes, writeFile } from 'node:fs/promises'
 import { randomBytes } from 'node:crypto'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
@@ -7,6 +7,7 @@ import { afterAll, beforeAll, beforeEach, describe, expect, it, onTestFinished, 
 import { parse, stringify } from 'yaml'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { loadConfig } from '../../src/config/load.ts'
+import type { RetentionReport } from '../../src/contract/results.ts'
 import { listMarkedPids } from '../../src/process/find-processes.ts'
 import type { Overview } from '../../src/status/health.ts'
 import { findStall } from '../../src/temporal/liveness.ts'
@@ -71,6 +72,58 @@ describe.runIf(process.getuid?.() === 0)("Holdfast's own health", { timeout: 400
     expect(up.output()).not.toContain('temporalio_')
   })
 
+  it('restores the schedules if Temporal restarts without its state, reports the loss, and prunes nothing until holdfast apply', async () => {
+    const listPoints = async () => (await answer<{ id: string }[]>(cli('point', 'list', 'site'))).map(({ id }) => id)
+    const before = await listPoints()
+    const [pid] = await listTemporalPids()
+    for (const suffix of ['', '-wal', '-shm']) await rm(join(dir, `state/temporal/temporal.db${suffix}`), { force: true })
+    process.kill(Number(pid), 'SIGKILL')
+    await up.waitFor('Lost: the list of runs')
+    await expect.poll(readHealth, WAIT).toBe(200)
+    expect(await answer(cli('apply', '--dry-run'))).toMatchObject({ create: [] })
+    await expect.poll(readMessages, WAIT).toContain('Nothing is pruned, and a restore may be unfinished')
+
+    const written = parse(await readFile(file, 'utf8'))
+    written.sources.site.retention = { keepLast: 1 }
+    await writeFile(file, stringify(written))
+    await up.waitFor('Reloaded')
+    await answer(cli('backup', 'site', '--verify', 'full'))
+    const waits = { suspended: expect.stringContaining('holdfast apply') }
+    expect(await answer(cli('prune', 'site'), 3)).toMatchObject([{ ...waits, delete: [] }])
+    const [planned] = await answer<RetentionReport[]>(cli('prune', 'site', '--dry-run'), 3)
+    expect(planned).toMatchObject({ ...waits, delete: expect.arrayContaining([expect.anything()]) })
+    expect(await listPoints()).toEqual(expect.arrayContaining(before))
+
+    await answer(cli('apply'))
+    expect(await answer(cli('prune', 'site'))).toMatchObject([{ delete: planned?.delete }])
+    await expect.poll(readMessages, WAIT).toContain('This incident is resolved: Temporal lost its state')
+  })
+
+  it('is unhealthy while a schedule is missing, and says so itself if the notifier is missing', async () => {
+    await withNewClient(await loadConfig(file), ({ schedule }) => schedule.getHandle('holdfast/incidents').delete())
+    await expect.poll(readHealth, WAIT).toBe(503)
+    await expect.poll(readMessages, WAIT).toContain('Missing: holdfast/incidents')
+    await answer(cli('apply'))
+    await expect.poll(readHealth, WAIT).toBe(200)
+  })
+
+  it('sends a failure to start once an hour, and does not take a second instance for one', async () => {
+    const countFailures = () => receiver.received.filter(({ body }) => JSON.stringify(body).includes('holdfast up cannot run')).length
+    expect(await refusal(cli('up'))).toMatchObject({ code: 'BUSY' })
+    expect(countFailures()).toBe(0)
+
+    const stateDir = join(dir, 'failing-state')
+    const startOnBusyPort = () => refusal(cli('up', '--state-dir', stateDir, '--port', new URL(pageUrl).port))
+    for (let start = 0; start < 2; start++) await startOnBusyPort()
+    expect(countFailures()).toBe(1)
+    expect(readMessages()).toContain('the port is in use')
+
+    const longAgo = new Date(Date.now() - 3_601_000)
+    await utimes(join(stateDir, 'failure-announced'), longAgo, longAgo)
+    await startOnBusyPort()
+    expect(countFailures()).toBe(2)
+  })
+
   it('refuses the worker of another installation', async () => {
     const other = join(dir, 'second/holdfast.yaml')
     await mkdir(dirname(other))
@@ -99,7 +152,15 @@ describe.runIf(process.getuid?.() === 0)("Holdfast's own health", { timeout: 400
 
     const temporal = { restart: vi.fn(), isDown: () => false, takeFailure: () => undefined }
     const now = () => Date.now() + 600_000
-    const selfCheck = createSelfCheck({ getConfig: () => config, temporal, stateDir: dir, report() {}, now })
+    const selfCheck = createSelfCheck({
+      getConfig: () => config,
+      temporal,
+      isInService: () => true,
+      hasSchedules: true,
+      stateDir: dir,
+      report() {},
+      now,
+    })
     for (let check = 0; check < 18; check++) await selfCheck.check()
     expect(selfCheck.listProblems()).toEqual(['Temporal runs no workflows'])
     expect(receiver.received.map(({ body }) => JSON.stringify(body))).toEqual([expect.stringContaining('has run nothing since')])

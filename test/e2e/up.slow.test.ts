@@ -225,17 +225,16 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     for (const port of Object.values(ports)) expect(await isPortOpen('127.0.0.1', port)).toBe(false)
   })
 
-  it('refuses a corrupt state file, and continues from the repository without it', async () => {
+  it('sets a corrupt state file aside, and continues from the repository without it', async () => {
     const stateFile = join(dir, 'state/temporal/temporal.db')
     await rm(`${stateFile}-wal`, { force: true })
     const handle = await open(stateFile, 'r+')
     await handle.write(Buffer.alloc(100_000, 1), 0, 100_000, 8192).finally(() => handle.close())
-    expect(await refusal(upArgs())).toMatchObject({ code: 'INTEGRITY', object: stateFile, next: expect.stringContaining('mv ') })
-
-    await rename(stateFile, `${stateFile}.old`)
     await save({ ...createSource('first'), ...createSource('last') })
     up = await startUp()
     await up.waitFor('Lost: the list of runs')
+    expect(up.output()).toMatch(/temporal\.db was damaged \(.+\), and was moved to \S+temporal\.db\.damaged, so Temporal started empty/)
+    expect((await stat(`${stateFile}.damaged`)).size).toBeGreaterThan(100_000)
     await up.waitFor('last: the first backup is verified')
     expect(await countStarts('first')).toBe(1)
     expect(await listSchedules()).toContain('holdfast/first/scheduled')

@@ -93,7 +93,7 @@ function applyConfig(context: CommandContext, { dryRun, schedules, takeOver }: O
       ...(['create', 'update', 'delete', 'unchanged'] as const).flatMap((kind) => changes[kind].map((id) => `${kind.padEnd(9)} ${id}`)),
       ...clockChanges.map(({ schedule, description }) => `clocks    ${schedule}: ${description}`),
       ...Object.entries(byDefault).map(([name, rules]) => `default   retention of ${name}: ${rules.join(', ')}`),
-      hasAcknowledgedStateLoss ? "cleared   the notice that Temporal's state was lost" : undefined,
+      hasAcknowledgedStateLoss ? "cleared   the notice that Temporal's state was lost; retention resumes" : undefined,
       schedules ? undefined : 'No schedule was changed. To create them: holdfast apply',
     ])
   })
