@@ -1,7 +1,7 @@
 /** Moves the data of old recovery points to another storage class. Manifests and other metadata are not moved. */
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { mapConcurrently } from '../../src/concurrency/parallel.ts'
-import { dataPrefix } from '../../src/repository/catalog/layout.ts'
+import { dataPrefix, listOwnObjects } from '../../src/repository/catalog/layout.ts'
 import { listOwnEncryptedArtifacts } from '../../src/repository/catalog/annotations.ts'
 import type { Config } from '../../src/config/schema.ts'
 import type { TransitionSummary } from '../../src/contract/results.ts'
@@ -10,7 +10,7 @@ import type { Artifact, Manifest } from '../../src/core/records.ts'
 import { isArchiveClass, type Transition, type TransitionPlan } from '../../src/core/storage-classes.ts'
 import { readAgeHeader } from '../../src/repository/stream/key-rotation.ts'
 import { requireStoredObject } from '../../src/repository/stream/download.ts'
-import { type Store, listObjects } from '../../src/repository/stores/store.ts'
+import { type Store } from '../../src/repository/stores/store.ts'
 import { withProgress, type AttemptContext } from '../runtime/heartbeat-context.ts'
 import { openSourceRepository, requireSameRepository, type Services } from '../runtime/services.ts'
 
@@ -44,7 +44,7 @@ export function createStorageClassActivities(services: Services) {
           const artifactsByKey = new Map(manifest?.artifacts.map((artifact) => [artifact.key, artifact]))
           // Objects in a different archive class cannot be moved. Objects that are already in the target class are included, because an
           // earlier move may have left an old version.
-          const objects = await listObjects(store, dataPrefix(source, id))
+          const objects = await listOwnObjects(store, dataPrefix(source, id))
           const movable = objects.filter((object) => !isArchiveClass(object.storageClass) || object.storageClass === storageClass)
           const countUnmoved = () => moved.locked + (moved.mismatched?.objects ?? 0)
           const unmovedBefore = countUnmoved()

@@ -21,8 +21,11 @@ export type ExpectedRecords = Record<string, string>
 export function applyChange(records: ExpectedRecords, change: ExpectedRecords = {}): void {
   for (const [key, value] of Object.entries(change))
     if (!value) delete records[key]
-    else if (value > (records[key] ?? '')) records[key] = value
+    else if (padHeadNumber(value) > padHeadNumber(records[key] ?? '')) records[key] = padHeadNumber(value)
 }
+
+/** Pads the number in the head of an audit chain, so that heads compare as text. Signals and earlier states have it without padding. */
+const padHeadNumber = (value: string): string => value.replace(/^\d+(?= )/, (number) => number.padStart(12, '0'))
 
 /** Records of one repository that are gone or invalid without a signed deletion. */
 export interface MissingRecords {

@@ -2,6 +2,8 @@
 import type { Config } from '../config/schema.ts'
 import { isObjectStorage } from '../schema/repositories.ts'
 import { hasErrorCode } from '../core/errors.ts'
+import { plural, printable } from '../core/format.ts'
+import { findForeignFiles } from '../repository/foreign-files.ts'
 import { openStore } from '../repository/stores/open.ts'
 import { probeStore } from '../repository/stores/probe.ts'
 import { type Store, tolerateDeniedCleanup } from '../repository/stores/store.ts'
@@ -52,6 +54,7 @@ async function checkStore(name: string, store: Store, recorder: DoctorRecorder):
     recorder.pass(name, 'repository ID', 'the repository has the configured ID')
     for (const probe of await probeStore(store)) recorder.record(name, probe.name, { ...probe, next: probe.next ?? 'check the repository' })
   })
+  await recorder.guard(name, 'foreign files', () => checkForeignFiles(name, store, recorder))
   if (!store.locks) return
   let withoutLock = 'no default retention was found'
   // The key may lack the permission to read this setting.
@@ -65,6 +68,16 @@ async function checkStore(name: string, store: Store, recorder: DoctorRecorder):
     next: 'to protect the backups from a thief of the storage key, see docs/ransomware.md#prepare',
     isAdvice: true,
   })
+}
+
+const MAX_LISTED_FOREIGN_FILES = 10
+
+async function checkForeignFiles(name: string, store: Store, recorder: DoctorRecorder): Promise<void> {
+  const { count, keys } = await findForeignFiles(store, MAX_LISTED_FOREIGN_FILES)
+  if (count === 0) return recorder.pass(name, 'foreign files', 'none')
+  const names = [...keys.map((key) => printable(key)), ...(count > keys.length ? [`${count - keys.length} more`] : [])].join(', ')
+  const next = 'move or delete these files, and find out which other program writes to the repository'
+  recorder.fail(name, 'foreign files', `Holdfast ignores ${plural(count, 'file')} that it did not write: ${names}`, next)
 }
 
 const STANDBY_TIMEOUT_MS = 15_000

@@ -2,6 +2,7 @@
 import { closeSync, openSync } from 'node:fs'
 import { isMainThread } from 'node:worker_threads'
 import { errors } from '../core/errors.ts'
+import { formatBytes } from '../core/format.ts'
 import { type Command, describeCommand } from './command.ts'
 import { type Exit, launch, type LaunchedProgram, terminate, type TerminateOptions } from './launch.ts'
 import { cancelledError, type CapturedOutput, drainStreams, formatStderrTail, keepHead, keepTail, processFailedError } from './output.ts'
@@ -17,6 +18,8 @@ export interface RunOptions {
   accept?: number[]
   /** How many bytes to keep from the beginning of stdout and from the end of stderr. The default is 16 MiB each. */
   maxOutputBytes?: number
+  /** If true, throws PROCESS_FAILED instead of returning a truncated stdout, because the caller takes it for a complete list. */
+  needsAllOutput?: boolean
   /** Time between SIGTERM and SIGKILL when the program is stopped. The default is 10 s. */
   graceMs?: number
 }
@@ -55,6 +58,11 @@ export async function run(command: Command, options: RunOptions = {}): Promise<R
   await drainStreams(child.stdout, child.stderr)
   const stderr = output.stderr.text()
   if (exit.code === null || !(options.accept ?? [0]).includes(exit.code)) throw processFailedError(command, exit, stderr)
+  if (options.needsAllOutput && output.stdout.truncated())
+    throw errors.processFailed(`Cannot use the output of ${command.program}: it is longer than ${formatBytes(maxOutputBytes)}`, {
+      object: command.program,
+      next: 'if this is a command of your own, make it print only its results',
+    })
   return {
     exitCode: exit.code,
     stdout: output.stdout.text(),

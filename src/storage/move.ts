@@ -15,6 +15,7 @@ import { toFolderStoreError } from '../repository/stores/folder.ts'
 import { openUnguardedStore } from '../repository/stores/open.ts'
 import { PROBE_ROOT } from '../repository/stores/probe.ts'
 import { encodeRepositoryId, readRepositoryMarker } from '../repository/stores/repository-id.ts'
+import { isForeignKey, REPOSITORY_ROOT } from '../repository/foreign-files.ts'
 import {
   abortPendingUploads,
   listObjects,
@@ -22,10 +23,10 @@ import {
   type ObjectInfo,
   type Store,
   tolerateDeniedCleanup,
+  findKeyProblem,
 } from '../repository/stores/store.ts'
 import { type UploadOptions, uploadStream } from '../repository/stream/multipart-upload.ts'
 
-const ROOT = 'holdfast/'
 const CLAIM_KEY = 'holdfast-move.json'
 /** Larger objects are copied one at a time, because each saturates the network and needs buffers for several parts. */
 const SMALL_OBJECT_BYTES = 1024 * 1024
@@ -41,7 +42,7 @@ export async function openDestination(config: RepositoryConfig): Promise<Store> 
 
 /** Returns true if the store has no records or data of any repository. */
 export async function isEmptyStore(store: Store): Promise<boolean> {
-  for await (const { key } of store.list(ROOT)) if (!key.startsWith(PROBE_ROOT)) return false
+  for await (const { key } of store.list(REPOSITORY_ROOT)) if (!key.startsWith(PROBE_ROOT) && !isForeignKey(key)) return false
   return true
 }
 
@@ -94,7 +95,7 @@ export async function moveRepository(from: Store, to: Store, id: string, steps: 
 }
 
 async function requireReadable(from: Store): Promise<void> {
-  const archived = (await listObjects(from, ROOT)).filter(({ storageClass }) => isArchiveClass(storageClass))
+  const archived = (await listObjects(from, REPOSITORY_ROOT)).filter(({ storageClass }) => isArchiveClass(storageClass))
   const names = await mapConcurrently(archived, async ({ key }) => {
     const point = parsePointKey(key)
     return (await from.head(key))?.retrieve === 'readable' ? [] : [point ? `${point.source} ${point.id}` : key]
@@ -119,24 +120,26 @@ async function claimDestination(to: Store, id: string): Promise<void> {
       next: 'choose an empty location, such as another prefix',
     })
   }
-  await abortPendingUploads(tolerateDeniedCleanup(to), ROOT)
+  await abortPendingUploads(tolerateDeniedCleanup(to), REPOSITORY_ROOT)
 }
 
 /** Returns true for the objects that exist only while a backup runs. Copying them early could leave them in a locked bucket. */
 const isTemporary = (key: string): boolean => ['reservation', 'other'].includes(parsePointKey(key)?.kind ?? '')
+/** A foreign file is copied if every store can hold its name, because a newer version may have written it. */
+const isCopied = (key: string): boolean => !key.startsWith(PROBE_ROOT) && !key.startsWith(indexPrefix) && !findKeyProblem(key)
 const isRecord = (key: string): boolean => key.endsWith('.json')
 const isSameVersion = (a: ObjectInfo, b?: ObjectInfo): boolean => a.size === b?.size && +a.modified === +b.modified
 
 /** Keeps `to` equal to `from`. The index is left out, because it is a cache that depends on modification times. */
 async function createMirror(from: Store, to: Store, options: MoveOptions) {
-  const present = new Set((await listObjects(to, ROOT)).map(({ key }) => key))
+  const present = new Set((await listObjects(to, REPOSITORY_ROOT)).map(({ key }) => key))
   /** The originals whose copies this process has checked, by key. */
   const checked = new Map<string, ObjectInfo>()
   let leftovers: string[] = []
 
   /** Copies new objects, and removes the copies of deleted objects. Returns true if any object was new. */
   async function update({ isFinal }: { isFinal: boolean }): Promise<boolean> {
-    const objects = (await listObjects(from, ROOT)).filter(({ key }) => !key.startsWith(PROBE_ROOT) && !key.startsWith(indexPrefix))
+    const objects = (await listObjects(from, REPOSITORY_ROOT)).filter(({ key }) => isCopied(key))
     // An unmounted disk lists nothing, which must not pass for an empty repository.
     if (!(await readRepositoryMarker(from)))
       throw errors.repositoryMismatch(`Cannot move ${from.name}: its repository ID has disappeared`, { object: from.name })
@@ -162,7 +165,7 @@ async function createMirror(from: Store, to: Store, options: MoveOptions) {
     await mapConcurrently(large, copy, 1)
     await mapConcurrently(small, copy)
     await mapConcurrently(records, copy)
-    await removeCopies([...present.difference(new Set(objects.map(({ key }) => key)))])
+    await removeCopies([...present.difference(new Set(objects.map(({ key }) => key)))].filter((key) => !isForeignKey(key)))
     return due.length > 0
   }
 
@@ -182,7 +185,7 @@ async function createMirror(from: Store, to: Store, options: MoveOptions) {
   }
 
   async function requireListed(): Promise<void> {
-    const sizes = new Map((await listObjects(to, ROOT)).map(({ key, size }) => [key, size]))
+    const sizes = new Map((await listObjects(to, REPOSITORY_ROOT)).map(({ key, size }) => [key, size]))
     const missing = [...checked.values()].filter(({ key, size }) => sizes.get(key) !== size).map(({ key }) => key)
     if (missing.length > 0) throw copyFailedError(to, formatShortList(missing))
   }

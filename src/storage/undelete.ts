@@ -12,6 +12,7 @@ import { formatUndeleteCommand } from '../contract/expected-records.ts'
 import { amendError, HoldfastError, isUnusableRecordError } from '../core/errors.ts'
 import { plural } from '../core/format.ts'
 import { forEachConcurrently } from '../concurrency/parallel.ts'
+import { isForeignKey, REPOSITORY_ROOT } from '../repository/foreign-files.ts'
 import { parsePointKey } from '../repository/catalog/layout.ts'
 import { parseSignedRecord, needsUpgrade } from '../repository/catalog/signed-records.ts'
 import type { Verifier } from '../repository/catalog/signing.ts'
@@ -30,7 +31,8 @@ type Histories = AsyncIterable<ObjectHistory> | ObjectHistory[]
 
 /** Lists the histories of Holdfast's own keys. Other programs may share the bucket. */
 export async function* listOwnHistories(store: Store): AsyncGenerator<ObjectHistory> {
-  for (const prefix of [REPOSITORY_ID_KEY, 'holdfast/']) yield* requireVersions(store).list(prefix)
+  for (const prefix of [REPOSITORY_ID_KEY, REPOSITORY_ROOT])
+    for await (const history of requireVersions(store).list(prefix)) if (!isForeignKey(history.key)) yield history
 }
 
 /**

@@ -1,6 +1,7 @@
 /** A proxy that injects faults in front of a plain HTTP server. */
 import { createServer, type IncomingHttpHeaders, type IncomingMessage, request, type ServerResponse } from 'node:http'
 import type { AddressInfo } from 'node:net'
+import { text } from 'node:stream/consumers'
 import { REPOSITORY_ID_KEY } from '../../src/repository/stores/repository-id.ts'
 
 /**
@@ -11,8 +12,10 @@ import { REPOSITORY_ID_KEY } from '../../src/repository/stores/repository-id.ts'
  * - `lost reply`: forwards the request, then closes the connection.
  * - `cut`: closes the connection in the middle of the response.
  * - `silent`: stalls in the middle of the response.
+ * - `no next page`: removes the continuation token and the next markers from a listing.
+ * - `truncated`: marks a complete listing as truncated.
  */
-export type ProxyFault = 'busy' | 'denied' | 'no effect' | 'lost reply' | 'cut' | 'silent'
+export type ProxyFault = 'busy' | 'denied' | 'no effect' | 'lost reply' | 'cut' | 'silent' | 'no next page' | 'truncated'
 
 export interface FlakyProxy {
   endpoint: string
@@ -83,6 +86,12 @@ export async function startFlakyProxy(upstream: string): Promise<FlakyProxy> {
 function reply(answer: IncomingMessage, outgoing: ServerResponse, fault: ProxyFault | undefined): void {
   if (fault === 'lost reply') {
     answer.resume().once('end', () => outgoing.destroy())
+    return
+  }
+  if (fault === 'no next page' || fault === 'truncated') {
+    const edit = (xml: string) =>
+      fault === 'truncated' ? xml.replace('<IsTruncated>false', '<IsTruncated>true') : xml.replace(/<(Next\w+)>[^<]*<\/\1>/g, '')
+    void text(answer).then((xml) => outgoing.writeHead(200, { 'content-type': 'application/xml' }).end(edit(xml)))
     return
   }
   outgoing.writeHead(answer.statusCode ?? 502, answer.headers)

@@ -7,7 +7,8 @@ import { createNotifyActivities } from '../../activities/notify/detect-and-send.
 import { createPointSelectionActivities } from '../../activities/restore/resolve-point.ts'
 import { createCleanup } from '../../scripts/quickstart/stack.ts'
 import { until } from '../../src/concurrency/wait.ts'
-import { AUDIT_ROOT, manifestKey, pointPrefix, SETS_PREFIX } from '../../src/repository/catalog/layout.ts'
+import { getLocalAuditWriter } from '../../src/repository/catalog/audit-log.ts'
+import { AUDIT_ROOT, auditRecordKey, manifestKey, pointPrefix, SETS_PREFIX } from '../../src/repository/catalog/layout.ts'
 import { createOverviewCollector } from '../../src/status/collect.ts'
 import { createRecordWitness } from '../../src/temporal/record-witness.ts'
 import { holdfast } from '../support/cli.ts'
@@ -197,4 +198,16 @@ test('the expected records survive the compaction of their workflow', async () =
     await until(isCompacted, { timeoutMs: 60_000, label: 'the second run' })
     await until(async () => Object.keys(await witness.read('orders')).length === 54, { timeoutMs: 60_000, label: 'all keys' })
   })
+})
+
+test('audit verify finds the removal of the newest records after the numbers have gained a digit', async () => {
+  const { hot, restart, cli } = await install()
+  const catalog = await restart().catalog('hot')
+  const writer = getLocalAuditWriter(restart().config.repositories['hot']?.id)
+  for (let number = 1; number <= 17; number++) {
+    const run = { workflow: 'backup', subject: 'documents', workflowId: 'backup', runId: `run-${number}` }
+    await catalog.appendAuditRecord(writer, { ...run, at: new Date().toISOString(), outcome: 'success', report: {} })
+  }
+  for (let number = 10; number <= 17; number++) await rm(join(hot, auditRecordKey(writer, number)))
+  expect(await cli('audit', 'verify')).toMatchObject({ code: 7, stdout: expect.stringContaining('000000000017.json is missing') })
 })

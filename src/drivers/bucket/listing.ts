@@ -4,6 +4,13 @@ import { GetObjectCommand, ListObjectsV2Command, ListObjectVersionsCommand, type
 import { errors } from '../../core/errors.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { mapConcurrently } from '../../concurrency/parallel.ts'
+import {
+  decodeListedKey,
+  hasMoreObjects,
+  INCOMPLETE_LISTING_ADVICE,
+  readObjectPages,
+  readVersionPages,
+} from '../../repository/stores/s3-pages.ts'
 import { type BucketClient, ignoreMissingObject, isSeaweedFs, unquoteEtag } from './client.ts'
 import { compareKeys, type ListedObject } from './object-index.ts'
 
@@ -41,20 +48,22 @@ interface ListingPage {
 }
 
 /** Yields the pages of a `ListObjectsV2` listing in the order that the store returns them. */
-async function* listPages({ name, send }: BucketClient, Prefix: string, Delimiter?: '/'): AsyncGenerator<ListingPage> {
-  let ContinuationToken: string | undefined
-  do {
-    // Keys are URL-encoded, because they may contain characters that XML cannot represent.
-    const command = new ListObjectsV2Command({ Bucket: name, Prefix, Delimiter, ContinuationToken, EncodingType: 'url' })
-    const page = await send('list', Prefix || 'all keys', command)
-    ContinuationToken = page.IsTruncated ? page.NextContinuationToken : undefined
+async function* listPages(bucket: BucketClient, Prefix: string, Delimiter?: '/'): AsyncGenerator<ListingPage> {
+  // Keys are URL-encoded, because they may contain characters that XML cannot represent.
+  const input = { Bucket: bucket.name, Prefix, Delimiter, EncodingType: 'url' } as const
+  const request = (position: object) => bucket.send('list', Prefix || 'all keys', new ListObjectsV2Command({ ...input, ...position }))
+  for await (const page of readObjectPages({ request, createError: incompleteListingError(bucket) }))
     yield {
-      objects: (page.Contents ?? []).map((item) => toListedObject(decodeKey(page, item.Key), item)),
-      folders: (page.CommonPrefixes ?? []).map((item) => decodeKey(page, item.Prefix)),
-      isLast: ContinuationToken === undefined,
+      objects: (page.Contents ?? []).map((item) => toListedObject(decodeListedKey(page, item.Key), item)),
+      folders: (page.CommonPrefixes ?? []).map((item) => decodeListedKey(page, item.Prefix)),
+      isLast: !hasMoreObjects(page),
     }
-  } while (ContinuationToken !== undefined)
 }
+
+const incompleteListingError =
+  ({ title }: BucketClient) =>
+  (reason: string) =>
+    errors.sourceUnfit(`Cannot list ${title}: ${reason}`, { object: title, next: INCOMPLETE_LISTING_ADVICE })
 
 function toListedObject(
   key: string,
@@ -62,10 +71,6 @@ function toListedObject(
 ): ListedObject {
   return { key, size: Size, etag: unquoteEtag(ETag), modified: LastModified?.toISOString() ?? '' }
 }
-
-/** Decodes an object key from a listing if the listing is URL-encoded. */
-const decodeKey = ({ EncodingType }: { EncodingType?: string }, key = ''): string =>
-  EncodingType === 'url' ? decodeURIComponent(key.replaceAll('+', ' ')) : key
 
 /**
  * Throws SOURCE_UNFIT if keys are not in byte order. Every comparison of a listing with an index relies on this order, and would treat a
@@ -187,12 +192,12 @@ export interface ListedVersion extends ListedObject {
 /** Yields all versions below the configured prefix, including delete markers, in key order and newest first within each key. */
 export async function* listVersions(bucket: BucketClient): AsyncGenerator<ListedVersion> {
   const Prefix = bucket.keyPrefix + bucket.config.prefix
-  let marker: { KeyMarker?: string; VersionIdMarker?: string } = {}
+  const input = { Bucket: bucket.name, Prefix, EncodingType: 'url' } as const
+  const request = (marker: object) =>
+    bucket.send('list the versions of', Prefix || 'all keys', new ListObjectVersionsCommand({ ...input, ...marker }))
   let previousKey: string | undefined
   let parts = 0
-  for (;;) {
-    const command = new ListObjectVersionsCommand({ Bucket: bucket.name, Prefix, EncodingType: 'url', ...marker })
-    const page = await bucket.send('list the versions of', Prefix || 'all keys', command)
+  for await (const page of readVersionPages({ request, createError: incompleteListingError(bucket) })) {
     for (const { key, ...version } of mergePageVersions(page)) {
       if (key !== previousKey) requireKeyOrder(bucket, previousKey, key)
       previousKey = key
@@ -200,8 +205,6 @@ export async function* listVersions(bucket: BucketClient): AsyncGenerator<Listed
       yield { ...version, key: key.slice(bucket.keyPrefix.length) }
     }
     bucket.onProgress({ phase: 'list versions', parts })
-    if (!page.IsTruncated) return
-    marker = { KeyMarker: decodeKey(page, page.NextKeyMarker), VersionIdMarker: page.NextVersionIdMarker || undefined }
   }
 }
 
@@ -209,7 +212,7 @@ export async function* listVersions(bucket: BucketClient): AsyncGenerator<Listed
 function mergePageVersions(page: ListObjectVersionsCommandOutput): ListedVersion[] {
   const { Versions = [], DeleteMarkers = [] } = page
   const all = [...Versions, ...DeleteMarkers].map((item, index) => ({
-    ...toListedObject(decodeKey(page, item.Key), item),
+    ...toListedObject(decodeListedKey(page, item.Key), item),
     version: item.VersionId ?? '',
     isLatest: item.IsLatest ?? false,
     isDeleted: index >= Versions.length,

@@ -29,7 +29,9 @@ export async function runCommand(
 ): Promise<RunResult> {
   const { command, timeoutMs, redact } = await prepareCommand(job, argv, variables)
   try {
-    const result = await run(command, { signal: job.signal, accept, timeoutMs, mustProgress: true, maxOutputBytes: 4 * 1024 * 1024 })
+    // The lines of these two commands are results, and the lost ones could be the failures.
+    const needsAllOutput = argv === job.config.commands.verify || argv === job.config.commands.counts
+    const result = await run(command, { signal: job.signal, accept, timeoutMs, mustProgress: true, needsAllOutput })
     return { ...result, stdout: redact(result.stdout), stderr: redact(result.stderr) }
   } catch (error) {
     throw redactError(error, redact)

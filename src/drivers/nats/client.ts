@@ -180,15 +180,35 @@ export async function findMessage(js: JetStream, stream: string, query: object):
 }
 
 /** Yields each subject that matches `filter` with its number of messages, reading all pages. */
-export async function* listSubjects(js: JetStream, stream: string, filter: string): AsyncGenerator<[string, number]> {
-  for (let offset = 0; ; ) {
+export function listSubjects(js: JetStream, stream: string, filter: string): AsyncGenerator<[string, number]> {
+  return listByOffset(`the subjects of ${stream}`, async (offset) => {
     const { state, total } = await js.request<StreamInfo & { total: number }>(`STREAM.INFO.${stream}`, { subjects_filter: filter, offset })
-    const page = Object.entries(state.subjects ?? {})
-    yield* page
-    offset += page.length
-    if (page.length === 0 || offset >= total) return
+    return { items: Object.entries(state.subjects ?? {}), total }
+  })
+}
+
+/** Yields the names of all consumers of a stream. Unlike `listConsumers`, this needs no answer from the consumers, which may be offline. */
+export function listConsumerNames(js: JetStream, stream: string): AsyncGenerator<string> {
+  return listByOffset(`the consumers of ${stream}`, async (offset) => {
+    const { consumers, total } = await js.request<{ consumers: string[] | null; total: number }>(`CONSUMER.NAMES.${stream}`, { offset })
+    return { items: consumers ?? [], total }
+  })
+}
+
+async function* listByOffset<T>(subject: string, request: (offset: number) => Promise<{ items: T[]; total: number }>): AsyncGenerator<T> {
+  for (let offset = 0; ; ) {
+    const { items, total = 0 } = await request(offset)
+    yield* items
+    offset += items.length
+    if (offset >= total) return
+    if (items.length === 0) throw incompleteListingError(subject, offset, total)
   }
 }
+
+const incompleteListingError = (subject: string, count: number, total: number) =>
+  errors.sourceUnreachable(`Cannot list ${subject}: NATS counts ${total}, but returned only ${count}`, {
+    next: 'check that all servers of the cluster are running, and try again',
+  })
 
 /** Replaces the creation time of an offline stream, so that a confirmation becomes invalid if a stream goes offline or comes back. */
 export const OFFLINE = 'offline'
@@ -230,7 +250,8 @@ async function listAllPages<T extends { name?: string; config: { name?: string; 
   for (const deadline = performance.now() + LEADERLESS_MS; ; await delay(200)) {
     const { available, offline }: Listing<T> = { available: [], offline: new Map() }
     const count = () => available.length + offline.size
-    for (let offset = -1, total = 1; offset < count() && count() < total; ) {
+    let total = 1
+    for (let offset = -1; offset < count() && count() < total; ) {
       offset = count()
       const page = await js.request<Page>(subject, { offset })
       const items = new Map(page[field]?.map((item) => [getName(item), item]))
@@ -238,7 +259,9 @@ async function listAllPages<T extends { name?: string; config: { name?: string; 
       for (const [name, item] of items) if (name && !offline.has(name as string)) available.push(item)
       total = page.total
     }
-    if ([...offline.values()].every(Boolean) || performance.now() > deadline) return { available, offline }
+    const isOverdue = performance.now() > deadline
+    if (count() < total && isOverdue) throw incompleteListingError(`the ${field}`, count(), total)
+    if (count() >= total && (isOverdue || [...offline.values()].every(Boolean))) return { available, offline }
   }
 }
 

@@ -7,7 +7,7 @@ import { requireInSafetyBackup } from '../../driver-kit/confirm-in-place.ts'
 import { withServerDir } from '../../driver-kit/scratch-server.ts'
 import { describeFiles } from '../../driver-kit/site-files.ts'
 import { type NatsRestoreJob, readStoredStream, selectStreamsToRestore, type StreamArtifacts } from './artifacts.ts'
-import { isOffline, type JetStream, listStreams, type NatsJob, type StreamInfo, withLiveServer } from './client.ts'
+import { isOffline, type JetStream, listStreams, type NatsJob, type StreamInfo, withLiveServer, listConsumerNames } from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
 import { createLastSequenceLookup, requireSafeFollowers } from './mirror-followers.ts'
 import { digestJson } from './inventory.ts'
@@ -91,11 +91,7 @@ async function checkPreconditions(job: Omit<NatsRestoreJob, 'dir'>, js: JetStrea
  */
 async function listLostConsumers({ manifest }: Pick<NatsRestoreJob, 'manifest'>, js: JetStream, streams: string[]): Promise<string[]> {
   const names: string[] = []
-  for (const stream of streams) {
-    // Unlike CONSUMER.LIST, this needs no answer from the consumers, which may be offline.
-    const { consumers } = await js.request<{ consumers: string[] | null }>(`CONSUMER.NAMES.${stream}`)
-    names.push(...(consumers ?? []).map((consumer) => `${stream}/${consumer}`))
-  }
+  for (const stream of streams) for await (const consumer of listConsumerNames(js, stream)) names.push(`${stream}/${consumer}`)
   return names.filter((name) => !manifest.inventory?.[`consumer ${name}`])
 }
 

@@ -143,7 +143,8 @@ export const buildNodeCommand = ({ shell }: RaftNode, ...lines: string[]): Comma
 
 /** Runs the lines of a script on a node and returns its standard output. */
 export async function runOnNode(node: RaftNode, ...lines: string[]): Promise<string> {
-  return (await run(buildNodeCommand(node, ...lines), { signal: node.signal, maxOutputBytes: MAX_OUTPUT_BYTES })).stdout
+  return (await run(buildNodeCommand(node, ...lines), { signal: node.signal, maxOutputBytes: MAX_OUTPUT_BYTES, needsAllOutput: true }))
+    .stdout
 }
 
 /**

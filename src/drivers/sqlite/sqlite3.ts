@@ -37,7 +37,9 @@ export async function runSqlite(
   const args = ['-batch', '-bail', '-init', '/dev/null', ...flags, uri, busyTimeout, ...commands]
   try {
     const command = { program: 'sqlite3', args }
-    return (await run(isLive ? command : await sandboxedReader(command, path), { signal, timeoutMs })).stdout.trimEnd()
+    return (
+      await run(isLive ? command : await sandboxedReader(command, path), { signal, timeoutMs, needsAllOutput: true })
+    ).stdout.trimEnd()
   } catch (cause) {
     if (!hasErrorCode(cause, 'PROCESS_FAILED') || !cause.details['stderr']) throw cause
     const stderr = String(cause.details['stderr'])

@@ -12,9 +12,11 @@ import {
   GetHostedZoneCommand,
   ListResourceRecordSetsCommand,
   type ListResourceRecordSetsRequest,
+  type ListResourceRecordSetsResponse,
   type ResourceRecordSet,
   Route53Client,
 } from '@aws-sdk/client-route-53'
+import { readAllPages } from '../../network/pages.ts'
 import type { Route53Config } from '../../config/schema.ts'
 import { resolveSecret } from '../../schema/secrets.ts'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
@@ -213,16 +215,22 @@ async function withRoute53Client<T>(config: Route53Config, send: (client: Route5
 async function listAddressSets(client: Route53Client, config: Route53Config, signal: AbortSignal): Promise<AddressSet[]> {
   const { zone, record, setIdentifier } = config
   const found: AddressSet[] = []
-  let from: Partial<ListResourceRecordSetsRequest> = { StartRecordName: toAbsoluteName(record) }
-  for (;;) {
-    const page = await client.send(new ListResourceRecordSetsCommand({ HostedZoneId: zone, ...from }), { abortSignal: signal })
-    const sets = page.ResourceRecordSets ?? []
-    const own = sets.filter((set) => unescapeName(set.Name ?? '') === normalizeDnsName(record))
-    found.push(...own.filter((set): set is AddressSet => set.Name !== undefined && ADDRESS_RECORD_TYPES.includes(set.Type ?? '')))
+  const listOwnSets = ({ ResourceRecordSets: sets = [] }: ListResourceRecordSetsResponse) =>
+    sets.filter((set) => unescapeName(set.Name ?? '') === normalizeDnsName(record))
+  const pages = readAllPages<ListResourceRecordSetsResponse, Partial<ListResourceRecordSetsRequest>>({
+    first: { StartRecordName: toAbsoluteName(record) },
+    request: (from) => client.send(new ListResourceRecordSetsCommand({ HostedZoneId: zone, ...from }), { abortSignal: signal }),
     // Results are sorted by name, so stop at the first other name.
-    if (own.length < sets.length || !page.IsTruncated) break
-    from = { StartRecordName: page.NextRecordName, StartRecordType: page.NextRecordType, StartRecordIdentifier: page.NextRecordIdentifier }
-  }
+    getNext: (page) =>
+      page.IsTruncated && listOwnSets(page).length === (page.ResourceRecordSets?.length ?? 0)
+        ? { StartRecordName: page.NextRecordName, StartRecordType: page.NextRecordType, StartRecordIdentifier: page.NextRecordIdentifier }
+        : undefined,
+    createError: (reason) => new Error(reason),
+  })
+  for await (const page of pages)
+    found.push(
+      ...listOwnSets(page).filter((set): set is AddressSet => set.Name !== undefined && ADDRESS_RECORD_TYPES.includes(set.Type ?? '')),
+    )
   const mismatched = found.find((set) => (set.SetIdentifier === undefined) !== (setIdentifier === undefined))
   if (mismatched) {
     const problem = setIdentifier

@@ -10,12 +10,13 @@ import {
   verificationRecordSchema,
 } from '../../core/records.ts'
 import type { RotatedHeaderLookup } from '../stream/key-rotation.ts'
-import { listObjects, putOnce, type Store } from '../stores/store.ts'
+import { putOnce, type Store } from '../stores/store.ts'
 import { mapConcurrently } from '../../concurrency/parallel.ts'
 import {
   dataPrefix,
   holdsPrefix,
   listOwnerIds,
+  listOwnObjects,
   manifestKey,
   parsePointKey,
   rotationsPrefix,
@@ -54,12 +55,12 @@ function defineAnnotation<T extends PointRef>(
 
     /** Returns the records of a recovery point, oldest first. Throws if a record was altered, moved or signed with an unknown key. */
     async list(context: CatalogReadContext, source: string, id: string): Promise<T[]> {
-      return mapConcurrently(await listObjects(context.store, getPrefix(source, id)), ({ key }) => read(context, source, id, key))
+      return mapConcurrently(await listOwnObjects(context.store, getPrefix(source, id)), ({ key }) => read(context, source, id, key))
     },
 
     /** Like `list`, but leaves out the records of a newer version. A listing reports those, and counts the recovery point as unverified. */
     async listReadable(context: CatalogReadContext, source: string, id: string): Promise<T[]> {
-      const objects = await listObjects(context.store, getPrefix(source, id))
+      const objects = await listOwnObjects(context.store, getPrefix(source, id))
       const records = await mapConcurrently(objects, ({ key }) =>
         read(context, source, id, key).catch(ignoreErrorCodes('UPGRADE_REQUIRED')),
       )
@@ -125,7 +126,7 @@ export function createRotatedHeaderLookup(context: CatalogReadContext): RotatedH
  * object key.
  */
 async function listHeaderLoaders(context: CatalogReadContext, { source, id }: PointRef) {
-  const rotations = await listObjects(context.store, rotationsPrefix(source, id))
+  const rotations = await listOwnObjects(context.store, rotationsPrefix(source, id))
   return rotations.reverse().map(({ key }) => {
     let headers: Promise<ReadonlyMap<string, string>> | undefined
     return () => (headers ??= keyRotationRecords.read(context, source, id, key).then(indexHeaders))

@@ -7,10 +7,10 @@ import { AUDIT_SCOPE } from '../../contract/expected-records.ts'
 import { REPORTED_WORKFLOWS } from '../../contract/run-trace.ts'
 import { errors, HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
 import { type AuditRecord, auditRecordSchema } from '../../core/audit-record.ts'
-import { listObjects, readObject, type StoreReader } from '../stores/store.ts'
+import { readObject, type StoreReader } from '../stores/store.ts'
 import { canonicalBytes, blake3Hex } from './signing.ts'
 import { mapConcurrently } from '../../concurrency/parallel.ts'
-import { AUDIT_INDEX_ROOT, AUDIT_ROOT, auditLogPrefix, auditRecordKey, listAuditNumbers, parseAuditKey } from './layout.ts'
+import { AUDIT_INDEX_ROOT, AUDIT_ROOT, auditLogPrefix, auditRecordKey, listAuditNumbers, listOwnObjects, parseAuditKey } from './layout.ts'
 import type { AuditLink, CachingContext } from './memory-cache.ts'
 import { parseSignedRecord, signRecord, type CatalogReadContext, needsUpgrade } from './signed-records.ts'
 
@@ -153,7 +153,7 @@ export interface AuditKey {
 /** Lists the records of all writers without reading them. Each writer's records are listed newest first. */
 export async function listAuditKeys({ store }: CatalogReadContext): Promise<AuditKey[]> {
   const keys: AuditKey[] = []
-  for (const { key, modified } of (await listObjects(store, AUDIT_ROOT)).reverse()) {
+  for (const { key, modified } of (await listOwnObjects(store, AUDIT_ROOT)).reverse()) {
     const position = parseAuditKey(key)
     if (!position) continue
     // Copying a repository can change modification times, which must not reorder a chain.
@@ -185,7 +185,7 @@ export type IndexedAuditKey = AuditKey & Pick<AuditRecord, 'workflow' | 'runId'>
 
 /** Lists the records of one or all of the {@link REPORTED_WORKFLOWS} without reading them, in no particular order. */
 export async function listIndexedAuditKeys({ store }: CatalogReadContext, only?: string): Promise<IndexedAuditKey[]> {
-  const objects = await listObjects(store, only ? `${AUDIT_INDEX_ROOT}${only}/` : AUDIT_INDEX_ROOT)
+  const objects = await listOwnObjects(store, only ? `${AUDIT_INDEX_ROOT}${only}/` : AUDIT_INDEX_ROOT)
   return objects.flatMap(({ key, modified }) => {
     const [, workflow, writer, number, runId] = /^(\w+)\/([a-z0-9][\w-]{0,62})\/(\d+)\.(.+)$/.exec(key.slice(AUDIT_INDEX_ROOT.length)) ?? []
     return workflow && writer && runId ? { workflow, writer, number: Number(number), runId, storedAt: modified.getTime() } : []

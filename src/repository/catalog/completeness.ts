@@ -10,7 +10,7 @@ import { errors } from '../../core/errors.ts'
 import { formatShortList } from '../../core/format.ts'
 import { defineRecord } from '../../core/records.ts'
 import { mapConcurrently } from '../../concurrency/parallel.ts'
-import { listObjects, type Store } from '../stores/store.ts'
+import type { Store } from '../stores/store.ts'
 import { isHomeOfChain } from './audit-log.ts'
 import {
   AUDIT_ROOT,
@@ -19,6 +19,7 @@ import {
   DELETIONS_ROOT,
   isWitnessed,
   listAuditNumbers,
+  listOwnObjects,
   parseAuditKey,
   parsePointKey,
   SETS_PREFIX,
@@ -88,7 +89,7 @@ export async function omitDeleted(context: CachingContext, scope: string, keys: 
   if (keys.length === 0) return []
   const prefix = `${DELETIONS_ROOT}${scope}/`
   const owners = new Set(keys.map(getOwner))
-  const candidates = (await listObjects(context.store, prefix)).filter(({ key }) => owners.has(getOwner(key.slice(prefix.length))))
+  const candidates = (await listOwnObjects(context.store, prefix)).filter(({ key }) => owners.has(getOwner(key.slice(prefix.length))))
   const signed = await mapConcurrently(candidates, async ({ key }) => {
     const record = await findValidRecord(context, deletionSchema, key)
     return record && record.repositoryId === context.repositoryId && record.scope === scope ? record.keys : []
@@ -152,7 +153,7 @@ export async function findMissingAuditRecords(context: CachingContext, heads: Ex
     const last = Number.parseInt(head, 10)
     const skipped = Math.max(0, last - AUDIT_WINDOW)
     const page = await store.listPage?.(auditLogPrefix(writer), auditRecordKey(writer, skipped))
-    const isCovered = page && (page.isLast || page.objects.length >= AUDIT_WINDOW)
+    const isCovered = page && (page.isLast || page.objects.some(({ key }) => key >= auditRecordKey(writer, last)))
     const listed = new Set(
       isCovered ? page.objects.map(({ key }) => parseAuditKey(key)?.number) : await listAuditNumbers(store, writer, skipped),
     )

@@ -4,7 +4,7 @@ import { errors } from '../../core/errors.ts'
 import { defineRecord, isoTime } from '../../core/records.ts'
 import { name } from '../../schema/values.ts'
 import { putOnce } from '../stores/store.ts'
-import { listKeyNumbers, numberedKey } from './layout.ts'
+import { INVENTORIES_ROOT, listKeyNumbers, numberedKey } from './layout.ts'
 import { type CatalogContext, type CatalogReadContext, findValidRecord, signRecord } from './signed-records.ts'
 import { canonicalBytes } from './signing.ts'
 
@@ -28,7 +28,7 @@ const inventorySchema = defineRecord('databases', {
 /** One version of the inventory of a server source. `number` grows with each change. */
 export type DatabaseInventory = z.infer<typeof inventorySchema>
 
-const inventoryPrefix = (server: string): string => `holdfast/databases/v1/${server}/`
+const inventoryPrefix = (server: string): string => `${INVENTORIES_ROOT}${server}/`
 
 /**
  * Returns the newest inventory of a server source that has a trusted signature and is stored under its own key, if any.

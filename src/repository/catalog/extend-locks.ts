@@ -1,8 +1,8 @@
 /** Keeps the objects that a new recovery point shares with earlier ones under object lock for as long as the new recovery point. */
 import { HoldfastError } from '../../core/errors.ts'
 import { mapConcurrently } from '../../concurrency/parallel.ts'
-import { listObjects, type ObjectLock, type Store } from '../stores/store.ts'
-import { listOwnerIds, manifestKey, rotationsPrefix } from './layout.ts'
+import { type ObjectLock, type Store } from '../stores/store.ts'
+import { listOwnerIds, manifestKey, rotationsPrefix, listOwnObjects } from './layout.ts'
 
 const DAY_MS = 86_400_000
 /** Covers the time until the new manifest is written, and the difference between the clocks of the worker and the store. */
@@ -38,7 +38,7 @@ export async function extendLocks(store: Store, { source, keys }: SharedObjects)
     // Rounding up to midnight saves the other backups of the same day from extending the locks again.
     const until = new Date((Math.ceil((Date.now() + MARGIN_MS) / DAY_MS) + retention.days) * DAY_MS)
     const owners = listOwnerIds(keys)
-    const rotations = await mapConcurrently(owners, (id) => listObjects(store, rotationsPrefix(source, id)))
+    const rotations = await mapConcurrently(owners, (id) => listOwnObjects(store, rotationsPrefix(source, id)))
     const records = [...owners.map((id) => manifestKey(source, id)), ...rotations.flat().map(({ key }) => key)]
     await mapConcurrently([...records, ...keys], async (key) => {
       const { lock } = (await store.head(key)) ?? {}

@@ -1,11 +1,8 @@
 /** Reads and writes the records of exported recovery kits. A record has digests only; the kit itself is never in a repository. */
 import { z } from 'zod'
 import { defineRecord, isoTime } from '../../core/records.ts'
-import { listObjects } from '../stores/store.ts'
-import { timestampedKey } from './layout.ts'
+import { KITS_PREFIX, listOwnObjects, timestampedKey } from './layout.ts'
 import { type CatalogContext, readOrReport, readRecord, signRecord } from './signed-records.ts'
-
-const KITS_PREFIX = 'holdfast/kits/v1/'
 
 const fingerprintSchema = z.object({
   keys: z.string(),
@@ -29,7 +26,7 @@ export async function recordKit(context: CatalogContext, kit: KitFingerprint & {
 
 /** Returns the newest kit record that has a trusted signature, or undefined if there is none. */
 export async function findNewestKit(context: CatalogContext) {
-  for (const { key } of (await listObjects(context.store, KITS_PREFIX)).toReversed()) {
+  for (const { key } of (await listOwnObjects(context.store, KITS_PREFIX)).toReversed()) {
     const found = await readOrReport([], key, () => readRecord(context, kitRecordSchema, key))
     if (found) return found.record
   }

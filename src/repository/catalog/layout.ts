@@ -1,7 +1,8 @@
 /** Builds, parses and lists the object keys of a repository, as specified in docs/format.md. */
 import { errors } from '../../core/errors.ts'
 import { parsePointId, formatKeyTimestamp } from '../../core/ids.ts'
-import { listObjects, type StoreReader, type ObjectInfo } from '../stores/store.ts'
+import { PROBE_ROOT } from '../stores/probe.ts'
+import { findKeyProblem, listObjects, type StoreReader, type ObjectInfo } from '../stores/store.ts'
 
 export const CATALOG_ROOT = 'holdfast/v1/'
 export const SETS_PREFIX = `${CATALOG_ROOT}sets/`
@@ -55,6 +56,10 @@ export const AUDIT_ROOT = 'holdfast/audit/v1/records/'
 export const auditLogPrefix = (writer: string): string => `${AUDIT_ROOT}${requireWriterName(writer)}/`
 export const AUDIT_INDEX_ROOT = 'holdfast/audit/v1/index/'
 export const DELETIONS_ROOT = 'holdfast/audit/v1/deletions/'
+export const INVENTORIES_ROOT = 'holdfast/databases/v1/'
+export const KITS_PREFIX = 'holdfast/kits/v1/'
+export const TAKEOVERS_PREFIX = 'holdfast/takeovers/v1/'
+export const PROMOTIONS_ROOT = 'holdfast/promotions/v1/'
 /** Returns the object key of a numbered record. The number is padded with zeros, so that keys sort in numeric order. */
 export const numberedKey = (prefix: string, number: number): string => `${prefix}${String(number).padStart(NUMBER_WIDTH, '0')}.json`
 
@@ -103,25 +108,60 @@ export interface PointKey {
   kind: 'manifest' | 'reservation' | 'data' | 'verification' | 'hold' | 'keys' | 'other'
 }
 
-/** Returns the recovery point that a key belongs to and the kind of object, or undefined if the key is outside all recovery points. */
+/**
+ * Returns the recovery point that a key belongs to and the kind of object. Returns undefined if the key is outside all recovery points, or
+ * if Holdfast gives no object such a name.
+ */
 export function parsePointKey(key: string): PointKey | undefined {
   if (!key.startsWith(CATALOG_ROOT)) return undefined
-  const [source = '', id = '', entry = '', ...rest] = key.slice(CATALOG_ROOT.length).split('/')
+  const [source = '', id = '', ...rest] = key.slice(CATALOG_ROOT.length).split('/')
   if (RESERVED_NAMES.includes(source) || !NAME_PATTERN.test(source) || !parsePointId(id)) return undefined
-  return { source, id, kind: KIND_BY_ENTRY.get(rest.length > 0 ? `${entry}/` : entry) ?? 'other' }
+  const entry = rest.join('/')
+  const [kind] = POINT_ENTRIES.find(([, pattern]) => pattern.test(entry)) ?? []
+  return kind && (kind !== 'data' || !findKeyProblem(key)) ? { source, id, kind } : undefined
 }
 
 /** Returns the IDs of the recovery points under which these objects are stored, sorted and once each. */
 export const listOwnerIds = (keys: readonly string[]): string[] => [...new Set(keys.flatMap((key) => parsePointKey(key)?.id ?? []))].sort()
 
-const KIND_BY_ENTRY = new Map<string, PointKey['kind']>([
-  ['manifest.json', 'manifest'],
-  ['reserved.json', 'reservation'],
-  ['data/', 'data'],
-  ['verifications/', 'verification'],
-  ['holds/', 'hold'],
-  ['keys/', 'keys'],
-])
+/** The name that `timestampedKey` gives to a record. */
+const TIMESTAMPED_NAME = String.raw`\d{8}T\d{9}Z(-\d+)?\.json`
+
+/** The names of the objects of a recovery point. */
+const POINT_ENTRIES: [PointKey['kind'], RegExp][] = [
+  ['data', /^data\/(.+\.(age|zst)|chunk-index(\.\d+)?)$/],
+  ['manifest', /^manifest\.json$/],
+  ['verification', new RegExp(`^verifications/${TIMESTAMPED_NAME}$`)],
+  ['hold', new RegExp(`^holds/${TIMESTAMPED_NAME}$`)],
+  ['keys', new RegExp(`^keys/${TIMESTAMPED_NAME}$`)],
+  ['reservation', /^reserved\.json$/],
+  ['other', /^progress\.\d+\.json$/],
+]
+
+/** The keys of the other objects, apart from audit records and WAL archives: each prefix with the pattern of the rest. */
+const OTHER_KEYS: [prefix: string, pattern: RegExp][] = [
+  [SETS_PREFIX, /^\d{8}_\d{6}_[\w-]+\.json$/],
+  [indexPrefix, /^\d{12}\.json$/],
+  [AUDIT_INDEX_ROOT, /^\w+\/[\w-]+\/\d+\.[\w-]+$/],
+  [DELETIONS_ROOT, /^[\w-]+\/[\w-]+(\.json)?\/[0-9a-f]{32}\.json$/],
+  [INVENTORIES_ROOT, /^[\w-]+\/\d{12}\.json$/],
+  [KITS_PREFIX, new RegExp(`^${TIMESTAMPED_NAME}$`)],
+  [TAKEOVERS_PREFIX, new RegExp(`^\\d{12}\\.${TIMESTAMPED_NAME}$`)],
+  [PROMOTIONS_ROOT, /^[\w-]+\/\d+-[0-9a-f]{16}\.json$/],
+  [PROBE_ROOT, /^\d+-[0-9a-f]{8}\/[\w/-]+$/],
+]
+
+/**
+ * Returns true if Holdfast gives an object outside the WAL archives such a key. Other files, such as `.DS_Store`, are foreign: they are
+ * never read or deleted.
+ */
+export const isCatalogKey = (key: string): boolean =>
+  (parsePointKey(key) ?? parseAuditKey(key)) !== undefined ||
+  OTHER_KEYS.some(([prefix, pattern]) => key.startsWith(prefix) && pattern.test(key.slice(prefix.length)))
+
+/** Returns the objects whose keys start with the prefix, in key order, without foreign files. Not for WAL archives. */
+export const listOwnObjects = async (store: StoreReader, prefix: string): Promise<ObjectInfo[]> =>
+  (await listObjects(store, prefix)).filter(({ key }) => isCatalogKey(key))
 
 /** A stored object that belongs to a recovery point. */
 export type PointObject = ObjectInfo & PointKey

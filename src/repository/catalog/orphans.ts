@@ -7,6 +7,7 @@ import {
   reservationKey,
   sourcePrefix,
   isManifest,
+  listOwnObjects,
   listPointObjects,
   type PointObject,
 } from './layout.ts'
@@ -104,7 +105,7 @@ export async function removeLeftovers(
   const inUse = [...points.keys()].filter((id) => id > (published.at(-1)?.[0] ?? ''))
   await sweepOrphans(context, source, { olderThan, inUse })
   await deleteOldGenerations(store)
-  for await (const { key, modified } of store.list(PROBE_ROOT)) if (modified < olderThan) await store.delete(key)
+  for (const { key, modified } of await listOwnObjects(store, PROBE_ROOT)) if (modified < olderThan) await store.delete(key)
 }
 
 /** Returns the data and staging objects of a published recovery point that its manifest does not list. */

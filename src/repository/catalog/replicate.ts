@@ -7,7 +7,7 @@
 import { z } from 'zod'
 import { errors, ignoreErrorCodes, hasErrorCode } from '../../core/errors.ts'
 import { isRestoreDepth, listStoredObjects, VERIFICATION_DEPTHS, type VerificationDepth } from '../../core/records.ts'
-import { readObject, type Store, abortPendingUploads, compareKeys, listObjects, type StoreReader } from '../stores/store.ts'
+import { readObject, type Store, abortPendingUploads, compareKeys, type StoreReader } from '../stores/store.ts'
 import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { describeShortLock, extendLocks } from './extend-locks.ts'
 import { type ReplicateObjectsOptions, type ReplicationTotals, replicateObjects } from './replicate-objects.ts'
@@ -17,6 +17,7 @@ import {
   pointPrefix,
   sourcePrefix,
   isManifest,
+  listOwnObjects,
   listPointObjects,
   type PointObject,
   SETS_PREFIX,
@@ -129,8 +130,8 @@ export async function replicateAnnotations(from: CatalogReadContext, to: Store, 
     const published = await readOrReport(problems, manifestKey(source, id), () => readManifest(from, source, id))
     if (published) problems.push(...(await copyAnnotations(from, to, { source, id, digest: published.digest }, missingAnnotations)))
   }
-  const replicatedSets = new Set((await listObjects(to, SETS_PREFIX)).map(({ key }) => key))
-  for await (const { key } of from.store.list(SETS_PREFIX)) {
+  const replicatedSets = new Set((await listOwnObjects(to, SETS_PREFIX)).map(({ key }) => key))
+  for (const { key } of await listOwnObjects(from.store, SETS_PREFIX)) {
     if (replicatedSets.has(key)) continue
     await readOrReport(problems, key, async () => {
       const { record, bytes } = await readSet(from, key)

@@ -3,9 +3,8 @@ import { errors, type HoldfastError, isUnusableRecordError } from '../../core/er
 import { type SetRecord, setRecordSchema } from '../../core/sets.ts'
 import { SETS_SCOPE } from '../../contract/expected-records.ts'
 import { findMissingSets } from './completeness.ts'
-import { SETS_PREFIX } from './layout.ts'
+import { listOwnObjects, SETS_PREFIX } from './layout.ts'
 import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
-import { listObjects } from '../stores/store.ts'
 import { mapConcurrently } from '../../concurrency/parallel.ts'
 
 const SET_ID_PATTERN = /^\d{8}_\d{6}_[a-z0-9][a-z0-9_-]*$/
@@ -46,7 +45,7 @@ export async function listSets(context: CatalogContext, set?: string, onInvalid?
     onInvalid?.(
       errors.integrity(`${SETS_PREFIX}${key} is missing, and has no signed deletion`, { object: key, next: 'holdfast audit verify' }),
     )
-  const records = await mapConcurrently(await listObjects(context.store, SETS_PREFIX), async ({ key }) => {
+  const records = await mapConcurrently(await listOwnObjects(context.store, SETS_PREFIX), async ({ key }) => {
     try {
       const { record } = await readSet(context, key)
       return set === undefined || record.set === set ? [record] : []

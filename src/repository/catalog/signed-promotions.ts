@@ -1,7 +1,7 @@
 /** Reads and writes the signed records of promotions, from which an old primary learns of its successor without reaching it. */
 import { z } from 'zod'
 import { defineRecord } from '../../core/records.ts'
-import { listObjects } from '../stores/store.ts'
+import { listOwnObjects, PROMOTIONS_ROOT } from './layout.ts'
 import { type CatalogContext, readOrReport, readRecord, signRecord } from './signed-records.ts'
 import { blake3Hex, canonicalBytes } from './signing.ts'
 
@@ -19,7 +19,7 @@ const promotionSchema = z.object({
 export type Promotion = z.infer<typeof promotionSchema>
 
 const recordSchema = defineRecord('promotion', promotionSchema.shape)
-const groupPrefix = (group: string): string => `holdfast/promotions/v1/${group}/`
+const groupPrefix = (group: string): string => `${PROMOTIONS_ROOT}${group}/`
 
 /** Stores a signed record of a promotion. Idempotent. Throws KEY_MISSING without a signing key. */
 export async function recordPromotion(context: CatalogContext, promotion: Promotion): Promise<void> {
@@ -31,7 +31,7 @@ export async function recordPromotion(context: CatalogContext, promotion: Promot
 /** Returns the promotions of a group to timelines above `timeline`, in no particular order. Ignores records without a trusted signature. */
 export async function listPromotions(context: CatalogContext, group: string, timeline: number): Promise<Promotion[]> {
   const prefix = groupPrefix(group)
-  const newer = (await listObjects(context.store, prefix)).filter(({ key }) => Number.parseInt(key.slice(prefix.length), 10) > timeline)
+  const newer = (await listOwnObjects(context.store, prefix)).filter(({ key }) => Number.parseInt(key.slice(prefix.length), 10) > timeline)
   const found = await Promise.all(newer.map(({ key }) => readOrReport([], key, () => readRecord(context, recordSchema, key))))
   return found.flatMap((entry) => (entry?.record.group === group ? entry.record : []))
 }

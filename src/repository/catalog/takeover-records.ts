@@ -3,11 +3,8 @@ import { z } from 'zod'
 import { formatKeyTimestamp } from '../../core/ids.ts'
 import { defineRecord, isoTime } from '../../core/records.ts'
 import type { Takeover } from '../../core/takeovers.ts'
-import { listObjects } from '../stores/store.ts'
-import { numberedKey } from './layout.ts'
+import { listOwnObjects, numberedKey, TAKEOVERS_PREFIX } from './layout.ts'
 import { type CatalogContext, type CatalogReadContext, readOrReport, readRecord, signRecord } from './signed-records.ts'
-
-const TAKEOVERS_PREFIX = 'holdfast/takeovers/v1/'
 
 const takeoverSchema = defineRecord('takeover', {
   number: z.number().int().positive(),
@@ -28,7 +25,7 @@ export async function recordTakeover(context: CatalogContext, takeover: Takeover
 
 /** Returns the newest takeover whose record has a trusted signature and is stored under its own key, if any. */
 export async function findTakeover(context: CatalogReadContext): Promise<Takeover | undefined> {
-  for (const { key } of (await listObjects(context.store, TAKEOVERS_PREFIX)).toReversed()) {
+  for (const { key } of (await listOwnObjects(context.store, TAKEOVERS_PREFIX)).toReversed()) {
     const found = await readOrReport([], key, () => readRecord(context, takeoverSchema, key))
     if (!found || takeoverKey(found.record) !== key) continue
     const { number, createdAt, address, actor } = found.record

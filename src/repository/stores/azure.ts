@@ -19,6 +19,7 @@ import {
   uploadMismatchError,
   uploadNotFoundError,
   validateObjectKey,
+  findFirstPage,
 } from './store.ts'
 
 interface AzureContext {
@@ -61,10 +62,7 @@ export async function createAzureStore(options: AzureOptions): Promise<Store> {
       for await (const { objects } of listPages(context, below)) yield* objects
     },
 
-    async listPage(below, startAfter) {
-      for await (const page of listPages(context, below, startAfter)) if (page.objects.length > 0) return page
-      return { objects: [], isLast: true }
-    },
+    listPage: (below, startAfter) => findFirstPage(listPages(context, below, startAfter)),
 
     put: (key, body, { ifAbsent }) => putBlob(context, key, body, ifAbsent),
     startUpload: async (key) => createBlockUpload(context, key),

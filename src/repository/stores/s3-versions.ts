@@ -10,6 +10,7 @@ import {
 } from '@aws-sdk/client-s3'
 import { errors } from '../../core/errors.ts'
 import { parseS3Error, type S3Context, type S3Options, toStorageClassField } from './s3-client.ts'
+import { incompleteListingError, readVersionPages } from './s3-pages.ts'
 import { COPY_PART_BYTES, copyInParts, formatCopySource } from './s3-copy.ts'
 import {
   compareKeys,
@@ -107,20 +108,17 @@ async function listHistories({ client, bucket: Bucket, name, fullKey }: S3Contex
     }
   }
   const prefixes = new Set([fullKey(prefix)])
-  for (const Prefix of prefixes)
-    for (let position: { KeyMarker?: string; VersionIdMarker?: string } = {}; ; ) {
-      const page = await client.send(new ListObjectVersionsCommand({ Bucket, Prefix, MaxKeys, ...position }))
+  for (const Prefix of prefixes) {
+    const request = (position: object) => client.send(new ListObjectVersionsCommand({ Bucket, Prefix, MaxKeys, ...position }))
+    for await (const page of readVersionPages({ request, createError: incompleteListingError(name, `the versions of ${prefix}`) })) {
       add('versions', page.Versions)
       add('markers', page.DeleteMarkers)
-      if (!page.IsTruncated) break
-      const { NextKeyMarker: KeyMarker = '', NextVersionIdMarker: VersionIdMarker = '' } = page
-      if (KeyMarker === position.KeyMarker && VersionIdMarker === position.VersionIdMarker)
-        throw errors.storeUnsupported(`Cannot list the versions in ${name}: its server repeats the page at ${KeyMarker}`)
-      position = { KeyMarker, VersionIdMarker }
+      const { NextKeyMarker: KeyMarker = '', NextVersionIdMarker: VersionIdMarker = '' } = page.IsTruncated ? page : {}
       // If a page ends inside `orders/`, SeaweedFS 4.18 skips `orders-eu/`: findings/seaweedfs-version-pages.sh.
       for (const { index } of SEAWEEDFS_ID.test(VersionIdMarker) ? KeyMarker.matchAll(/\//g) : [])
         if (index >= Prefix.length) for (const separator of '-.') prefixes.add(KeyMarker.slice(0, index) + separator)
     }
+  }
   return [...histories.values()]
 }
 

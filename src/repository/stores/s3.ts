@@ -13,6 +13,8 @@ import {
   PutObjectRetentionCommand,
 } from '@aws-sdk/client-s3'
 import { isSilenceCode } from '../../network/circuit-breaker.ts'
+import { readAllPages } from '../../network/pages.ts'
+import { hasMoreObjects, incompleteListingError, readObjectPages } from './s3-pages.ts'
 import { REPOSITORY_ID_KEY } from './repository-id.ts'
 import { createS3StorageClasses } from './s3-storage-class.ts'
 import {
@@ -30,7 +32,16 @@ import {
 } from './s3-client.ts'
 import { abortS3Upload, startS3Upload, toRequestBody } from './s3-upload.ts'
 import { createS3Versions, findHistory, RESTORED_FIELD, viewS3AsOf } from './s3-versions.ts'
-import { computeCrc32, type ObjectInfo, type ObjectLockOperations, type PutOptions, type Store, validateObjectKey } from './store.ts'
+import {
+  computeCrc32,
+  findFirstPage,
+  type ObjectInfo,
+  type ObjectLockOperations,
+  type ObjectPage,
+  type PutOptions,
+  type Store,
+  validateObjectKey,
+} from './store.ts'
 
 /** The minimum size that S3 requires of every part except the last. */
 const MIN_PART_BYTES = 5 * 1024 * 1024
@@ -42,17 +53,21 @@ export function createS3Store(options: S3Options): Store {
   const relative = (key: string) => key.slice(fullKey('').length)
 
   const learned: BucketFacts = { enforcesCreateOnly: options.conditionalWrites === 'emulated' ? false : undefined }
-  const requestPage = async (prefix: string, position: { ContinuationToken?: string; StartAfter?: string }) => {
-    const page = await client.send(new ListObjectsV2Command({ Bucket: bucket, Prefix: fullKey(prefix), ...position })).catch((error) => {
-      throw toError(error, 'list', prefix)
-    })
-    const objects = (page.Contents ?? []).map(({ Key = '', Size = 0, LastModified = new Date(0), StorageClass }) => ({
-      key: relative(Key),
-      size: Size,
-      modified: LastModified,
-      ...toStorageClassField(StorageClass),
-    }))
-    return { objects, next: page.IsTruncated ? page.NextContinuationToken : undefined }
+  async function* listPages(prefix: string, startAfter?: string): AsyncGenerator<ObjectPage> {
+    const request = (position: object) =>
+      client.send(new ListObjectsV2Command({ Bucket: bucket, Prefix: fullKey(prefix), ...position })).catch((error) => {
+        throw toError(error, 'list', prefix)
+      })
+    const createError = incompleteListingError(name, prefix)
+    for await (const page of readObjectPages({ request, createError }, startAfter && fullKey(startAfter))) {
+      const objects = (page.Contents ?? []).map(({ Key = '', Size = 0, LastModified = new Date(0), StorageClass }) => ({
+        key: relative(Key),
+        size: Size,
+        modified: LastModified,
+        ...toStorageClassField(StorageClass),
+      }))
+      yield { objects, isLast: !hasMoreObjects(page) }
+    }
   }
 
   const locks = createLockOperations(context, learned)
@@ -63,18 +78,10 @@ export function createS3Store(options: S3Options): Store {
     head: context.head,
 
     async *list(prefix) {
-      let ContinuationToken: string | undefined
-      do {
-        const { objects, next } = await requestPage(prefix, { ContinuationToken })
-        yield* objects
-        ContinuationToken = next
-      } while (ContinuationToken)
+      for await (const { objects } of listPages(prefix)) yield* objects
     },
 
-    async listPage(prefix, startAfter) {
-      const { objects, next } = await requestPage(prefix, { StartAfter: startAfter && fullKey(startAfter) })
-      return { objects, isLast: next === undefined }
-    },
+    listPage: (prefix, startAfter) => findFirstPage(listPages(prefix, startAfter)),
 
     async get(key, { signal, start, versionId: VersionId } = {}) {
       try {
@@ -94,18 +101,22 @@ export function createS3Store(options: S3Options): Store {
     startUpload: (key) => startS3Upload(context, key),
 
     async *pendingUploads(prefix) {
-      let marker: { KeyMarker?: string; UploadIdMarker?: string } | undefined = {}
-      while (marker) {
-        const page: ListMultipartUploadsCommandOutput = await client
-          .send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: fullKey(prefix), ...marker }))
-          .catch((error: unknown) => {
+      const pages = readAllPages<ListMultipartUploadsCommandOutput, { KeyMarker?: string; UploadIdMarker?: string }>({
+        first: {},
+        request: (marker) =>
+          client.send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: fullKey(prefix), ...marker })).catch((error: unknown) => {
             throw toError(error, 'list the uploads of', prefix)
-          })
+          }),
+        getNext({ IsTruncated, NextKeyMarker, NextUploadIdMarker, Uploads }) {
+          const last = Uploads?.at(-1)
+          return IsTruncated ? { KeyMarker: NextKeyMarker || last?.Key, UploadIdMarker: NextUploadIdMarker || last?.UploadId } : undefined
+        },
+        createError: incompleteListingError(name, `the uploads of ${prefix}`),
+      })
+      for await (const page of pages) {
         // SeaweedFS 4.18 omits the start time. Treat such an upload as new, because it may still be running and must not be swept.
         for (const { Key = '', UploadId = '', Initiated } of page.Uploads ?? [])
           yield { key: relative(Key), id: UploadId, started: Initiated ?? new Date() }
-        marker =
-          page.IsTruncated && page.NextKeyMarker ? { KeyMarker: page.NextKeyMarker, UploadIdMarker: page.NextUploadIdMarker } : undefined
       }
     },
 

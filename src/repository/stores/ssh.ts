@@ -71,9 +71,9 @@ async function* listRemoteFiles(ssh: SshConnection, prefix: string): AsyncIterab
   try {
     const chain = await ssh.open(scripts.LIST, [prefix.slice(0, prefix.lastIndexOf('/') + 1)])
     for await (const line of readLines(chain.stdout)) {
-      const [path = '', size, modified] = line.split('\t')
-      const key = path.slice('./'.length)
-      if (key.startsWith(prefix)) found.push({ key, size: Number(size), modified: new Date(Number(modified) * 1000) })
+      // The name of a foreign file can contain tabs and line breaks.
+      const [, key, size, modified] = /^\.\/(.*)\t(\d+)\t(-?[\d.]+)$/.exec(line) ?? []
+      if (key?.startsWith(prefix)) found.push({ key, size: Number(size), modified: new Date(Number(modified) * 1000) })
     }
   } catch (error) {
     throw ssh.toStoreError(error, 'list', prefix)

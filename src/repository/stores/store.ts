@@ -183,6 +183,12 @@ export async function readObject(store: StoreReader, key: string): Promise<Buffe
 /** Returns the objects whose keys start with the prefix, in key order. */
 export const listObjects = (store: StoreReader, prefix: string): Promise<ObjectInfo[]> => Array.fromAsync(store.list(prefix))
 
+/** Returns the first page of a listing that has objects. A server can send an empty page although more follow. */
+export async function findFirstPage(pages: AsyncIterable<ObjectPage>): Promise<ObjectPage> {
+  for await (const page of pages) if (page.objects.length > 0) return page
+  return { objects: [], isLast: true }
+}
+
 /** Writes a small object unless the key exists. Returns false only if the existing object has different content; that object is kept. */
 export async function putOnce(store: Store, key: string, body: Buffer): Promise<boolean> {
   return (await store.put(key, body, { ifAbsent: true })) === 'created' || (await readObject(store, key)).equals(body)

@@ -119,3 +119,10 @@ export async function readWalRecord(archive: ReadableWalArchive, name: WalName):
   if (record.archive === archive.archive && record.name === name.name) return { record, bytes }
   throw misplacedRecordError(key, `it belongs to ${record.archive} ${record.name}`)
 }
+
+/** Returns true if a key has the name of an archived file's record or data, in any archive. */
+export function isWalKey(key: string): boolean {
+  const [archive = ''] = key.slice(WAL_ROOT.length).split('/')
+  const isOwnName = key.endsWith(`/${RECORD_FILE}`) || /\.(age|zst)$/.test(key)
+  return key.startsWith(WAL_ROOT) && isOwnName && !findKeyProblem(key) && parseWalKey(archive, key) !== undefined
+}

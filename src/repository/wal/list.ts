@@ -1,7 +1,7 @@
 /** Lists the contents of a WAL archive: its timelines, gaps and damaged records. */
 import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, parseSegmentTimeline } from '../../core/wal-lsns.ts'
-import { archivePrefix, findWalRecord, parseWalKey, parseWalName, type ReadableWalArchive, walRecordKey } from './layout.ts'
+import { archivePrefix, findWalRecord, parseWalKey, parseWalName, type ReadableWalArchive, walRecordKey, isWalKey } from './layout.ts'
 import { detectSeries, type SegmentSeries, findWalGaps, type WalGap } from './gaps.ts'
 import { compareKeys } from '../stores/store.ts'
 import { type CatalogProblem, readOrReport } from '../catalog/signed-records.ts'
@@ -129,7 +129,7 @@ export async function listWalFiles({ archive, store }: Pick<ReadableWalArchive, 
   const found = new Map<string, ArchivedWalFile & { record?: Date }>()
   for await (const { key, size, modified } of store.list(archivePrefix(archive))) {
     const parsed = parseWalKey(archive, key)
-    if (!parsed) continue
+    if (!parsed || !isWalKey(key)) continue
     const entry = found.get(parsed.name) ?? { name: parsed.name, archivedAt: modified, storedBytes: 0, objects: [] }
     found.set(parsed.name, entry)
     if (parsed.isRecord) entry.record = modified

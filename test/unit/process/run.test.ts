@@ -139,3 +139,8 @@ describe('the user option of run', () => {
     })
   })
 })
+
+it('fails instead of returning a part of the output that the caller needs completely', async () => {
+  const listing = run({ program: 'seq', args: ['1000'] }, { maxOutputBytes: 100, needsAllOutput: true })
+  await expect(listing).rejects.toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringContaining('longer than') })
+})

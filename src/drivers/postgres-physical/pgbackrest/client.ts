@@ -49,7 +49,7 @@ export function createPgbackrestClient({ pgbackrestConfig, stanza, osUser, asOf 
     throw translatePgbackrestError(error, stanza)
   }
   const execute = (name: string, args: string[], options: RunOptions) =>
-    run(command(name, [NO_CONSOLE_LOG, ...args]), { maxOutputBytes: MAX_OUTPUT_BYTES, ...options }).catch(translate)
+    run(command(name, [NO_CONSOLE_LOG, ...args]), { maxOutputBytes: MAX_OUTPUT_BYTES, needsAllOutput: true, ...options }).catch(translate)
   const peer: Peer = {
     key: `pgbackrest ${pgbackrestConfig}`,
     probe: (signal) => execute('repo-ls', [`archive/${stanza}`], { signal }).catch((error: unknown) => !isConnectionFailure(error)),

@@ -1,0 +1,22 @@
+/** Finds foreign files: objects in Holdfast's part of a store whose names are not Holdfast's, such as `.DS_Store`. */
+import { isCatalogKey } from './catalog/layout.ts'
+import type { StoreReader } from './stores/store.ts'
+import { isWalKey } from './wal/layout.ts'
+
+/** The prefix of all objects of a repository, apart from its ID. Other programs may use the rest of the store. */
+export const REPOSITORY_ROOT = 'holdfast/'
+
+/** Returns true if a key is below {@link REPOSITORY_ROOT}, and Holdfast gives no object such a name. */
+export const isForeignKey = (key: string): boolean => key.startsWith(REPOSITORY_ROOT) && !isCatalogKey(key) && !isWalKey(key)
+
+/** Lists the whole repository. Returns the number of foreign files, and the keys of the first `limit` of them. */
+export async function findForeignFiles(store: StoreReader, limit: number): Promise<{ count: number; keys: string[] }> {
+  const found = { count: 0, keys: [] as string[] }
+  for await (const { key } of store.list(REPOSITORY_ROOT)) {
+    // Some stores list their folders as empty objects.
+    if (key.endsWith('/') || !isForeignKey(key)) continue
+    found.count += 1
+    if (found.keys.length < limit) found.keys.push(key)
+  }
+  return found
+}
