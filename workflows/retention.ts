@@ -1,9 +1,10 @@
 /** The workflow that prunes recovery points, host snapshots and WAL, and moves recovery points to other storage classes. */
-import { isCancellation } from '@temporalio/workflow'
+import { isCancellation, workflowInfo } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { PruneSummary, RetentionReport } from '../src/contract/results.ts'
+import { addBatch, countDeleted, countEntries, RETENTION_SAMPLE_SIZE, sampleReport } from '../src/contract/retention-report.ts'
 import { isRetentionDegraded } from '../src/core/retention-policy.ts'
-import { control, dataWorker, findRepositoryWorker } from './lib/activity-options.ts'
+import { control, type DataWorker, dataWorker, findRepositoryWorker } from './lib/activity-options.ts'
 import { getStartedBy, writeAuditRecord } from './lib/audit.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { workflowFailure } from './lib/failure.ts'
@@ -11,8 +12,13 @@ import { withLocks } from './lib/with-locks.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
 import type { WalPruneReport } from '../src/core/wal-retention.ts'
 
+/** The number of entries that the reports of all sources share in each list, which keeps the result below Temporal's limit of 2 MB. */
+const MAX_LISTED_PER_RUN = 2000
+/** The size of the history, in bytes, above which a run leaves further batches to the next one. Temporal ends a run at 50 MB. */
+const MAX_HISTORY_BYTES = 20e6
+
 /**
- * Applies the retention rules to one or all sources. Builds a plan first, and deletes no recovery point that the plan does not list.
+ * Applies the retention rules to one or all sources. Deletes in batches, and only the recovery points that the plan of the batch lists.
  * Returns one report per source. Writes an audit record for each deletion instead of one for the run.
  */
 export const retention = defineWorkflow('retention', {
@@ -20,13 +26,17 @@ export const retention = defineWorkflow('retention', {
   async execute(input, run) {
     const reports: RetentionReport[] = []
     const failures: unknown[] = []
-    for (const source of input.source ? [input.source] : await control.listSources()) {
+    const sources = input.source ? [input.source] : await control.listSources()
+    const sampleSize = Math.min(RETENTION_SAMPLE_SIZE, Math.ceil(MAX_LISTED_PER_RUN / sources.length))
+    for (const source of sources) {
       const prune = () =>
         withLocks(run, { resources: [`points/${source}`], operation: 'retention', description: `retention of ${source}` }, () =>
           pruneSource(run, source, input),
         )
       try {
-        reports.push(await run.step(['named', source], prune, { describe: (report) => describeReport(report, input.dryRun) }))
+        const report = await run.step(['named', source], prune, { describe: (report) => describeReport(report, input.dryRun) })
+        run.degradeIf(isRetentionDegraded(report))
+        reports.push(sampleReport(report, sampleSize))
       } catch (error) {
         if (isCancellation(error)) throw error
         failures.push(error)
@@ -34,7 +44,6 @@ export const retention = defineWorkflow('retention', {
     }
     // A busy or broken source does not stop the other sources, but the run still fails.
     if (failures.length > 0) throw failures[0]
-    run.degradeIf(reports.some(isRetentionDegraded))
     return reports
   },
 })
@@ -57,16 +66,13 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
       throw workflowFailure('STORE_UNREACHABLE', `Cannot record what was deleted from ${source}: ${problem}`, { object: source })
   }
 
-  let report = plan
-  if (!dryRun && plan.delete.length > 0) {
-    report = await worker.deletePoints(plan, `${plan.delete.length} recovery points of ${source}`)
-    await record(report)
-  }
+  const report = dryRun ? plan : await deleteInBatches(worker, plan, record)
 
   if (!dryRun && transitions.length > 0) {
+    const hasMore = plan.unlisted?.transitions !== undefined || undefined
     report.transitioned = await worker.movePoints(
-      { source, repository, ownRepository, transitions },
-      `${transitions.length} recovery points of ${source} to other storage classes`,
+      { source, repository, ownRepository, transitions, hasMore },
+      `${countEntries(plan, 'transitions')} recovery points of ${source} to other storage classes`,
     )
     if (report.transitioned.objects > 0) await record({ source, repository, transitions, transitioned: report.transitioned })
   }
@@ -78,12 +84,16 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
   }
 
   // WAL is pruned last, so that only the remaining recovery points protect it.
-  const prunedIds = listDeleted(report).map(({ id }) => id)
+  const prunedIds = listDeleted(sampleReport(report)).map(({ id }) => id)
+  const hasMore = (dryRun && plan.unlisted?.delete !== undefined) || undefined
   const logs: WalPruneReport[] = []
   for (const { archive, keep } of walRetention) {
     const request = { source, repository, archive, keep }
     // Planning is a separate activity, so the recorded numbers are unaffected by retries of the deletion.
-    const log = await worker.planWalPruning({ ...request, prunedIds: dryRun ? prunedIds : [] }, `WAL of ${archive} older than ${keep}`)
+    const log = await worker.planWalPruning(
+      { ...request, prunedIds: dryRun ? prunedIds : [], hasMore },
+      `WAL of ${archive} older than ${keep}`,
+    )
     if (!dryRun && log.last !== undefined) {
       Object.assign(log, await worker.deleteWal({ ...request, ownRepository, last: log.last }, `${log.segments} segments of ${archive}`))
       await record({ source, repository, log })
@@ -93,12 +103,31 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
 
   if (pitrWindow !== undefined) {
     report.archive = await worker.expireArchive(
-      { source, repository, ownRepository, prunedIds, dryRun },
+      { source, repository, ownRepository, prunedIds, hasMore, dryRun },
       `WAL of ${source} older than ${pitrWindow}`,
     )
     if (!dryRun && report.archive.segments > 0) await record({ source, repository, archive: report.archive })
   }
   return { ...report, walArchives: unlessEmpty(logs) }
+}
+
+/** Deletes the recovery points of a plan, and plans and deletes the following batches. Writes one audit record for each batch. */
+async function deleteInBatches(
+  worker: DataWorker,
+  plan: RetentionReport,
+  record: (report: object) => Promise<void>,
+): Promise<RetentionReport> {
+  const { source, repository } = plan
+  const deleteBatch = async (batch: RetentionReport) => {
+    if (batch.delete.length === 0) return batch
+    const done = await worker.deletePoints(batch, `${batch.delete.length} recovery points of ${source}`)
+    await record(done)
+    return done
+  }
+  let report = await deleteBatch(plan)
+  while (report.postponed && workflowInfo().historySize < MAX_HISTORY_BYTES)
+    report = addBatch(report, await deleteBatch(await control.planRetention({ source, repository, after: report.postponed.after })))
+  return report
 }
 
 /**
@@ -112,17 +141,21 @@ function listDeleted({ delete: planned, locked, held, withDependents = [] }: Ret
 
 /** Summarizes the report of one source for the progress display. */
 function describeReport(report: RetentionReport, dryRun: boolean): string {
-  const { keep, transitions = [], transitioned, archive, walArchives = [] } = report
+  const { postponed, transitioned, archive, walArchives = [] } = report
   const deleted = dryRun ? 'would be deleted' : 'deleted'
-  const count = listDeleted(report).length
-  const skipped = report.delete.length - count
-  const parts = [`${count} ${deleted}, ${keep.length} kept${skipped > 0 ? `, ${skipped} kept: locked, on hold or needed` : ''}`]
-  if (transitions.length > 0) {
+  const count = countDeleted(report)
+  const skipped = countEntries(report, 'delete') - count
+  const transitions = countEntries(report, 'transitions')
+  const parts = [
+    `${count} ${deleted}, ${countEntries(report, 'keep')} kept${skipped > 0 ? `, ${skipped} kept: locked, on hold or needed` : ''}`,
+  ]
+  if (postponed) parts.push(`${postponed.count} left for the next run`)
+  if (transitions > 0) {
     const locked = transitioned?.locked ? `, ${transitioned.locked} objects still locked` : ''
     const mismatched = transitioned?.mismatched
     const mismatchNote = mismatched ? `, ${mismatched.objects} objects not moved: ${mismatched.first}` : ''
     parts.push(
-      `${transitions.length} ${transitioned ? `moved (${transitioned.objects} objects)` : 'would move'} to another storage class${locked}${mismatchNote}`,
+      `${transitions} ${transitioned ? `moved (${transitioned.objects} objects)` : 'would move'} to another storage class${locked}${mismatchNote}`,
     )
   }
   if (archive)
@@ -142,6 +175,7 @@ export function listPruned(reports: readonly RetentionReport[]): PruneSummary[] 
     const recoveryPoints = listDeleted(report).map(({ id, reason }) => ({ id, reason }))
     // If an object lock stopped the deletion of WAL, the number of deleted segments is unknown.
     const segments = walArchives.reduce((sum, log) => sum + (log.locked === undefined ? log.segments : 0), archive?.segments ?? 0)
-    return recoveryPoints.length + segments > 0 ? [{ repository, recoveryPoints, segments }] : []
+    const unlisted = countDeleted(report) - recoveryPoints.length
+    return countDeleted(report) + segments > 0 ? [{ repository, recoveryPoints, unlisted: unlisted || undefined, segments }] : []
   })
 }

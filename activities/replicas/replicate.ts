@@ -120,9 +120,10 @@ export function createReplicationActivities(services: Services) {
 
     /** Copies the records that were added to recovery points after their replication, such as holds (deletion protection), to `to`. */
     async replicateAnnotations({ source, to }: ReplicationRoute): Promise<{ problems: string[] }> {
-      return withProgress(async () => ({
-        problems: await (await openSourceCatalog(source)).replicateAnnotations(await services.store(to), source),
-      }))
+      return withProgress(async () => {
+        const problems = await (await openSourceCatalog(source)).replicateAnnotations(await services.store(to), source)
+        return { problems: limitProblems(problems, source) }
+      })
     },
 
     /** Copies a recovery point to the replica repository `to`. With `isReturn`, copies it from there to the source's own repository. */
@@ -240,9 +241,7 @@ function ignoreReplicaError(error: unknown): undefined {
   if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') throw error
 }
 
-/**
- * Maximum number of damaged segments, and of gaps, that a report lists. This bounds the size of the workflow history and the audit record.
- */
+/** Maximum number of problems of one kind that a report lists. This bounds the size of the workflow history and the audit record. */
 const MAX_PROBLEMS_LISTED = 20
 
 function describeWalProblems(archive: string, { missing }: WalArchiveAnalysis, unusable: ReadonlyMap<string, string>): string[] {
@@ -250,8 +249,10 @@ function describeWalProblems(archive: string, { missing }: WalArchiveAnalysis, u
   const gaps = missing?.gaps.map(
     ({ from, to }) => `entries ${from} to ${to} of ${archive} are missing: later targets cannot be recovered from ${missing.after}`,
   )
-  return [damaged, gaps ?? []].flatMap((all) => [
-    ...all.slice(0, MAX_PROBLEMS_LISTED),
-    ...(all.length > MAX_PROBLEMS_LISTED ? [`and ${all.length - MAX_PROBLEMS_LISTED} more problems in ${archive}`] : []),
-  ])
+  return [damaged, gaps ?? []].flatMap((all) => limitProblems(all, archive))
 }
+
+const limitProblems = (all: readonly string[], subject: string): string[] => [
+  ...all.slice(0, MAX_PROBLEMS_LISTED),
+  ...(all.length > MAX_PROBLEMS_LISTED ? [`and ${all.length - MAX_PROBLEMS_LISTED} more problems in ${subject}`] : []),
+]

@@ -5,9 +5,12 @@ import { hasOriginalBackups, listArchiveRetention, listManifestRepositories, lis
 import { resolvePruningRules } from '../../src/config/merge-retention-settings.ts'
 import { type Config, usesPgbackrest } from '../../src/config/schema.ts'
 import type { RetentionReport, SnapshotExpiry } from '../../src/contract/results.ts'
+import { DELETION_BATCH_SIZE, RETENTION_SAMPLE_SIZE, sampleReport } from '../../src/contract/retention-report.ts'
+import { indexPoints } from '../../src/core/point-index.ts'
+import { compareKeys } from '../../src/repository/stores/store.ts'
 import { describeGap, listDatedBackups } from '../../src/core/backup-gap.ts'
-import { errors, ignoreErrorCodes } from '../../src/core/errors.ts'
-import { findNewestPoint, isFutureDated } from '../../src/core/select-point.ts'
+import { errors } from '../../src/core/errors.ts'
+import { findNewestPoint, isFutureDated, newestFirst } from '../../src/core/select-point.ts'
 import { findUnclearedFailures } from '../../src/core/verification-failures.ts'
 import type { Hold, PointSummary } from '../../src/core/records.ts'
 import { isFallbackPoint } from '../../src/core/replication-policy.ts'
@@ -32,8 +35,15 @@ import { createStorageClassActivities, getTransitions } from './move-storage-cla
 import { getSourceConfig, type RepositoryDriver, requireSameRepository, resolveRepositoryName, type Services } from '../runtime/services.ts'
 import type { Preview } from '../../src/contract/decisions.ts'
 import { formatBytes, formatTimeSpan, plural, printable } from '../../src/core/format.ts'
-import { pointHeldError, pointNeededError } from '../../src/repository/catalog/delete.ts'
+import { type DeletionOutcome, pointHeldError, pointNeededError } from '../../src/repository/catalog/delete.ts'
 
+interface PlanRequest {
+  source: string
+  repository?: string
+  dryRun?: boolean
+  /** The last recovery point of the previous batch. The plan then has only the next batch of deletions. */
+  after?: Pick<PointSummary, 'id' | 'createdAt'>
+}
 type DeletionRequest = { source: string; id: string; repository?: string }
 /** The source's own repository at the time of a check. The deletion is refused if that has changed. */
 type OwnRepository = Pick<RetentionReport, 'ownRepository'>
@@ -47,7 +57,7 @@ const OWNER_ACTIVITIES = ['deletePoints', 'removeLeftovers', 'expireSnapshots', 
  * throw TAKEN_OVER if another control plane has taken over.
  */
 export function createRetentionActivities(services: Services) {
-  const activities = createUncheckedActivities(services)
+  const activities = { ...createUncheckedActivities(services), ...createPlanFollowingActivities(services) }
   const checked = OWNER_ACTIVITIES.map((name) => [
     name,
     (input: never) => requireOwnership(services).then((): unknown => activities[name](input)),
@@ -55,34 +65,34 @@ export function createRetentionActivities(services: Services) {
   return { ...activities, ...Object.fromEntries(checked) } as typeof activities
 }
 
+/** `hasMore` says that the list in a request is only a sample of the plan. */
+type SampledRequest<Activity extends (request: never) => unknown> = Parameters<Activity>[0] & { hasMore?: boolean }
+
+/** Creates the activities that need a whole list of the plan. If that list is too long to pass through Temporal, they plan again. */
+function createPlanFollowingActivities(services: Services) {
+  const { movePoints } = createStorageClassActivities(services)
+  const { planWalPruning, expireArchive, ...others } = createWalPruneActivities(services)
+  const planAgain = ({ source, repository }: PlanRequest) => withProgress(() => buildRetentionPlan(services, source, repository))
+  const addPrunedIds = async <Request extends PlanRequest & { hasMore?: boolean }>(request: Request): Promise<Request> =>
+    request.hasMore ? { ...request, prunedIds: (await planAgain(request)).delete.map(({ id }) => id) } : request
+  return {
+    ...others,
+    movePoints: async (request: SampledRequest<typeof movePoints>) =>
+      movePoints(request.hasMore ? { ...request, transitions: (await planAgain(request)).transitions ?? [] } : request),
+    planWalPruning: async (request: SampledRequest<typeof planWalPruning>) => planWalPruning(await addPrunedIds(request)),
+    expireArchive: async (request: SampledRequest<typeof expireArchive>) => expireArchive(await addPrunedIds(request)),
+  }
+}
+
 function createUncheckedActivities(services: Services) {
   const { config } = services
   const openCatalog = (source: string, replica?: string) => services.catalog(resolveRepositoryName(config, source, replica))
   return {
-    ...createStorageClassActivities(services),
-    ...createWalPruneActivities(services),
-
     async listSources(): Promise<string[]> {
       return Object.keys(config.sources)
     },
 
-    /** Plans the retention of a source. After Temporal has lost its state, only the plan of a dry run changes anything. */
-    async planRetention({
-      source,
-      repository,
-      dryRun,
-    }: {
-      source: string
-      repository?: string
-      dryRun?: boolean
-    }): Promise<RetentionReport> {
-      const plan = await buildRetentionPlan(services, source, repository)
-      if (!(await services.mayHaveLostPauses?.())) return plan
-      const suspended = `Nothing of ${source} is pruned, because Temporal has lost its state and any pauses. To resume: holdfast apply`
-      if (dryRun) return { ...plan, suspended }
-      const keep = [...plan.keep, ...plan.delete.map(({ id }) => ({ id, reasons: ['retention waits for holdfast apply'] }))]
-      return { source, repository: plan.repository, keep, delete: [], locked: [], held: [], suspended }
-    },
+    planRetention: (request: PlanRequest) => planBatch(services, request),
 
     acceptGap: async ({ source, repository, actor }: { source: string; repository?: string; actor: string }) =>
       acceptGap(await openCatalog(source, repository), source, actor),
@@ -136,13 +146,15 @@ function createUncheckedActivities(services: Services) {
         const catalog = await openCatalog(source, repository)
         const driver = await services.repositoryDriver(source, context.host, repository)
         const report = await keepRequiredBaseBackups(services, planned, driver)
-        const locked: string[] = []
-        const held: string[] = []
+        const outcomes = new Map<string, DeletionOutcome>()
         const needed: { id: string; dependents: string[] }[] = []
-        const isBaseOfLocked = async (id: string) =>
-          locked.length > 0 && (await catalog.listPoints(source)).some((point) => locked.includes(point.id) && point.parents.includes(id))
-        for (const [index, { id, label }] of report.delete.entries()) {
-          context.onProgress({ phase: `delete ${id}`, parts: index })
+        const onProgress = (id: string) =>
+          context.onProgress({ phase: `delete ${id}`, parts: report.delete.findIndex((point) => point.id === id) })
+
+        // An engine with its own repository deletes one backup at a time, and each deletion can free another.
+        const hasLabels = report.delete.some(({ label }) => label !== undefined)
+        for (const batch of hasLabels ? report.delete.map((point) => [point]) : [report.delete]) {
+          const { id = '', label } = batch[0] ?? {}
           // Checked before the manifest is deleted. If the engine later refused the deletion, its backup would be left without a recovery
           // point.
           const dependents = label === undefined ? [] : ((await driver.externalRepository?.dependents(context, label)) ?? [])
@@ -150,12 +162,12 @@ function createUncheckedActivities(services: Services) {
             needed.push({ id, dependents })
             continue
           }
-          const result = await catalog.deletePoint(source, id).catch(ignoreErrorCodes('POINT_PROTECTED'))
-          if (result ? result.locked.length > 0 : await isBaseOfLocked(id)) locked.push(id)
-          else if (!result) held.push(id)
+          const ids = batch.map((point) => point.id)
+          for (const [deletedId, outcome] of await catalog.deletePoints(source, ids, onProgress)) outcomes.set(deletedId, outcome)
           // Uses the label from the plan, because the manifest no longer exists if this step is retried.
-          else if (label !== undefined) await driver.externalRepository?.delete(context, label)
+          if (label !== undefined && isDeleted(outcomes.get(id))) await driver.externalRepository?.delete(context, label)
         }
+        const { locked, held } = await listSkipped(catalog, source, outcomes)
         return { ...report, locked, held, withDependents: unlessEmpty(needed) }
       })
     },
@@ -209,6 +221,24 @@ async function locatePoint(services: Services, { source, id, repository }: Delet
   return (await tryRepositories(replicas, hasPoint)).found
 }
 
+const isDeleted = (outcome: DeletionOutcome | undefined): boolean =>
+  outcome !== undefined && !('code' in outcome) && outcome.locked.length === 0
+
+/** Sorts the recovery points that were not deleted by the cause. The base of a locked recovery point counts as locked. */
+async function listSkipped(catalog: Catalog, source: string, outcomes: ReadonlyMap<string, DeletionOutcome>) {
+  const skipped = [...outcomes].filter(([, outcome]) => !isDeleted(outcome))
+  const isRefused = skipped.map(([, outcome]) => 'code' in outcome)
+  const points = indexPoints(isRefused.includes(true) && isRefused.includes(false) ? await catalog.listPoints(source) : [])
+  const basesOfLocked = new Set<string>()
+  const result = { locked: [] as string[], held: [] as string[] }
+  for (const [index, [id]] of skipped.entries()) {
+    const isLocked = !isRefused[index] || basesOfLocked.has(id)
+    result[isLocked ? 'locked' : 'held'].push(id)
+    if (isLocked) for (const parent of points.get(id)?.parents ?? []) basesOfLocked.add(parent)
+  }
+  return result
+}
+
 /** Only the database host can delete the backups of pgBackRest. */
 const getPruneHost = (config: Config, source: string) => (usesPgbackrest(getSourceConfig(config, source)) ? undefined : config.pruneHost)
 
@@ -258,7 +288,32 @@ async function keepRequiredBaseBackups(
   return { ...report, keep: [...report.keep, ...kept], delete: report.delete.filter((point) => !isBase(point)) }
 }
 
-async function buildRetentionPlan(services: Services, source: string, replica: string | undefined): Promise<RetentionReport> {
+/**
+ * Returns the plan of a source with one batch of deletions, or with a sample of them for a dry run. After Temporal has lost its state, the
+ * plan of a real run changes nothing.
+ */
+async function planBatch(services: Services, { source, repository, dryRun, after }: PlanRequest): Promise<RetentionReport> {
+  const { points, ...plan } = await buildRetentionPlan(services, source, repository)
+  const unchanged = { source, repository: plan.repository, keep: [], delete: [], locked: [], held: [] }
+  if (await services.mayHaveLostPauses?.()) {
+    const suspended = `Nothing of ${source} is pruned, because Temporal has lost its state and any pauses. To resume: holdfast apply`
+    const keep = [...plan.delete.map(({ id }) => ({ id, reasons: ['retention waits for holdfast apply'] })), ...plan.keep]
+    return sampleReport(dryRun ? { ...plan, suspended } : { ...unchanged, keep: keep.sort((a, b) => compareKeys(b.id, a.id)), suspended })
+  }
+  if (dryRun) return sampleReport(plan)
+
+  // A locked recovery point stays in every plan, so each batch begins after the previous one.
+  const getPosition = (id: string) => ({ id, createdAt: indexPoints(points).get(id)?.createdAt ?? '' })
+  const due = plan.delete.filter(({ id }) => !after || (id !== after.id && newestFirst(after, getPosition(id)) < 0))
+  const batch = due.slice(0, DELETION_BATCH_SIZE)
+  const count = due.length - batch.length
+  const postponed = count > 0 ? { count, after: getPosition(batch.at(-1)?.id ?? '') } : undefined
+  const context = after ? { ...unchanged, ownRepository: plan.ownRepository, pitrWindow: plan.pitrWindow } : plan
+  return sampleReport({ ...context, delete: batch, postponed }, RETENTION_SAMPLE_SIZE, DELETION_BATCH_SIZE)
+}
+
+/** Returns the complete plan of a source, and the recovery points that it is based on. */
+async function buildRetentionPlan(services: Services, source: string, replica: string | undefined) {
   const repository = resolveRepositoryName(services.config, source, replica)
   const catalog = await services.catalog(repository)
   await catalog.checkRepositoryId()
@@ -269,7 +324,7 @@ async function buildRetentionPlan(services: Services, source: string, replica: s
   const fallbackIds = isReplica ? points.flatMap((point) => (isFallbackPoint(point) && !point.label ? point.id : [])) : []
   // An unreadable own repository may lack every fallback recovery point.
   const awaitingReturn = fallbackIds.length > 0 ? await listPointsToReturn(services, source, points).catch(() => fallbackIds) : []
-  return toRetentionReport(services.config, source, repository, points, awaitingReturn)
+  return { ...toRetentionReport(services.config, source, repository, points, awaitingReturn), points }
 }
 
 /** Returns false if a retention run would neither change nor report anything in the source's own repository. */
@@ -296,7 +351,7 @@ function toRetentionReport(
   const rules = { ...pruningRules, awaitingReturn }
   const plan = planRetention(points, rules, now, { healthy })
   const isSuspended = gap && planRetention(points, { ...rules, isAgeSuspended: false }, now, { healthy }).keep.length < plan.keep.length
-  const keptPoints = points.filter((point) => plan.keep.some(({ id }) => id === point.id))
+  const keptPoints = plan.keep.flatMap(({ id }) => indexPoints(points).get(id) ?? [])
   const { transitions, skippedTransitions } = planTransitions(keptPoints, getTransitions(config, repository), now, { healthy })
   const labels = new Map(points.map(({ id, label }) => [id, label]))
   const archives = listArchiveRetention(config, configured).filter(

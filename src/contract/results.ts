@@ -48,6 +48,8 @@ export interface PruneSummary {
   /** The replica repository that was pruned. Absent for the source's own repository. */
   repository?: string
   recoveryPoints: { id: string; reason: string }[]
+  /** Number of deleted recovery points that were left out of `recoveryPoints` to keep the result small. */
+  unlisted?: number
   /** Number of deleted WAL segments. */
   segments: number
 }
@@ -323,6 +325,12 @@ export interface RetentionReport {
   ownRepository?: string
   /** The host whose worker deletes, if the configuration names one. */
   pruneHost?: string
+  /** The number of entries that were left out of each list of recovery points. A list has only its newest entries. */
+  unlisted?: Partial<
+    Record<'keep' | 'delete' | 'locked' | 'held' | 'failed' | 'withDependents' | 'transitions' | 'skippedTransitions', number>
+  >
+  /** The expired recovery points that are left for a later batch or run: their number, and the recovery point that precedes them. */
+  postponed?: { count: number; after: { id: string; createdAt: string } }
   keep: { id: string; reasons: string[] }[]
   delete: { id: string; reason: string; label?: string }[]
   /** Recovery points that were not deleted because of an object lock. */

@@ -1,5 +1,6 @@
 /** Decides which recovery points to replicate, and since when a replica lags behind. */
 import { FALLBACK_TAG, type PointKind } from './ids.ts'
+import { indexPoints } from './point-index.ts'
 import { newestFirst, findNewestPoint } from './select-point.ts'
 import { describeVerificationFailure, isDamaged } from './verification-failures.ts'
 import type { PointSummary } from './records.ts'
@@ -63,13 +64,14 @@ export function selectPointsToReplicate(
   // A recovery point on an abandoned timeline must not use up the places of the current history.
   const newest = [usable, usable.filter((point) => !isAbandonedPoint(point))].flatMap((history) => history.slice(0, options.newest))
   const missing = selectRetainedMissing([...new Set(newest)], replica, options.rules, now)
-  const damaged = usable.filter(({ id }) => replica.some((other) => other.id === id && isDamaged(other)))
+  const damagedIds = new Set(replica.filter(isDamaged).map(({ id }) => id))
+  const damaged = usable.filter(({ id }) => damagedIds.has(id))
   const points = [
     ...damaged.map(({ id }) => ({ id, isRepair: true as const })),
     ...withParents(missing, primary, replica).map((id) => ({ id })),
   ]
-  const retained = selectRetainedMissing(limitToNewest(candidates, usable, options.newest), replica, options.rules, now)
-  const skipped = candidates.flatMap(({ point, reason }) => (reason && retained.includes(point) ? [{ id: point.id, reason }] : []))
+  const retained = new Set(selectRetainedMissing(limitToNewest(candidates, usable, options.newest), replica, options.rules, now))
+  const skipped = candidates.flatMap(({ point, reason }) => (reason && retained.has(point) ? [{ id: point.id, reason }] : []))
   return {
     points: points.slice(0, options.maxPoints),
     skipped: skipped.slice(0, MAX_LISTED_SKIPS),
@@ -136,7 +138,7 @@ function describeArchived(
   return archive && `it is in ${archive}. To retrieve it: holdfast point replicate --retrieve`
 }
 
-const hasPoint = (points: readonly PointSummary[], id: string) => points.some((point) => point.id === id)
+const hasPoint = (points: readonly PointSummary[], id: string) => indexPoints(points).has(id)
 
 function selectRetainedMissing(
   candidates: PointSummary[],
@@ -146,16 +148,17 @@ function selectRetainedMissing(
 ): PointSummary[] {
   const missing = candidates.filter(({ id }) => !hasPoint(replica, id))
   const { keep } = planRetention([...replica, ...missing], rules, now, { healthy: true })
-  return missing.filter(({ id }) => keep.some((entry) => entry.id === id))
+  const keptIds = new Set(keep.map(({ id }) => id))
+  return missing.filter(({ id }) => keptIds.has(id))
 }
 
 function withParents(points: PointSummary[], primary: readonly PointSummary[], replica: readonly PointSummary[]): string[] {
-  const ordered: string[] = []
+  const ordered = new Set<string>()
   const add = (id: string) => {
-    if (ordered.includes(id) || hasPoint(replica, id)) return
-    for (const parent of primary.find((point) => point.id === id)?.parents ?? []) add(parent)
-    ordered.push(id)
+    if (ordered.has(id) || hasPoint(replica, id)) return
+    for (const parent of indexPoints(primary).get(id)?.parents ?? []) add(parent)
+    ordered.add(id)
   }
   for (const { id } of points) add(id)
-  return ordered
+  return [...ordered]
 }

@@ -1,6 +1,7 @@
 /** Decides which recovery points to keep and which to prune. Planning has no side effects, so a dry run matches a real run. */
 import { parseDurationSeconds } from './format.ts'
 import { IMPORTED_TAG, type PointKind } from './ids.ts'
+import { indexPoints, listDependents } from './point-index.ts'
 import { isFutureDated, newestFirst } from './select-point.ts'
 import { describeVerificationFailure, getDepthRank } from './verification-failures.ts'
 import type { PointSummary } from './records.ts'
@@ -145,7 +146,8 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
   const tableHolds = listShrinkHolds(all).filter((point) => point !== shrinkHold)
   for (const point of tableHolds) keep(point, 'held because a table shrank')
   for (const point of points) if (point.held && point !== shrinkHold && !tableHolds.includes(point)) keep(point, 'held')
-  for (const point of points) if (rules.awaitingReturn?.includes(point.id)) keep(point, "not yet copied to the source's own repository")
+  const awaitingReturn = new Set(rules.awaitingReturn)
+  for (const point of points) if (awaitingReturn.has(point.id)) keep(point, "not yet copied to the source's own repository")
   for (const point of points)
     if (point.kind === 'pre_restore' && ageSeconds(point.createdAt, now) <= SAFETY_BACKUP_DAYS * 86_400)
       keep(point, `safety backup of the last ${SAFETY_BACKUP_DAYS} days`)
@@ -281,17 +283,22 @@ const COUNT_RULES = [
   { rule: 'yearly', bucketOf: ({ createdAt }: PointSummary) => utcDay(createdAt).slice(0, 4) },
 ] as const
 
-function keepDependencies(points: PointSummary[], kept: KeepReasons, keep: (point: PointSummary, reason: string) => void): void {
-  const byId = new Map(points.map((point) => [point.id, point]))
-  const pending = [...kept.keys()]
-  for (let point = pending.pop(); point; point = pending.pop()) {
+function keepDependencies(
+  points: PointSummary[],
+  kept: KeepReasons,
+  keep: (point: PointSummary | undefined, reason: string) => void,
+): void {
+  const byId = indexPoints(points)
+  const needed = new Set(kept.keys())
+  for (const point of needed)
     for (const id of point.parents) {
       const parent = byId.get(id)
-      if (!parent) continue
-      if (!kept.has(parent)) pending.push(parent)
-      keep(parent, `needed by ${point.id}`)
+      if (parent) needed.add(parent)
     }
-  }
+
+  // One reason names all dependents, because the number of pairs grows with the square of a chain's length.
+  for (const [id, [newest, ...others]] of listDependents(points.filter((point) => needed.has(point))))
+    keep(byId.get(id), `needed by ${newest}${others.length > 0 ? ` and ${others.length} more` : ''}`)
 }
 
 function reasonToDelete(point: PointSummary): string {

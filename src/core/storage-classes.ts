@@ -2,6 +2,7 @@
  * S3 storage classes, and the plan for moving old recovery points between them. `STORAGE_CLASSES` lists the possible targets, most
  * expensive first.
  */
+import { indexPoints, listDependents } from './point-index.ts'
 import { parseDurationSeconds } from './format.ts'
 import type { PointKind } from './ids.ts'
 import { newestFirst } from './select-point.ts'
@@ -53,12 +54,13 @@ export function planTransitions(
   const plan: TransitionPlan = { transitions: [], skippedTransitions: [] }
   const sorted = [...points].sort(newestFirst)
   const archived = new Set(sorted.filter(isArchived).map(({ id }) => id))
+  const findReasonToStayReadable = createReadabilityCheck(sorted, archived)
   for (const point of sorted) {
     const { id } = point
     const to = selectTargetClass(point, transitions, now)
     if (to === undefined || !needsTransition(point, to)) continue
     if (isArchiveClass(to)) {
-      const reason = healthy ? findReasonToStayReadable(point, sorted, archived) : 'a verification of the source failed'
+      const reason = healthy ? findReasonToStayReadable(point) : 'a verification of the source failed'
       if (reason !== undefined) {
         plan.skippedTransitions.push({ id, reason })
         continue
@@ -89,13 +91,22 @@ const needsTransition = ({ storageClasses = ['STANDARD'] }: PointSummary, to: St
 
 const isArchived = ({ storageClasses = [] }: PointSummary): boolean => storageClasses.some(isArchiveClass)
 
-function findReasonToStayReadable(point: PointSummary, sorted: readonly PointSummary[], archived: ReadonlySet<string>): string | undefined {
-  for (const history of [sorted, sorted.filter((other) => !isAbandonedPoint(other))]) {
-    if (history.find(({ kind }) => kind === point.kind) === point) return `it is the newest of kind ${point.kind}`
-    if (history.find(({ verified }) => verified) === point) return 'it is the newest verified recovery point'
+/** Returns a function that says why a recovery point must not be archived. `archived` may grow between its calls. */
+function createReadabilityCheck(sorted: readonly PointSummary[], archived: ReadonlySet<string>) {
+  const reasons = new Map<PointSummary | undefined, string>()
+  for (const history of [sorted.filter((point) => !isAbandonedPoint(point)), sorted]) {
+    reasons.set(
+      history.find(({ verified }) => verified),
+      'it is the newest verified recovery point',
+    )
+    for (const [kind, [newest]] of Map.groupBy(history, ({ kind }) => kind)) reasons.set(newest, `it is the newest of kind ${kind}`)
   }
-  const dependent = sorted.find(({ id, parents }) => parents.includes(point.id) && !archived.has(id))
-  return dependent && `${dependent.id} needs it`
+  let dependents: ReadonlyMap<string, string[]> | undefined
+  return (point: PointSummary): string | undefined => {
+    dependents ??= listDependents(sorted)
+    const dependent = dependents.get(point.id)?.find((id) => !archived.has(id))
+    return reasons.get(point) ?? (dependent && `${dependent} needs it`)
+  }
 }
 
 /**
@@ -103,6 +114,6 @@ function findReasonToStayReadable(point: PointSummary, sorted: readonly PointSum
  * data is readable without retrieval.
  */
 export function findArchiveClass({ storageClasses = [], parents }: PointSummary, points: readonly PointSummary[]): string | undefined {
-  const needed = points.filter(({ id }) => parents.includes(id)).flatMap((parent) => parent.storageClasses ?? [])
+  const needed = parents.flatMap((id) => indexPoints(points).get(id)?.storageClasses ?? [])
   return [...storageClasses, ...needed].find(isArchiveClass)
 }

@@ -1,4 +1,5 @@
 /** Decides which recovery points count as failed after a verification, and when a later verification clears the failure. */
+import { indexPoints } from './point-index.ts'
 import type { PointSummary } from './records.ts'
 import { isRestoreDepth, VERIFICATION_DEPTHS, type VerificationDepth } from './verification-depths.ts'
 
@@ -15,13 +16,19 @@ export function describeVerificationFailure(
   return failed && `it needs ${failed.id}, whose verification FAILED`
 }
 
+/** Caches whether a list has a failed recovery point, because callers ask about each of its members. */
+const listsWithFailures = new WeakMap<readonly PointSummary[], boolean>()
+
 /**
  * Returns the first recovery point that failed verification among `ids` and their dependencies. Visits each recovery point once, because an
  * incremental backup may list all its predecessors, which makes the number of paths exponential.
  */
 function findFailed(ids: readonly string[], points: readonly PointSummary[]): PointSummary | undefined {
-  if (ids.length === 0 || !points.some(({ verification }) => verification?.ok === false)) return undefined
-  const byId = new Map(points.map((point) => [point.id, point]))
+  if (ids.length === 0) return undefined
+  const hasFailure = listsWithFailures.get(points) ?? points.some(({ verification }) => verification?.ok === false)
+  listsWithFailures.set(points, hasFailure)
+  if (!hasFailure) return undefined
+  const byId = indexPoints(points)
   const needed = new Set(ids)
   for (const id of needed) {
     const point = byId.get(id)

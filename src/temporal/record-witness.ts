@@ -8,6 +8,8 @@ import type { RecordWitness } from '../repository/catalog/signed-records.ts'
 import { ignoreMissingWorkflow } from './group-watch.ts'
 
 const DEADLINE_MS = 30_000
+/** Keeps a signal at about 200 kB, and the 50 signals of one run far below Temporal's limit for a history. */
+const MAX_KEYS_PER_SIGNAL = 2500
 /** The state of each workflow, which is read again only if its history has changed. */
 const states = new Map<string, { version: string; records: ExpectedRecords }>()
 
@@ -21,10 +23,16 @@ export function createRecordWitness(client: Client, repositoryId: string): Recor
         throw errors.temporalUnreachable(`Cannot read ${toWorkflowId(scope)} from Temporal: ${messageOf(cause)}`, { cause })
       }),
     async change(scope, change) {
-      const options = { workflowId: toWorkflowId(scope), taskQueue: CONTROL_QUEUE, args: [{}], signal: 'change', signalArgs: [change] }
-      await call(() => client.workflow.signalWithStart(EXPECTED_RECORDS, options)).catch((error: unknown) =>
-        logger('records').warn({ scope, error: messageOf(error) }, 'cannot update the expected records; the next status check does it'),
-      )
+      const entries = Object.entries(change)
+      try {
+        for (let start = 0; start < entries.length; start += MAX_KEYS_PER_SIGNAL) {
+          const signalArgs = [Object.fromEntries(entries.slice(start, start + MAX_KEYS_PER_SIGNAL))]
+          const options = { workflowId: toWorkflowId(scope), taskQueue: CONTROL_QUEUE, args: [{}], signal: 'change', signalArgs }
+          await call(() => client.workflow.signalWithStart(EXPECTED_RECORDS, options))
+        }
+      } catch (error) {
+        logger('records').warn({ scope, error: messageOf(error) }, 'cannot update the expected records; the next status check does it')
+      }
     },
   }
 }

@@ -15,12 +15,15 @@ import type { RunTrace } from '../../src/contract/run-trace.ts'
 import { type RunOutcome, type RunPhase, SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { identifyStep, type Step } from '../../src/contract/steps.ts'
 import { asFailure, type ErrorCode } from '../../src/core/errors.ts'
+import { plural } from '../../src/core/format.ts'
 import { formatWarning, toWarnings, type Warning, type WarningId } from '../../src/core/warnings.ts'
 import { fillAdvice, rootFailure } from './failure.ts'
 import { startTrace, traceProgress, traceStep } from './trace-recorder.ts'
 
 /** Temporal logs a warning for a memo of more than 2 kB. */
 const MAX_MEMO_LENGTH = 1_500
+/** A run can warn about each recovery point of a repository, and its result must stay small. */
+const MAX_WARNINGS_PER_KIND = 200
 
 /** The texts that the progress display shows for a step. */
 export interface StepOptions<T> {
@@ -52,6 +55,7 @@ export class Run {
   readonly #stepStarts = new Map<string, number>()
   readonly #rollbacks: RollbackAction[] = []
   #isDegraded = false
+  readonly #unlistedWarnings = new Map<WarningId, number>()
   #waitedMs = 0
   #waitingSince: number | undefined
 
@@ -167,9 +171,23 @@ export class Run {
     this.addWarnings(toWarnings(id, ...messages))
   }
 
-  /** Adds the warnings of an activity or a child workflow to the run. Ignores duplicates. */
+  /** Adds the warnings of an activity or a child workflow to the run. Ignores duplicates, and only counts the excess of one kind. */
   addWarnings(warnings: readonly Warning[] = []): void {
-    for (const warning of warnings) if (!this.warnings.map(formatWarning).includes(formatWarning(warning))) this.warnings.push(warning)
+    for (const warning of warnings) {
+      if (this.warnings.some((known) => formatWarning(known) === formatWarning(warning))) continue
+      const { id } = warning
+      const listed = this.warnings.filter((known) => known.id === id)
+      if (listed.length < MAX_WARNINGS_PER_KIND) {
+        this.warnings.push(warning)
+        continue
+      }
+      const count = (this.#unlistedWarnings.get(id) ?? 0) + 1
+      this.#unlistedWarnings.set(id, count)
+      const summary = { id, message: `and ${plural(count, 'more warning')} of this kind (${id})` }
+      const earlier = listed[MAX_WARNINGS_PER_KIND]
+      if (earlier) Object.assign(earlier, summary)
+      else this.warnings.push(summary)
+    }
   }
 
   /**

@@ -1,5 +1,6 @@
 /** Implements `prune`, which applies the retention rules on demand. */
 import type { RetentionReport } from '../../contract/results.ts'
+import { countDeleted, countEntries, type RetentionList } from '../../contract/retention-report.ts'
 import { formatBytes } from '../../core/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import type { WalPruneReport } from '../../core/wal-retention.ts'
@@ -17,23 +18,36 @@ export function addPruneCommand(program: CliCommand): void {
 
 /** Formats a retention report: which recovery points of a source are kept or deleted, and how much WAL is pruned. */
 export function formatRetentionReport(report: RetentionReport, dryRun: boolean): string[] {
+  const formatUnlisted = (list: RetentionList, label: string) => {
+    const count = report.unlisted?.[list]
+    return count ? [`  ${label.padEnd(6)} and ${count} older ones`] : []
+  }
   return [
-    `${report.source}${report.repository ? ` in ${report.repository}` : ''}: ${report.keep.length} kept, ${report.delete.length} ${dryRun ? 'would be deleted' : 'deleted'}`,
+    `${report.source}${report.repository ? ` in ${report.repository}` : ''}: ${countEntries(report, 'keep')} kept, ${countDeleted(report)} ${dryRun ? 'would be deleted' : 'deleted'}`,
     ...(report.failed ?? []).map(
       (id) =>
         `  FAILED ${id}  verification failed; nothing is deleted until a newer recovery point passes: holdfast backup ${report.source} --verify full`,
     ),
+    ...formatUnlisted('failed', 'FAILED'),
     ...(report.suspended ? [`  WAITS  ${report.suspended}`] : []),
     ...report.keep.map(({ id, reasons }) => `  keep   ${id}  ${reasons.join(', ')}`),
+    ...formatUnlisted('keep', 'keep'),
     ...report.delete.map(({ id, reason }) => `  delete ${id}  ${reason}`),
+    ...formatUnlisted('delete', 'delete'),
+    ...(report.postponed ? [`  WAITS  ${report.postponed.count} more expired recovery points are left for the next run`] : []),
     ...report.locked.map((id) => `  locked ${id}`),
+    ...formatUnlisted('locked', 'locked'),
     ...report.held.map((id) => `  held   ${id}`),
+    ...formatUnlisted('held', 'held'),
     ...(report.withDependents ?? []).map(
       ({ id, dependents }) =>
         `  needed ${id}  by ${dependents.join(', ')}, which Holdfast did not take. To delete one: pgbackrest expire --set=…`,
     ),
+    ...formatUnlisted('withDependents', 'needed'),
     ...(report.transitions ?? []).map(({ id, storageClass }) => `  ${dryRun ? 'move  ' : 'moved '} ${id}  to ${storageClass}`),
+    ...formatUnlisted('transitions', dryRun ? 'move' : 'moved'),
     ...(report.skippedTransitions ?? []).map(({ id, reason }) => `  stays  ${id}  not moved to the archive storage class: ${reason}`),
+    ...formatUnlisted('skippedTransitions', 'stays'),
     ...(report.transitioned ? formatMovedObjects(report.transitioned) : []),
     ...(report.archive ? [formatWalPruning(report.archive, dryRun)] : []),
     ...(report.walArchives ?? []).map((log) => formatLogPruning(log, dryRun)),

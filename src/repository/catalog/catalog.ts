@@ -22,7 +22,7 @@ import {
   signDeletion,
 } from './completeness.ts'
 import { appendInventory, copyInventory } from './database-inventory.ts'
-import { deletePoint, discardUnpublished } from './delete.ts'
+import { deletePoint, deletePoints, discardUnpublished } from './delete.ts'
 import { findNewestKit, recordKit } from './kit-records.ts'
 import { manifestKey } from './layout.ts'
 import { listCatalog, listEarlierPoints, listRecentPoints, rebuildIndex } from './list.ts'
@@ -103,6 +103,7 @@ export function createCatalog(context: CachingContext) {
     headers: bind(createRotatedHeaderLookup),
 
     deletePoint: bind(deletePoint),
+    deletePoints: bind(deletePoints),
     discard: bindAdding(discardUnpublished),
     deleteAttemptLeftovers: bindAdding(deleteAttemptLeftovers),
     sweepOrphans: bindAdding(sweepOrphans),

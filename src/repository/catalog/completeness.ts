@@ -59,7 +59,7 @@ export function witnessWrites({ store, witness, repositoryId }: Omit<CachingCont
     },
     async delete(key, options) {
       const outcome = await store.delete(key, options)
-      if (outcome !== 'locked') await reportPointRecord(key, '')
+      if (outcome !== 'locked' && !options?.isBatched) await reportPointRecord(key, '')
       return outcome
     },
   }

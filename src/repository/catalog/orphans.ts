@@ -15,9 +15,10 @@ import { PROBE_ROOT } from '../stores/probe.ts'
 import { deleteOldGenerations } from './index-cache.ts'
 import { readOrReport } from './signed-records.ts'
 import { findMissingRecords } from './completeness.ts'
+import { listCatalog } from './list.ts'
 import { readManifest } from './manifests.ts'
 import type { CachingContext } from './memory-cache.ts'
-import { deletePointObjects, type DeletionResult, discardUnpublished, findDependentPoints } from './delete.ts'
+import { deletePointObjects, type DeletionResult, discardUnpublished, findDependents } from './delete.ts'
 import { abortPendingUploads } from '../stores/store.ts'
 
 /** Minimum age at which the objects of a backup or replication that never wrote a manifest are deleted. */
@@ -47,14 +48,19 @@ export async function sweepOrphans(context: CachingContext, source: string, { ol
     abortedUploads.push({ key, id })
   }
   const all = published?.objects ?? (await listPointObjects(store, sourcePrefix(source)))
-  for (const [id, objects] of Map.groupBy(all, ({ id }) => id)) {
-    if (objects.some(isManifest) || busy.has(id) || objects.some(({ modified }) => modified >= olderThan)) continue
+  const isOrphan = ([id, objects]: [string, PointObject[]]) =>
+    !objects.some(isManifest) && !busy.has(id) && objects.every(({ modified }) => modified < olderThan)
+  const orphans = new Map([...Map.groupBy(all, ({ id }) => id)].filter(isOrphan))
+  if (orphans.size === 0) return { ...swept, abortedUploads }
+
+  // An interrupted deletion may have left objects that a newer recovery point depends on.
+  const needed = await findDependents(context, await listCatalog(context, source), [...orphans.keys()])
+  // The data of a recovery point whose manifest was hidden is needed to recover it.
+  const getId = (key: string) => key.split('/')[0] ?? ''
+  const hidden = new Set((await findMissingRecords(context, source, (key) => orphans.has(getId(key)))).map(getId))
+  for (const [id, objects] of orphans) {
     // A run that the caller does not know about may have published the manifest since the listing.
-    if (await store.head(manifestKey(source, id))) continue
-    // An interrupted deletion may have left objects that a newer recovery point depends on.
-    if ((await findDependentPoints(context, source, id)).length > 0) continue
-    // The data of a recovery point whose manifest was hidden is needed to recover it.
-    if ((await findMissingRecords(context, source, (key) => key.startsWith(`${id}/`))).length > 0) continue
+    if (needed.has(id) || hidden.has(id) || (await store.head(manifestKey(source, id)))) continue
     const removed = await deletePointObjects(store, objects)
     swept.deleted.push(...removed.deleted)
     swept.locked.push(...removed.locked)

@@ -144,9 +144,10 @@ export interface Store extends StoreReader {
   abortUpload(upload: { key: string; id: string }): Promise<void>
   /**
    * Deletes an object. Returns `locked` for an object under object lock and `absent` for a missing object, instead of throwing. With
-   * `isExpected`, the store may save the request that tells `absent` from `deleted`.
+   * `isExpected`, the store may save the request that tells `absent` from `deleted`. With `isBatched`, the caller tells the witness of the
+   * repository later, together with other deletions.
    */
-  delete(key: string, options?: { isExpected: boolean }): Promise<'deleted' | 'absent' | 'locked'>
+  delete(key: string, options?: { isExpected: boolean; isBatched?: boolean }): Promise<'deleted' | 'absent' | 'locked'>
   /** Lists the objects after the key `startAfter` with one request. Only stores that charge for requests have this method. */
   listPage?(prefix: string, startAfter?: string): Promise<ObjectPage>
   /** The operations on storage classes. Absent if the store has no storage classes. */

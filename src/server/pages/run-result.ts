@@ -125,6 +125,7 @@ function listRetentionProblems(report: WorkflowResults['retention'][number]): Li
     ...withDependents.map(({ id }) => `${id} was not deleted, because other backups need it`),
     ...failed.map((id) => `Nothing is pruned, because ${id} has failed its verification`),
     suspended,
+    report.unlisted?.locked ? `${report.unlisted.locked} more were not deleted, because of an object lock` : undefined,
     archive?.unhealthy && archive.skipReason,
     transitioned?.mismatched && `${transitioned.mismatched.first} does not match its manifest`,
   ]

@@ -126,9 +126,10 @@ function formatBackupResult(result: BackupResult): Lines {
 
 /** Returns one line per deleted recovery point, and one for the deleted WAL segments. */
 export function formatPruned(pruned: readonly PruneSummary[] = []): string[] {
-  return pruned.flatMap(({ repository, recoveryPoints, segments }) => {
+  return pruned.flatMap(({ repository, recoveryPoints, unlisted, segments }) => {
     const location = repository === undefined ? '' : ` in ${repository}`
     const lines = recoveryPoints.map(({ id, reason }) => `Pruned ${id}${location}: ${reason}`)
+    if (unlisted) lines.push(`Pruned ${plural(unlisted, 'more recovery point')}${location}`)
     return segments > 0 ? [...lines, `Pruned ${plural(segments, 'WAL segment')}${location}`] : lines
   })
 }

@@ -219,3 +219,47 @@ describe('reserving an ID', () => {
     expect(await reserve()).toBe(ID)
   })
 })
+
+describe('a batch of deletions', () => {
+  const IDS = ['20251020_214530_manual', OTHER, ID]
+  const addChain = async () => {
+    for (const [at, id] of IDS.toReversed().entries())
+      await addPoint(store, id, { parents: IDS.toReversed().slice(Math.max(0, at - 1), at) })
+  }
+  const listCodes = (outcomes: Map<string, object>) =>
+    [...outcomes.values()].map((outcome) => ('code' in outcome ? outcome.code : 'deleted'))
+
+  it('deletes a base after its dependents', async () => {
+    await addChain()
+    expect(listCodes(await catalog.deletePoints('orders', IDS))).toEqual(['deleted', 'deleted', 'deleted'])
+    expect(await keysIn(store)).toEqual([])
+  })
+
+  it('keeps a recovery point that gets a hold meanwhile, and its base', async () => {
+    await addChain()
+    const hold = { format: 'holdfast/v1', type: 'hold', source: 'orders', id: OTHER, held: true, actor: 'ann', reason: 'x' } as const
+    const racing: Store = {
+      ...store,
+      async delete(key) {
+        if (key === manifestKey('orders', IDS[0] ?? '')) await catalog.addHold({ ...hold, at: '2026-01-01T00:00:00Z' })
+        return store.delete(key)
+      },
+    }
+    expect(listCodes(await catalogOn(racing).deletePoints('orders', IDS))).toEqual(['deleted', 'POINT_PROTECTED', 'POINT_PROTECTED'])
+  })
+
+  it('puts back the whole chain of a backup that is published meanwhile', async () => {
+    await addChain()
+    const late = '20251021_214530_manual'
+    const racing: Store = {
+      ...store,
+      async delete(key) {
+        if (key === manifestKey('orders', OTHER)) await addPoint(store, late, { parents: [OTHER] })
+        return store.delete(key)
+      },
+    }
+    expect(listCodes(await catalogOn(racing).deletePoints('orders', IDS))).toEqual(['deleted', 'POINT_PROTECTED', 'POINT_PROTECTED'])
+    expect((await catalog.listPoints('orders')).map(({ id }) => id)).toEqual([ID, OTHER, late])
+    expect(await below(ID)).toHaveLength(2)
+  })
+})

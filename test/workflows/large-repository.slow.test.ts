@@ -1,0 +1,113 @@
+/** Retention and replication of large repositories, with the real workflows and activities. No payload may grow with the repository. */
+import { mkdirSync, writeFileSync } from 'node:fs'
+import { dirname } from 'node:path'
+import { afterAll, beforeAll, expect, onTestFinished, test } from 'vitest'
+import { formatRetentionReport } from '../../src/cli/commands/prune.ts'
+import type { RetentionReport } from '../../src/contract/results.ts'
+import { formatPointId } from '../../src/core/ids.ts'
+import { manifestSchema } from '../../src/core/records.ts'
+import { manifestKey } from '../../src/repository/catalog/layout.ts'
+import { signRecord } from '../../src/repository/catalog/signed-records.ts'
+import { inActivity } from '../support/activity.ts'
+import { manifestOf, putArtifact, signer, verifier } from '../support/catalog.ts'
+import { createMemoryStore } from '../support/memory-store.ts'
+import { type CopiedSource, copiedSource, type Repository } from '../support/workflows/replicas.ts'
+import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
+
+const HOUR_MS = 3_600_000
+/** Temporal warns about payloads from this size, and refuses those of 2 MB. */
+const MAX_PAYLOAD_BYTES = 256 * 1024
+
+let stage: Stage
+beforeAll(async () => {
+  stage = await openStage()
+})
+afterAll(() => stage?.close())
+
+/**
+ * Writes hourly recovery points, oldest first, and returns their IDs. Each depends on all earlier ones of its chain.
+ *
+ * @param locate - Returns the repositories that get the recovery point of an age, in hours.
+ */
+async function addPoints(source: CopiedSource, count: number, chainLength: number, locate: (age: number) => Repository[] = () => ['hot']) {
+  const now = Date.now() - HOUR_MS / 2
+  const ids = Array.from({ length: count }, (_, at) => formatPointId(new Date(now - (count - 1 - at) * HOUR_MS), 'scheduled'))
+  const store = createMemoryStore()
+  for (const [at, id] of ids.entries()) {
+    const body = Buffer.from(id)
+    const artifact = { ...(await putArtifact(store, 'orders', id, 'files', body)), compression: 'none', encryption: 'none' } as const
+    const manifest = manifestOf('orders', id, [artifact], { driver: 'files', parents: ids.slice(at - (at % chainLength), at) })
+    const files = {
+      [artifact.key]: body,
+      [manifestKey('orders', id)]: signRecord({ store, signer, verifier }, manifestSchema, manifest).bytes,
+    }
+    for (const repository of locate(count - 1 - at))
+      for (const [key, bytes] of Object.entries(files)) {
+        mkdirSync(dirname(source.pathOf(repository, key)), { recursive: true })
+        writeFileSync(source.pathOf(repository, key), bytes)
+      }
+  }
+  return ids
+}
+
+async function openSource(...lines: string[]): Promise<CopiedSource> {
+  const source = await copiedSource(...lines)
+  onTestFinished(source.close)
+  return source
+}
+
+let runCount = 0
+/** Runs a workflow. Returns its result, and the IDs that its audit records name as deleted. Fails if any payload is large. */
+async function runWorkflow({ fakes }: CopiedSource, type: string, input: object = {}) {
+  const audited: string[] = []
+  let largest = 0
+  const measure = <T>(payload: T): T => {
+    largest = Math.max(largest, JSON.stringify(payload ?? null).length)
+    return payload
+  }
+  const writeAuditRecord = async ({ report }: { report: Partial<RetentionReport> }) =>
+    void audited.push(...(report.delete ?? []).map(({ id }) => id))
+  const measured = Object.entries({ ...fakes, writeAuditRecord } as Fakes).map(([name, activity]) => [
+    name,
+    async (request: unknown) => measure(await activity(measure(request))),
+  ])
+  const options = { taskQueue: 'holdfast', workflowId: `${type}-${++runCount}`, args: [{ source: 'orders', ...input }] }
+  const result = measure(await stage.play(Object.fromEntries(measured), () => stage.client.workflow.execute(type, options)))
+  expect(largest).toBeLessThan(MAX_PAYLOAD_BYTES)
+  return { result, audited }
+}
+
+test('plans a month of hourly incremental backups with a weekly full backup', async () => {
+  const source = await openSource('retention: { keepWithin: 30d }')
+  const ids = await addPoints(source, 704, 168)
+  const [report] = (await runWorkflow(source, 'retention')).result
+  expect(report).toMatchObject({ delete: [], unlisted: { keep: 604 } })
+  expect(report.keep[2]).toMatchObject({ id: ids.at(-3), reasons: ['within 30d', `needed by ${ids.at(-1)} and 1 more`] })
+})
+
+test('prunes a repository of 20,000 recovery points in one run, and records each deletion', { timeout: 900_000 }, async () => {
+  const source = await openSource('retention: { keepWithin: 100d }')
+  const ids = await addPoints(source, 20_000, 8)
+
+  const [planned] = (await runWorkflow(source, 'retention', { dryRun: true })).result
+  const lines = formatRetentionReport(planned, true)
+  expect([lines[0], lines.at(-1)]).toEqual(['orders: 2400 kept, 17600 would be deleted', '  delete and 17500 older ones'])
+
+  const { result, audited } = await runWorkflow(source, 'retention')
+  expect(formatRetentionReport(result[0], false)[0]).toBe('orders: 2400 kept, 17600 deleted')
+  expect(await source.idsIn('hot')).toEqual(ids.slice(-2400))
+  expect(audited).toEqual(ids.slice(0, -2400).reverse())
+})
+
+test('replicates a repository of 20,000 recovery points, and prunes the replica', { timeout: 900_000 }, async () => {
+  const source = await openSource('replicas: [dr, offsite]', 'retention: { keepWithin: 1000d, repositories: { dr: { keepWithin: 700d } } }')
+  const ids = await addPoints(source, 20_000, 8, (age) => (age < 2 ? ['hot'] : ['hot', 'dr']))
+
+  const { result } = await runWorkflow(source, 'replicate', { to: 'dr' })
+  expect(result).toMatchObject({ outcome: 'success', replicas: [{ replicated: ids.slice(-2), verified: 2, pruned: [{ unlisted: 3100 }] }] })
+  expect(await source.idsIn('dr')).toEqual(ids.slice(-700 * 24))
+
+  // An empty replica is filled by several runs.
+  const plan = await inActivity(() => source.fakes['planReplication']?.({ source: 'orders', to: 'offsite' }) as Promise<object>)
+  expect(plan).toMatchObject({ points: { length: 500 }, remaining: 19_500 })
+})
