@@ -13,7 +13,7 @@ import { type PointLocation, withReplicaFallback } from './lib/retry-on-replica.
 import { type Run, unlessEmpty } from './lib/run-state.ts'
 import { takeClosingBackup } from './restore-steps/closing-backup.ts'
 import { executeRestore } from './restore-steps/execute.ts'
-import { resolveRestoreJob, type RestoreRequest, toActivityInput } from './restore-steps/request.ts'
+import { replacesSourceData, resolveRestoreJob, type RestoreRequest, toActivityInput } from './restore-steps/request.ts'
 import { selectPoint } from './restore-steps/select-and-check.ts'
 
 /**
@@ -39,9 +39,9 @@ export const restore = defineWorkflow('restore', {
       throw suggestPreview(error, { ...input, recoveryPoint: request.recoveryPoint })
     })
 
-    // With `into`, a driver restores next to the source's data.
-    const isRepair = request.destination.kind === 'in-place' && (request.server !== undefined || request.into === undefined)
-    const closingBackup = isRepair ? await takeClosingBackup(run, input.source, `after the restore of ${report.id}`) : undefined
+    const closingBackup = replacesSourceData(request)
+      ? await takeClosingBackup(run, input.source, `after the restore of ${report.id}`)
+      : undefined
     return { ...report, closingBackup, notes: unlessEmpty(run.notes), warnings: unlessEmpty(run.warnings) }
   },
 })

@@ -199,6 +199,8 @@ export interface InPlaceCommitResult {
   database: string
   /** The time of the last restored write (ISO 8601), if the commit replayed the WAL to its end. */
   dataTime?: string
+  /** The time by which the old data had stopped accepting writes (ISO 8601). By default, the end of the commit. */
+  replacedAt?: string
   /** The name of the database, collection or directory that keeps the old data after the restore has replaced that data. */
   keptAs?: string
   /** Names the data that the commit has overwritten without keeping it, in the singular, such as `the old data`. */

@@ -38,6 +38,30 @@ test('a restore in place records its waiting time, and the age of the restored d
   })
 })
 
+test('the loss of a restore in place includes the writes up to the replacement of the old data', async () => {
+  const dataTime = secondsAgo(30)
+  const restore = (input: object, commitRestore: Fakes[string]): Promise<{ measurement: RecoveryMeasurement }> => {
+    const fakes = sourceFakes({
+      resolveSource: async () => ({ driver: 'files', objectives: { rpoSeconds: 600 } }),
+      stageRestore: async ({ source, id }) => ({ source, id, bytes: 1, dataTime }),
+      commitRestore,
+    })
+    const request = { source: 'orders', recoveryPoint: 'latest', target: 'in-place', confirm: 'any', ...input }
+    return stage.play(fakes, async () => (await start('restore', request)).result())
+  }
+  const commitLate = async () => ({ database: 'shop', replacedAt: new Date(Date.parse(dataTime) + 900_000).toISOString() })
+  expect((await restore({}, commitLate)).measurement.rpo).toMatchObject({ seconds: 900, met: false })
+  expect((await restore({ into: 'copy' }, commitLate)).measurement.rpo).toMatchObject({ met: true })
+
+  // If the driver reports no time, the end of the commit counts.
+  let committedAt = 0
+  const { measurement } = await restore({}, async () => {
+    committedAt = Date.now()
+    return { database: 'shop' }
+  })
+  expect(measurement.rpo.seconds).toBeGreaterThanOrEqual((committedAt - Date.parse(dataTime)) / 1000)
+})
+
 /** Runs a failover that a second person approves. */
 const failOver = (input: object, own: Fakes = {}): Promise<{ measurement: RecoveryMeasurement; waitingSeconds: number }> =>
   stage.play(failoverGroupFakes({}, own), async () => {

@@ -15,14 +15,16 @@ export function measureRestore(run: Run, objectives: RecoveryObjectives | undefi
 }
 
 /**
- * Returns the loss of a restore: the time from the restored state to the request.
+ * Returns the loss of a restore: the time from the restored state to the last moment at which the source may have accepted a write that is
+ * now gone.
  *
  * @param dataTime - The ISO time up to which the restored data has the writes of the source, if it is known.
+ * @param end - That last moment, as an ISO time and a noun phrase. By default the request, for a restore that discards nothing.
  */
-export function measureRestoreLoss(run: Run, dataTime: string | undefined): DataLoss {
-  const ageMs = run.startedAt - Date.parse(dataTime ?? '')
+export function measureRestoreLoss(run: Run, dataTime: string | undefined, end?: { at: string; event: string }): DataLoss {
+  const ageMs = (end ? Date.parse(end.at) : run.startedAt) - Date.parse(dataTime ?? '')
   if (Number.isNaN(ageMs)) return { basis: 'the time of the last restored write is unknown' }
-  return { seconds: Math.max(0, ageMs / 1000), basis: `from the restored state of ${dataTime} to the request` }
+  return { seconds: Math.max(0, ageMs / 1000), basis: `from the restored state of ${dataTime} to ${end?.event ?? 'the request'}` }
 }
 
 /**

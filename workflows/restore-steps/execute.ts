@@ -9,7 +9,7 @@ import { withWorkerFallback } from '../lib/retry-on-worker.ts'
 import type { Run } from '../lib/run-state.ts'
 import { deferPreemption, withLocks } from '../lib/with-locks.ts'
 import { runStepAfterCommit, stopApplications, takeSafetyBackup } from './protect-source.ts'
-import { resolveRestoreJob, type RestoreJob, type RestoreRequest } from './request.ts'
+import { replacesSourceData, resolveRestoreJob, type RestoreJob, type RestoreRequest } from './request.ts'
 import { checkRequest, checkStoredObjects, type RestorePoint, selectPoint } from './select-and-check.ts'
 import {
   commitData,
@@ -110,6 +110,11 @@ async function runSteps(job: RestoreJob) {
   const { point, staged, committed } = await runRestoreSequence(destination, steps)
 
   // The host matters only to the user of a new instance.
-  const report = { ...staged.report, ...committed, safetyBackup, ...(isLiveDestination(destination) && { host: undefined }) }
-  return { point, report: { ...report, measurement: measureRestore(run, job.objectives, measureRestoreLoss(run, report.dataTime)) } }
+  const { replacedAt, ...result } = { ...staged.report, ...committed }
+  const report = { ...result, safetyBackup, ...(isLiveDestination(destination) && { host: undefined }) }
+
+  // The source accepts writes until the commit, and the restore discards those too.
+  const end =
+    replacesSourceData(request) && !point.isMissing && replacedAt ? { at: replacedAt, event: 'the replacement of the old data' } : undefined
+  return { point, report: { ...report, measurement: measureRestore(run, job.objectives, measureRestoreLoss(run, report.dataTime, end)) } }
 }

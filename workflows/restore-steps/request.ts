@@ -54,3 +54,7 @@ export function toActivityInput(request: RestoreRequest, { id, repository }: { i
   const hasOptions = Object.values(options).some((value) => value !== undefined)
   return { source, id, repository, destination, credentials, options: hasOptions ? options : undefined }
 }
+
+/** Returns true if a restore replaces the live data of its source. With `into`, a driver restores next to that data. */
+export const replacesSourceData = ({ destination, server, into }: RestoreRequest): boolean =>
+  destination.kind === 'in-place' && (server !== undefined || into === undefined)

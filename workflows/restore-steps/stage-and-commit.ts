@@ -83,7 +83,10 @@ export async function requireNoGreaterLoss({ request, host }: RestoreJob, { id }
     throw workflowFailure('CONFIRM_MISMATCH', `Nothing was replaced: since the confirmation, ${problem}`, { object: request.source })
 }
 
-/** Puts the staged data in place. Returns the name of the restored data, and that of the old data if the driver has kept it. */
+/**
+ * Puts the staged data in place. Returns the name of the restored data, that of the old data if the driver has kept it, and the ISO time
+ * by which the old data had stopped accepting writes.
+ */
 export async function commitData(job: RestoreJob, point: RestorePoint, area: StagingArea, { token }: StagedData) {
   const { run, request } = job
   const { confirm = '', destination } = request
@@ -97,7 +100,7 @@ export async function commitData(job: RestoreJob, point: RestorePoint, area: Sta
   const result = await run.step(step, () => commitOnHost(area.host, (worker) => worker.commitRestore(input, confirm), onInterrupted))
 
   // A driver does not know whether a safety backup was taken.
-  const { needsCleanup, overwritten, warnings, notes = [], ...committed } = result
+  const { needsCleanup, overwritten, warnings, notes = [], replacedAt = new Date().toISOString(), ...committed } = result
   run.addWarnings(warnings)
   run.notes.push(...notes)
   if (overwritten)
@@ -110,7 +113,7 @@ export async function commitData(job: RestoreJob, point: RestorePoint, area: Sta
     await cleanupWorker(area.host, { scheduleToCloseTimeout: '1m' })
       .rollBackRestore(input)
       .catch(tolerate(({ message }) => run.notes.push(`the commit's journal was not removed: ${message}`)))
-  return committed
+  return { ...committed, replacedAt }
 }
 
 /**

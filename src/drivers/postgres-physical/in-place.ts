@@ -201,7 +201,7 @@ async function commit(
   const { dataDir } = cluster
   const stagingDir = dirname(staged.path)
   const archive = engine.openArchive(job)
-  const { keptAs, started } = await archive.serveWal(join(stagingDir, 'engine'), job.signal, async (signal) => {
+  const { keptAs, replacedAt, started } = await archive.serveWal(join(stagingDir, 'engine'), job.signal, async (signal) => {
     const swap = {
       ...toSwapTarget(cluster, job.manifest.id),
       keepSiteFiles: (path: string) => keepSiteFiles(dataDir, path, cluster.osUser),
@@ -212,6 +212,8 @@ async function commit(
     const diagnose = () => diagnoseStart({ cluster, target: staged.target, signal }, keptAs)
     return {
       keptAs,
+      // The recovery of the new server can take long, and loses no writes.
+      replacedAt: new Date().toISOString(),
       started: cluster.service && (await startServer(cluster, job.manifest.consistency.systemId, { ...job, signal }, diagnose)),
     }
   })
@@ -251,7 +253,14 @@ async function commit(
     subscriptionNote,
   ].filter((note) => typeof note === 'string')
   const dataTime = started && 'lsn' in started && job.options.endOfLog && (await readLastReplayedCommit(job.connection))
-  return { database: dataDir, ...(dataTime && { dataTime }), keptAs, notes, warnings: warnings.length > 0 ? warnings : undefined }
+  return {
+    database: dataDir,
+    ...(dataTime && { dataTime }),
+    replacedAt,
+    keptAs,
+    notes,
+    warnings: warnings.length > 0 ? warnings : undefined,
+  }
 }
 
 /** A staged cluster after the swap. `keptAs` is the path of the replaced data directory, if there was one. */
