@@ -19,6 +19,8 @@ export const pageReportSchema = z.object({
   sampleRound: z.number().optional(),
   /** The reason why a large table was read whole, by its name or under `ALL_TABLES`. */
   readWhole: z.record(z.string(), z.string()).optional(),
+  /** The reason why a full backup could not compare a table with the pages that earlier deltas may have skipped, by the table's name. */
+  notCompared: z.record(z.string(), z.string()).optional(),
   /** True if most pages were read only because the page index is outdated, for example after a restart of the server. */
   isOutdated: z.boolean().optional(),
   /** Every later backup repeats the violation and skips nothing, until a full backup is taken with `skipPages: false`. */
@@ -38,16 +40,25 @@ export const describeHiddenChanges = ({ tables }: PageViolation): string =>
 export const describeViolation = (violation: PageViolation): string =>
   `${violation.foundBy} found ${describeHiddenChanges(violation)}, so the deltas of ${violation.base} may lack them`
 
+const groupByReason = (reasons: Record<string, string>) => [...Map.groupBy(Object.keys(reasons), (table) => reasons[table])]
+
+/** Returns a sentence for each reason why a full backup could not check the pages that earlier deltas may have skipped. */
+export const describeMissedComparisons = ({ notCompared = {} }: PageReport = {}): string[] =>
+  groupByReason(notCompared).map(
+    ([reason, tables]) =>
+      `the pages of ${formatShortList(tables)} that earlier deltas may have skipped could not be compared, because ${reason}`,
+  )
+
 /** Returns the lines for `point show`. `sizeBytes` is the size of the whole dump. */
 export function describePages(sizeBytes: number, report: PageReport = {}): string[] {
   const { skippedPages, skippedBytes = 0, sampledPages = 0, sampledBytes = 0, readWhole = {}, violation } = report
   const readBytes = formatBytes(sizeBytes - skippedBytes + sampledBytes)
-  const byReason = Map.groupBy(Object.keys(readWhole), (table) => readWhole[table])
   return [
     ...(skippedPages === undefined
       ? []
       : [`read ${readBytes} from the server, and skipped ${skippedPages} unchanged pages, of which it checked ${sampledPages}`]),
-    ...[...byReason].map(([reason, tables]) => `read whole: ${formatShortList(tables)} (${reason})`),
+    ...groupByReason(readWhole).map(([reason, tables]) => `read whole: ${formatShortList(tables)} (${reason})`),
+    ...describeMissedComparisons(report),
     ...(violation ? [`skipping pages is turned off: ${describeViolation(violation)}`] : []),
   ]
 }

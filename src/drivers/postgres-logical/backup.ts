@@ -7,7 +7,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { messageOf } from '../../core/errors.ts'
 import { createOmissions, excludedBy, type OmissionCollector } from '../../core/omissions.ts'
-import { ALL_TABLES, type PageReport } from '../../core/page-report.ts'
+import { ALL_TABLES, describeMissedComparisons, type PageReport } from '../../core/page-report.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { buildRunName, terminateNamedSessions } from '../../postgres/backup-sessions.ts'
 import { type Client, closeSession, describeConnection, queryValue, selectServer, withClient } from '../../postgres/client.ts'
@@ -241,6 +241,7 @@ function describeBackup(standbyDataTime: string | undefined, pages: PageReport |
   const notes = [
     standbyDataTime && `the server is a standby, and had all writes up to ${standbyDataTime}`,
     obstacle && `unchanged pages cannot be skipped, because ${obstacle}`,
+    ...describeMissedComparisons(pages),
   ]
   return notes.filter(Boolean).join('; ') || undefined
 }

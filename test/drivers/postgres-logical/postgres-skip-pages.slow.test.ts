@@ -13,6 +13,7 @@ import {
   repository,
   restoreAndAsk,
 } from '../../support/logical-cases.ts'
+import { describePages } from '../../../src/core/page-report.ts'
 import { connect, queryValue } from '../../support/session.ts'
 
 beforeAll(() => openLogicalCases())
@@ -255,4 +256,19 @@ it('keeps skipping off after a violation, until a full backup with skipPages: fa
   const reset = await backUpAndCompare(cluster, database, { previous: next.manifest }, { skipPages: false })
   const again = await backUpAndCompare(cluster, database, { previous: reset.manifest })
   expect((await backUpAndCompare(cluster, database, { base: again.manifest })).pages).toMatchObject({ readPages: 0 })
+})
+
+it('finds a hidden change after a reset of the statistics, or says that it could not compare the pages', async () => {
+  await cluster.query('create role without_stats login in role pg_read_all_data')
+  const restricted = { binDir: cluster.binDir, connection: (name?: string) => `${cluster.connection(name)} user=without_stats` }
+  const { database, base, query } = await startCase('create extension pg_surgery; create table roomy with (fillfactor = 50) as table other')
+  const { manifest: restrictedBase } = await backUpAndCompare(restricted, database)
+  await updateInvisibly(query, 'roomy', `text = 'hidden'`, 'n = 77')
+  await query(`select pg_stat_reset_shared('archiver')`)
+
+  expect((await backUpAndCompare(cluster, database, { previous: base })).pages.violation?.tables).toEqual(['public.roomy'])
+  const { pages } = await backUpAndCompare(restricted, database, { previous: restrictedBase })
+  expect(describePages(0, pages)).toEqual([
+    expect.stringMatching(/public\.roomy.* could not be compared, because .* statistics were reset/),
+  ])
 })

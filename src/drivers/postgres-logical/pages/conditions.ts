@@ -74,12 +74,14 @@ const TABLES_SQL = `select c.oid::int8::float8 as oid, pg_relation_filenode(c.oi
 
 /**
  * Transaction IDs are used again if a disk snapshot was rolled back, or a crash has lost asynchronous commits. After the crash of a backend,
- * the postmaster keeps running, and only the reset of the statistics shows the restart.
+ * the postmaster keeps running, but starts a new checkpointer. A role that may not see that process has only the reset of the statistics to
+ * go by, which `pg_stat_reset_shared` causes too.
  */
-const SERVER_SQL = `select row(extract(epoch from pg_postmaster_start_time()), pg_is_in_recovery(),
-    (select extract(epoch from stats_reset) from pg_stat_get_archiver()))::text as start,
+const SERVER_SQL = `select row(extract(epoch from pg_postmaster_start_time()), pg_is_in_recovery(), checkpointer)::text as start,
+  case when checkpointer is null then (select extract(epoch from stats_reset) from pg_stat_get_archiver())::text end as reset,
   (select oid::text from pg_database where datname = current_database()) as database,
-  row(version(), current_setting('lc_monetary'))::text as software`
+  row(version(), current_setting('lc_monetary'))::text as software
+  from (select min(extract(epoch from backend_start)) as checkpointer from pg_stat_activity where backend_type = 'checkpointer') activity`
 
 const digest = (value: unknown): string => hash('sha256', JSON.stringify(value)).slice(0, 32)
 
@@ -119,9 +121,10 @@ export async function findLargeTables(
   if (candidates.length === 0) return undefined
 
   // A change to any of these can change the text of a page without a write.
-  const server = await queryRow<{ start: string; database: string; software: string }>(monitor, SERVER_SQL)
+  const server = await queryRow<{ start: string; reset: string | null; database: string; software: string }>(monitor, SERVER_SQL)
   const shared = {
     'the server was restarted or replaced': digest([await readSystemId(monitor), info.timeline, server.start]),
+    'the server was restarted after a crash, or its statistics were reset': server.reset ?? '',
     // A copy of a template has the template's OIDs, files and transaction IDs.
     'the database was created again': server.database,
     'the server, pg_dump or an extension was updated': digest([

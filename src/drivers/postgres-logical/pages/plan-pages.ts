@@ -85,7 +85,12 @@ async function openPlan(
     }
 
     const readWhole = Object.fromEntries(large.readWhole)
-    if (recorded) return large.readWhole.size > 0 ? { readWhole } : undefined
+    if (recorded) {
+      const lists = Object.entries({ readWhole, notCompared: recorded.notCompared }).filter(
+        ([, reasons]) => Object.keys(reasons).length > 0,
+      )
+      return lists.length > 0 ? Object.fromEntries(lists) : undefined
+    }
     const isOutdated = isIndexOutdated(index, large, session.horizon) || undefined
     return { ...(skipper && { ...skipper.totals, sampleRound: round }), readWhole, isOutdated }
   }

@@ -36,6 +36,7 @@ export function createPageRecorder(session: PageSession, large: LargeTables, pre
   const byOid = new Map(large.tables.map((table) => [table.relation.oid, table]))
   const recorded: { name: string; recorder: TableRecorder; indexed: Omit<IndexedTable, 'ranges'> }[] = []
   const candidates = new Set(byOid.keys())
+  const notCompared: Record<string, string> = {}
   const sessionLimit = createSemaphore(1)
 
   /** Starts the scan of a table once `after` has resolved. */
@@ -48,6 +49,7 @@ export function createPageRecorder(session: PageSession, large: LargeTables, pre
     // The previous index can be compared only if it is still valid, and its ranges are no larger.
     const matched = matchIndex(previous, large, table, session.horizon)
     const before = typeof matched === 'object' && matched.pagesPerRange <= pagesPerRange ? matched : undefined
+    if (!before) notCompared[relation.name] = typeof matched === 'string' ? matched : 'the table has become much smaller'
     const scan = () => countRangeRows(session, { relation, pagesPerRange, length, horizon: before?.horizon })
 
     // A failed scan leaves this table without an index. It fails neither the backup nor the other tables.
@@ -97,16 +99,23 @@ export function createPageRecorder(session: PageSession, large: LargeTables, pre
         },
       }
     },
-    /** Returns the index, and the names of the tables in which a range that counts as unchanged has other rows than in the previous index. */
-    async finish(id: string): Promise<{ index: PageIndex; violations: string[] }> {
+    /**
+     * Returns the index, and the names of the tables in which a range that counts as unchanged has other rows than in the previous index.
+     * `notCompared` has the reason for each large table of the previous index that could not be compared with it.
+     */
+    async finish(id: string): Promise<{ index: PageIndex; violations: string[]; notCompared: Record<string, string> }> {
       const tables: IndexedTable[] = []
       const violations: string[] = []
       for (const { name, recorder, indexed } of recorded) {
         const { isConsistent, isViolated } = await recorder.finish()
         if (isViolated) violations.push(name)
         if (isConsistent) tables.push({ ...indexed, ranges: recorder.ranges })
+        else notCompared[name] ??= large.readWhole.get(name) ?? 'its rows could not be mapped to pages'
       }
-      return { index: { version: PAGE_INDEX_VERSION, id, tables, candidates: [...candidates] }, violations }
+
+      // No delta has skipped pages of a table without an earlier index.
+      for (const { name, indexed } of recorded) if (!previous.tables.some(({ oid }) => oid === indexed.oid)) delete notCompared[name]
+      return { index: { version: PAGE_INDEX_VERSION, id, tables, candidates: [...candidates] }, violations, notCompared }
     },
   }
 }
