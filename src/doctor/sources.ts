@@ -14,7 +14,8 @@ import type { HealthCheckResult } from '../core/driver-results.ts'
 import { type Client, type ConnectionParams, parseConnection, queryRow, selectServer, withClient } from '../postgres/client.ts'
 import { resolveParameters } from '../postgres/connection-parameters.ts'
 import { listDatabases, OWN_DATABASE } from '../postgres/list-databases.ts'
-import { adviseOnUnlisted } from '../status/database-reasons.ts'
+import { type ConnectedSource, findCoverageGaps } from '../config/database-coverage.ts'
+import { adviseOnPartial, adviseOnUnlisted, groupPartialDatabases } from '../status/database-reasons.ts'
 import { detectProvider } from '../postgres/providers.ts'
 import { run } from '../process/run.ts'
 import { parseMajorVersion, findBinDir, readProgramVersion } from '../postgres/programs.ts'
@@ -129,7 +130,7 @@ interface SourceCoverage {
   /** The PostgreSQL system identifier, which is the same for every address of a server and for its standbys. */
   server: string
   databases: string[]
-  covered: string[]
+  entry: ConnectedSource
 }
 
 const DATABASES_QUERY = `select system_identifier::text as server, current_database()::text as own,
@@ -151,13 +152,25 @@ async function checkDatabaseCoverage(config: Config, recorder: DoctorRecorder, l
       const connection = await resolveConnection(source)
       const { server, own, databases } = await queryRow<{ server: string; own: string; databases: string[] }>(connection, DATABASES_QUERY)
       const reserved = (await detectProvider(connection))?.databases ?? []
-      const covered = isCluster(source) || config.discovered?.has(name) ? databases : [own, ...reserved, ...(source.ignoreDatabases ?? [])]
-      coverages.push({ source: name, params: parseConnection(connection), server, databases, covered })
+      // The source of a discovered database stands for its server source.
+      const serverSource = config.discovered?.get(name)?.server ?? ''
+      const settings = config.serverSources?.get(serverSource)?.settings
+      const entry = settings ? { name: serverSource, settings, database: own } : { name, settings: source, database: own }
+      const needed = databases.filter((database) => !OWN_DATABASE.test(database) && !reserved.includes(database))
+      coverages.push({ source: name, entry, params: parseConnection(connection), server, databases: needed })
     })
   }
   for (const sameServer of Map.groupBy(coverages, ({ server }) => server).values()) {
     const [{ source, params, databases }] = sameServer as [SourceCoverage]
-    let uncovered = databases.filter((name) => !OWN_DATABASE.test(name) && !sameServer.some(({ covered }) => covered.includes(name)))
+    const entries = sameServer.map(({ entry }) => entry)
+    let { unlisted: uncovered, partial } = findCoverageGaps(entries, databases)
+    for (const [name, names] of groupPartialDatabases(partial))
+      recorder.fail(
+        name,
+        'whole database',
+        `only selected schemas or tables of ${names.join(', ')} are backed up`,
+        adviseOnPartial(name, names),
+      )
     if (uncovered.includes('postgres') && (await isPostgresDatabaseEmpty(params)))
       uncovered = uncovered.filter((name) => name !== 'postgres')
     const next = adviseOnUnlisted(source, uncovered)

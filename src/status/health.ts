@@ -59,6 +59,7 @@ export const REASONS = {
   objectiveMissed: { health: 'missed', kind: 'missed', topic: 'source' },
   backupUnscheduled: { health: 'degraded', kind: 'schedule', topic: 'unscheduled' },
   databasesUnlisted: { health: 'degraded', kind: 'schedule', topic: 'databases' },
+  databasesPartial: { health: 'degraded', kind: 'schedule', topic: 'databases' },
   databasesUnknown: { health: 'unknown', kind: 'schedule', topic: 'inventory' },
   discoveryFailed: { health: 'degraded', kind: 'schedule', topic: 'discovery' },
   sourcesUnknown: { health: 'degraded', kind: 'schedule', topic: 'references' },

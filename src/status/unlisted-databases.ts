@@ -1,6 +1,7 @@
-/** Finds the databases without a backup on the servers whose databases the configuration lists one by one. */
+/** Finds the databases that have no backup, or a backup of only a part. */
+import { type ConnectedSource, type CoverageGaps, coversServer, findCoverageGaps } from '../config/database-coverage.ts'
 import { listPostgresSources } from '../config/lookup.ts'
-import { type Config, isCluster, type PostgresSourceConfig } from '../config/schema.ts'
+import type { Config, PostgresSourceConfig } from '../config/schema.ts'
 import { listWrittenSources } from '../config/server-sources.ts'
 import { findSourceGroup } from '../config/sites.ts'
 import { parseConnection } from '../postgres/conninfo.ts'
@@ -12,17 +13,15 @@ import { resolveConnection } from '../postgres/configured-connection.ts'
 export interface UnlistedDatabases {
   source: string
   databases: string[]
+  partial?: CoverageGaps['partial']
 }
 
 /** How long the status waits for a server. */
 const TIMEOUT_MS = 1_500
 const CACHE_MS = 30_000
 
-interface LocatedSource {
-  name: string
-  settings: PostgresSourceConfig
+interface LocatedSource extends ConnectedSource {
   connection: string
-  database: string
 }
 
 /** Returns a function that asks each server at most every 30 seconds. It never throws: a silent server keeps its last answer, if any. */
@@ -41,7 +40,7 @@ export function createUnlistedDatabaseFinder(config: Config): () => Promise<Unli
   return async () => {
     const sources = listPostgresSources({ sources: listWrittenSources(config) })
     const located = (await Promise.all(sources.map((entry) => locate(...entry).catch(() => [])))).flat()
-    if (located.every(coversServer)) return []
+    if (located.every(({ settings }) => coversServer(settings))) return []
     if (performance.now() - askedAt > CACHE_MS) {
       askedAt = performance.now()
       await Promise.allSettled(Array.from(Map.groupBy(located, getAddress), (entry) => ask(...entry)))
@@ -51,11 +50,8 @@ export function createUnlistedDatabaseFinder(config: Config): () => Promise<Unli
     const byServer = Map.groupBy(located, (source) => listings.get(getAddress(source))?.serverId)
     return [...byServer.values()].flatMap((members) => {
       const first = members[0] as LocatedSource
-      const covered = new Set(
-        members.flatMap(({ database, settings }) => [database, ...(isCluster(settings) ? [] : (settings.ignoreDatabases ?? []))]),
-      )
-      const databases = (listings.get(getAddress(first))?.eligible ?? []).filter((database) => !covered.has(database))
-      return databases.length === 0 || members.some(coversServer) ? [] : { source: first.name, databases }
+      const { unlisted, partial } = findCoverageGaps(members, listings.get(getAddress(first))?.eligible ?? [])
+      return unlisted.length + partial.length > 0 ? { source: first.name, databases: unlisted, partial } : []
     })
   }
 }
@@ -67,5 +63,3 @@ async function locate(name: string, settings: PostgresSourceConfig): Promise<Loc
 }
 
 const getAddress = ({ connection }: LocatedSource): string => formatAddress(connection)
-
-const coversServer = ({ settings }: LocatedSource): boolean => isCluster(settings) || settings.allDatabases !== undefined

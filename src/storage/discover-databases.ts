@@ -18,6 +18,7 @@ import { readRecordedSource } from '../drivers/postgres-logical/database-info.ts
 import { parseConnection } from '../postgres/conninfo.ts'
 import { type DatabaseListing, isResting, listDatabases } from '../postgres/list-databases.ts'
 import { formatAddress, isSameServer } from '../postgres/login-rights.ts'
+import { listUsedSettings } from '../postgres/table-selection.ts'
 import type { Catalog } from '../repository/catalog/catalog.ts'
 import type { InventoryEntry } from '../repository/catalog/database-inventory.ts'
 import { loadInventories } from './load-inventories.ts'
@@ -106,7 +107,7 @@ async function planInventory(config: Config, services: DiscoveryServices, name: 
     ...new Set([...known.map(({ database }) => database), ...listing.eligible.filter((found) => !isExcluded(settings, found))]),
   ]
 
-  // A database takes the name of an ordinary source that backs it up. It loses its name only to a source of other data.
+  // A database takes the name of an ordinary source that backs up all of it. It loses its name only to a source of other data.
   const { listed, unrelated } = await classifyOrdinarySources(config, services, connection, databases)
   const isLost = (source: string) => unrelated.has(source) || (config.discovered?.get(source)?.server ?? name) !== name
   const names = new Map(known.flatMap(({ database, source }) => (isLost(source) ? [] : [[database, source] as const])))
@@ -143,16 +144,16 @@ const listTakenNames = ({ sources, sets, failoverGroups, serverSources }: Config
 ]
 
 /**
- * Finds out which ordinary sources dump one of `databases` on the server of `connection`.
+ * Finds out which ordinary sources dump one of `databases` as a whole, on the server of `connection`.
  *
- * @returns `listed` has the database of each such source, and `unrelated` the sources that back up other data. A source is in
- *   neither if this worker lacks its secret.
+ * @returns `listed` has the database of each such source, and `unrelated` the sources that back up other data or only a part. A source
+ *   is in neither if this worker lacks its secret.
  */
 async function classifyOrdinarySources(config: Config, services: DiscoveryServices, connection: string, databases: string[]) {
   const listed = new Map<string, string>()
   const unrelated = new Set<string>()
   for (const [name, source] of Object.entries(listOrdinarySources(config))) {
-    const other = isDump(source) ? await services.liveConnection(name).catch(() => undefined) : ''
+    const other = isDump(source) && listUsedSettings(source).length === 0 ? await services.liveConnection(name).catch(() => undefined) : ''
     if (other === undefined) continue
     const { user = '', dbname = user } = parseConnection(other)
     if (databases.includes(dbname) && (await isOnServer(connection, other, source.host))) listed.set(name, dbname)

@@ -127,6 +127,16 @@ describe('a server source', { timeout: 240_000 }, () => {
     expect(await listNames()).toEqual({ shop: 'shop', [ODD_NAME]: ODD_SOURCE })
   })
 
+  it('keeps backing up a database of which an ordinary source selects only a part', async () => {
+    await editConfig(({ sources }) => {
+      sources.lens = { ...sources.own, connection: `host=localhost port=${cluster.port} user=backup dbname=shop`, schemas: ['public'] }
+    })
+    await answer(cli('apply'))
+    expect(await listNames()).toEqual({ shop: 'shop', [ODD_NAME]: ODD_SOURCE })
+    expect(await listProblems()).not.toContain('databasesPartial lens')
+    await editConfig(({ sources }) => delete sources.lens)
+  })
+
   it('gives the databases their former names if the inventory is forged', async () => {
     const folder = join(dir, 'repository/holdfast/databases/v1/all-databases')
     await daemon?.stop({ graceMs: 60_000 })
@@ -177,6 +187,14 @@ it('names the databases without a backup if they are listed one by one, unless t
   expect(await listUnlisted()).toMatchObject([
     { text: expect.stringContaining('No source backs up crm on'), detail: expect.stringContaining('allDatabases: {}') },
   ])
+
+  const listPartial = async () => (await readStatus()).reasons.filter(({ code }) => code === 'databasesPartial')
+  await editConfig(({ sources }) => Object.assign(sources.shop, { schemas: ['public'] }))
+  expect(await listPartial()).toMatchObject([{ subject: 'shop', text: expect.stringContaining('Only selected schemas or tables of shop') }])
+  expect((await holdfast(cli('doctor', '--only', 'sources'))).stdout).toContain('only selected schemas or tables of shop')
+  await editConfig(({ sources }) => Object.assign(sources.shop, { ignoreDatabases: ['shop'] }))
+  expect(await listPartial()).toEqual([])
+
   await cluster.stop()
   expect(await listUnlisted()).toEqual([])
 })

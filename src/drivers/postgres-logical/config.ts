@@ -120,7 +120,10 @@ const logicalFields = {
     .array(z.string())
     .optional()
     .describe('names of objects that a backup may lack without being degraded, as its warning prints them; * matches any text'),
-  ignoreDatabases: z.array(z.string()).optional().describe('databases on this server that need no backup; the status names any others'),
+  ignoreDatabases: z
+    .array(z.string())
+    .optional()
+    .describe('databases on this server that need no backup, or only a partial one; the status names any others'),
   parts: z
     .array(z.enum([...DUMP_PARTS, ...EVENT_PARTS]))
     .optional()
