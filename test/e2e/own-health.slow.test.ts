@@ -73,7 +73,7 @@ describe.runIf(process.getuid?.() === 0)("Holdfast's own health", { timeout: 400
   })
 
   it('restores the schedules if Temporal restarts without its state, reports the loss, and prunes nothing until holdfast apply', async () => {
-    const listPoints = async () => (await answer<{ id: string }[]>(cli('point', 'list', 'site'))).map(({ id }) => id)
+    const listPoints = async () => (await answer<{ points: { id: string }[] }>(cli('point', 'list', 'site'))).points.map(({ id }) => id)
     const before = await listPoints()
     const [pid] = await listTemporalPids()
     for (const suffix of ['', '-wal', '-shm']) await rm(join(dir, `state/temporal/temporal.db${suffix}`), { force: true })
