@@ -12,9 +12,14 @@ import { rootFailure, workflowFailure } from './lib/failure.ts'
 import { measureRestore, measureRestoreLoss } from './lib/measure-restore.ts'
 import { withLocks } from './lib/with-locks.ts'
 
+/** Every listing of runs carries the memo, so it has fewer differences than the result of the update. */
+const MAX_DIFFERENCES_IN_MEMO = 10
+
 /** The status reads the state of a standby from the memo of its last run. */
-function showState({ server, database, recoveryPoint, dataTime, promotionSeconds, isPromoted }: WarmStandbyState): void {
-  upsertMemo({ warmStandby: { server, database, recoveryPoint, dataTime, promotionSeconds, isPromoted } })
+function showState(state: WarmStandbyState): void {
+  const { server, database, recoveryPoint, dataTime, promotionSeconds, isPromoted, differenceCount } = state
+  const differences = state.differences?.slice(0, MAX_DIFFERENCES_IN_MEMO)
+  upsertMemo({ warmStandby: { server, database, recoveryPoint, dataTime, promotionSeconds, isPromoted, differences, differenceCount } })
 }
 
 /**

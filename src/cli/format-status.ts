@@ -14,6 +14,7 @@ import { describeMissedObjective, formatPotentialLoss, type SourceStatus } from 
 import type { SourceStats } from '../status/growth-stats.ts'
 import { formatColumns } from './output.ts'
 import { formatSiteLoss } from '../status/site-loss.ts'
+import { formatDifferences } from '../contract/warm-standby.ts'
 import { formatStandbyStatus } from '../status/warm-standbys.ts'
 
 /** Formats a table with the health, the newest recovery point and the newest verified one of each source. `now` is in epoch milliseconds. */
@@ -105,11 +106,13 @@ export function formatReplicas({ source, replicas = [] }: Pick<SourceOverview, '
   )
 }
 
-/** Formats the line of a source's warm standby, if it has one. */
-export function formatWarmStandby({ source, warmStandby }: SourceOverview): string[] {
+/** Formats the lines of a source's warm standby, if it has one. */
+export function formatWarmStandby({ source, warmStandby, reasons }: SourceOverview): string[] {
   if (!warmStandby) return []
   const facts = [warmStandby.state?.recoveryPoint ?? [], formatStandbyStatus(warmStandby, Date.now())].flat()
-  return [`warm standby of ${source} on ${warmStandby.server}: ${facts.join(', ')}`]
+  // Accepted differences alone cause no reason that would list them.
+  const differences = reasons.some(({ code }) => code === 'warmStandbyDiffers') ? [] : formatDifferences(warmStandby.state ?? {})
+  return [`warm standby of ${source} on ${warmStandby.server}: ${facts.join(', ')}`, ...differences.map((line) => `  ${line}`)]
 }
 
 /** Formats one line per site and source: whether the source could be restored without that site. */

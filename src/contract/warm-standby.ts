@@ -2,6 +2,12 @@
 import { formatShortList } from '../core/format.ts'
 import type { Warning } from '../core/warnings.ts'
 
+/** A way in which the promoted standby would differ from the backup. The message has the statement that repairs it, if there is one. */
+export interface StandbyDifference extends Warning {
+  /** True if the difference does not make the status degraded, for example because `skipUnrestorable` is set. */
+  isAccepted?: true
+}
+
 /** A warm standby, as the last run saw it. Each run puts this value into its memo, from which the status reads it. */
 export interface WarmStandbyState {
   server: string
@@ -12,6 +18,19 @@ export interface WarmStandbyState {
   /** The estimated time from the confirmation of a promotion until the database accepts writes. Absent after the promotion. */
   promotionSeconds?: number
   isPromoted?: true
+  /** The first differences that the last update has found, with the accepted ones last. Absent after the promotion. */
+  differences?: StandbyDifference[]
+  /** The number of all differences, listed or not. */
+  differenceCount?: number
+}
+
+/** Returns the message of each listed difference, and a last line with the number of the others, if there are any. */
+export function formatDifferences({
+  differences = [],
+  differenceCount = 0,
+}: Pick<WarmStandbyState, 'differences' | 'differenceCount'>): string[] {
+  const unlisted = differenceCount - differences.length
+  return [...differences.map(({ message }) => message), ...(unlisted > 0 ? [`and ${unlisted} more`] : [])]
 }
 
 /** The result of bringing a warm standby to the newest backup. */

@@ -3,7 +3,7 @@ import { isAbandonedPoint } from './forked-history.ts'
 import type { PointSummary, Shrink } from './records.ts'
 import { isFutureDated, newestFirst } from './select-point.ts'
 import { findUnacceptedShrink } from './shrink.ts'
-import { describeVerificationFailure } from './verification-failures.ts'
+import { describeVerificationFailure, isDamaged } from './verification-failures.ts'
 
 /** Returns the backups that a standby applies by itself, newest first. `shrink` holds back all backups since the source shrank. */
 export function listApplicablePoints(points: readonly PointSummary[], now: number): { points: PointSummary[]; shrink?: Shrink } {
@@ -18,9 +18,40 @@ export function listApplicablePoints(points: readonly PointSummary[], now: numbe
   return { points: points.filter(isApplicable).sort(newestFirst), shrink }
 }
 
+/** Removes the failures that say something only about the stored objects of one repository, and nothing about the data. */
+const ignoreDamage = (points: readonly PointSummary[]): PointSummary[] =>
+  points.map((point) => (isDamaged(point) ? { ...point, verification: undefined } : point))
+
 /**
- * Selects the recovery point that a standby should apply, or returns undefined if it should keep `current`. It goes back only if `current`
- * is listed and must not be used, for example after a failed verification. A listing without `current` may be outdated or tampered with.
+ * Returns a test for the recovery points of one listing. It is true if a recovery point counts as failed only because stored objects are
+ * missing or corrupt. The objects can belong to a recovery point that it depends on.
+ */
+export function createDamageTest(points: readonly PointSummary[]): (point: PointSummary) => boolean {
+  if (!points.some(isDamaged)) return () => false
+  const undamaged = ignoreDamage(points)
+  return (point) =>
+    describeVerificationFailure(point, points) !== undefined &&
+    ignoreDamage([point]).every((cleared) => describeVerificationFailure(cleared, undamaged) === undefined)
+}
+
+/**
+ * Merges the listings of a source's repositories.
+ *
+ * @param listings - In the order of preference.
+ * @returns One item for each ID: the first copy that is not damaged, or the first copy if all are damaged.
+ */
+export function mergeListings<Point extends PointSummary>(listings: readonly (readonly Point[])[]): Point[] {
+  const damaged = new Set(listings.flatMap((points) => points.filter(createDamageTest(points))))
+  const byId = Map.groupBy(listings.flat(), ({ id }) => id)
+  return Array.from(byId.values(), (copies) => copies.find((copy) => !damaged.has(copy)) ?? (copies[0] as Point))
+}
+
+/**
+ * Selects the recovery point that a standby should apply, or returns undefined if it should keep `current`.
+ *
+ * The standby goes back only if `current` is listed and its data must not be used, for example after a failed test restore. It does not go
+ * back if the stored objects of `current` are damaged, because it may then be the last good copy. Nor does it go back if `current` is
+ * missing from the listing, which may be outdated or tampered with.
  */
 export function selectStandbyPoint(
   points: readonly PointSummary[],
@@ -28,8 +59,11 @@ export function selectStandbyPoint(
   now: number,
 ) {
   const [newest] = listApplicablePoints(points, now).points
-  if (!newest || !current || points.some(({ id }) => id === current.id)) return newest
-  return newestFirst(newest, current) < 0 ? newest : undefined
+  if (!newest || !current || newest.id === current.id || newestFirst(newest, current) < 0) return newest
+
+  const isCurrent = ({ id }: PointSummary) => id === current.id
+  const isRejected = points.some(isCurrent) && !listApplicablePoints(ignoreDamage(points), now).points.some(isCurrent)
+  return isRejected ? newest : undefined
 }
 
 /** Limits the backups that are kept for a standby that has stopped working. */

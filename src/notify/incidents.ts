@@ -124,6 +124,7 @@ const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
   standbyLagging: 'If the primary site failed now, a failover could lose more data than maxLag allows.',
   warmStandbyFailed: 'Backups are not affected. A recovery on the standby would take longer, or lose more data.',
   warmStandbyBehind: 'Backups are not affected. A recovery on the standby would take longer, or lose more data.',
+  warmStandbyDiffers: 'Backups are not affected. After a promotion, applications could fail, or have other rights than on the source.',
   warmStandbyPromoted: 'The new primary has no backups until the source points to it.',
   groupNotReady: 'If the primary site failed now, a failover could fail or lose data.',
   drillFailed: 'A real recovery could fail in the same way, or miss its objectives.',

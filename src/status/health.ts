@@ -74,6 +74,7 @@ export const REASONS = {
   replicaFailed: { health: 'degraded', kind: 'failing', topic: 'replica' },
   warmStandbyFailed: { health: 'degraded', kind: 'run', topic: 'warm-standby' },
   warmStandbyBehind: { health: 'degraded', kind: 'lag', topic: 'warm-standby' },
+  warmStandbyDiffers: { health: 'degraded', kind: 'run', topic: 'warm-standby-differences' },
   warmStandbyPromoted: { health: 'degraded', kind: 'run', topic: 'warm-standby' },
   lostWithSite: { health: 'degraded', kind: 'run', topic: 'site' },
   objectiveMissedWithoutSite: { health: 'degraded', kind: 'run', topic: 'site' },

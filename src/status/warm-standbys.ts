@@ -1,8 +1,8 @@
 /** Reads the state of warm standbys from their last runs, and derives their health problems. */
 import { findWarmStandby } from '../config/lookup.ts'
 import type { SourceConfig } from '../config/sources.ts'
-import type { WarmStandbyStatus } from '../contract/warm-standby.ts'
-import { formatDuration, formatTimeSpan } from '../core/format.ts'
+import { type WarmStandbyStatus, formatDifferences } from '../contract/warm-standby.ts'
+import { formatDuration, formatTimeSpan, plural } from '../core/format.ts'
 import { type PointSummary, getDataTime } from '../core/records.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { listApplicablePoints } from '../core/warm-standby.ts'
@@ -45,7 +45,7 @@ export function describeWarmStandby(
 /** A backup may wait this long for the standby, unless the source has an RPO. */
 const DEFAULT_MAX_WAIT_SECONDS = 1800
 
-/** Yields the problem of a source's warm standby, if any. */
+/** Yields the problems of a source's warm standby, if any. */
 export function* warmStandbyReasons({ source, warmStandby, rpoSeconds = DEFAULT_MAX_WAIT_SECONDS }: SourceFacts, now: number) {
   if (!warmStandby) return
   const { server, state, failedRun: run, isUpdating, behindSince } = warmStandby
@@ -66,11 +66,17 @@ export function* warmStandbyReasons({ source, warmStandby, rpoSeconds = DEFAULT_
     yield { code: 'warmStandbyBehind', text: 'The warm standby has not applied the newest backups', command } as const
   else if (isLate && !isUpdating)
     yield { code: 'warmStandbyBehind', text: `The warm standby on ${server} has not been built`, command } as const
+
+  if (state?.differences?.some(({ isAccepted }) => !isAccepted)) {
+    const detail = formatDifferences(state).join('; ')
+    yield { code: 'warmStandbyDiffers', text: 'After a promotion, the warm standby would differ from the backup', detail, command } as const
+  }
 }
 
 /** Describes a standby in a few words, like `4 min old, about 3 s to promote`. */
 export function formatStandbyStatus({ state, isUpdating }: WarmStandbyStatus, now: number): string {
   if (!state) return isUpdating ? 'being built' : 'not built'
   if (state.isPromoted) return `promoted to ${state.database}`
-  return `${formatTimeSpan(state.dataTime, now)} old, about ${formatDuration(state.promotionSeconds ?? 0)} to promote`
+  const differences = state.differenceCount ? `, ${plural(state.differenceCount, 'difference')} from the backup` : ''
+  return `${formatTimeSpan(state.dataTime, now)} old, about ${formatDuration(state.promotionSeconds ?? 0)} to promote${differences}`
 }

@@ -6,12 +6,12 @@ import { runSourceChecks } from '../config/server-destination.ts'
 import type { Preview } from '../contract/decisions.ts'
 import type { WarmStandbyPromotion } from '../contract/warm-standby.ts'
 import { HoldfastError, amendError, errors, hasErrorCode, ignoreErrorCodes } from '../core/errors.ts'
-import { formatDuration, formatLocalTime, formatTimeSpan } from '../core/format.ts'
+import { formatDuration, formatLocalTime, formatShortList, formatTimeSpan } from '../core/format.ts'
 import type { DriverContext } from '../core/progress.ts'
 import { choosePoint, findNewestPoint, listPointWarnings } from '../core/select-point.ts'
 import { quoteShellArg } from '../core/shell.ts'
-import { listApplicablePoints, selectStandbyPoint } from '../core/warm-standby.ts'
-import { type Warning, formatWarning } from '../core/warnings.ts'
+import { createDamageTest, listApplicablePoints, selectStandbyPoint } from '../core/warm-standby.ts'
+import { type Warning, dedupeWarnings, formatWarning } from '../core/warnings.ts'
 import { describeForeignSessions, findDatabaseOid } from '../drivers/postgres-logical/restore-target.ts'
 import {
   type CompletedStandby,
@@ -37,9 +37,11 @@ import {
   applyPoint,
   getCacheDir,
   listReachablePoints,
+  openPoint,
   openStandbyContext,
   requireUnpromoted,
 } from './update-warm-standby.ts'
+import { withRepositoryTimeout } from './select-readable-replica.ts'
 import type { Config } from '../config/schema.ts'
 
 /** How long a promotion waits for a source or a repository, which may have been lost. */
@@ -103,7 +105,11 @@ function describeSource(source: string, isAnswering: boolean | undefined): strin
 async function chooseTarget(services: StandbyServices, context: StandbyContext, standby: Standby, named: string | undefined) {
   const { source } = context
   const current = standby.point.manifest
-  const kept = { target: { source, id: current.id, isNamed: named !== undefined }, manifest: current }
+  const kept = {
+    target: { source, id: current.id, repository: undefined, isNamed: named !== undefined },
+    manifest: current,
+    opened: undefined,
+  }
   if (named === current.id || (named === undefined && standby.details.phase !== 'standby')) return { ...kept, warnings: [] }
   requireUnpromoted(context, standby)
 
@@ -117,7 +123,8 @@ async function chooseTarget(services: StandbyServices, context: StandbyContext, 
   const { shrink } = listApplicablePoints(points, Date.now())
   const id = named === undefined ? selectStandbyPoint(points, current, Date.now())?.id : choosePoint(points, source, named).id
   const point = points.find((listed) => listed.id === (id ?? current.id))
-  if (point) warnings.push(...listPointWarnings(point, points))
+  // The standby does not need the stored objects of the recovery point that it has.
+  if (point && !(point.id === current.id && createDamageTest(points)(point))) warnings.push(...listPointWarnings(point, points))
   if (shrink && point && Date.parse(point.createdAt) >= Date.parse(shrink.at))
     warnings.push({ id: 'source-shrank', message: `${point.id} was taken after the source shrank` })
   else if (shrink) {
@@ -126,13 +133,14 @@ async function chooseTarget(services: StandbyServices, context: StandbyContext, 
   }
   if (!point || point.id === current.id) return { ...kept, warnings }
 
-  const { manifest } = await (await services.catalog(point.repository)).readManifest(source, point.id)
+  const { point: opened } = await openPoint(services, context, point)
+  const { manifest } = opened
   if (!manifest.content)
     throw errors.inputInvalid(`Cannot apply ${point.id} to the warm standby: an imported dump has no digests`, {
       object: point.id,
       next: `holdfast restore ${source} ${point.id} --server ${context.settings.server} --into NAME`,
     })
-  return { target: { ...kept.target, id: point.id, repository: point.repository }, manifest, warnings }
+  return { target: { ...kept.target, id: point.id, repository: point.repository }, manifest, opened, warnings }
 }
 
 /**
@@ -146,12 +154,17 @@ export async function previewPromotion(services: StandbyServices, source: string
   const context = await openStandbyContext(services, source, driver)
   await preemptDrill(context)
   const standby = await requireStandby(services, context)
-  const { target, manifest, warnings } = await chooseTarget(services, context, standby, named === 'latest' ? undefined : named)
+  const { target, manifest, opened, warnings } = await chooseTarget(services, context, standby, named === 'latest' ? undefined : named)
   const database = getPromotedName(context, manifest)
   if (standby.database !== database) await requireFreeName(context, manifest)
 
   const current = standby.point.manifest
-  const rebuildReason = findRebuildReason(standby, manifest)
+  // If the recovery point cannot be read, the promotion reports that, with the command that promotes the standby as it is.
+  const rebuildReason =
+    opened &&
+    (await withRepositoryTimeout(findRebuildReason(standby, opened), target.repository ?? '', REPOSITORY_TIMEOUT_SECONDS).catch(
+      () => undefined,
+    ))
   const asItIs = `To promote it at once, with the data of ${formatLocalTime(getPointTime(current), 'seconds')}: holdfast warm-standby promote ${source} ${current.id}`
   const catchUp = rebuildReason
     ? `The standby must be REBUILT first, because ${rebuildReason}. Its last load took ${formatDuration(standby.details.loadSeconds)}. ${asItIs}`
@@ -167,7 +180,7 @@ export async function previewPromotion(services: StandbyServices, source: string
       ...(manifest.id === current.id ? [] : [catchUp]),
       ...(standby.details.phase === 'standby' ? [] : ['An earlier promotion was interrupted. This one continues it.']),
       ...(sessions ? [`${sessions}. They must be closed, because the database is renamed.`] : []),
-      ...[...warnings, ...standby.details.warnings].map(formatWarning),
+      ...dedupeWarnings([...warnings, ...standby.details.warnings, ...(standby.details.differences ?? [])]).map(formatWarning),
     ],
     background: ['Afterwards, Holdfast never writes to this database again. Foreign keys of large tables are validated once it is open.'],
     fingerprint: `${source}/${manifest.id}`,
@@ -250,7 +263,12 @@ export async function drillPromotion(services: StandbyServices, source: string, 
     await requireFreeName(locked, standby.point.manifest)
     await dropLeftovers(locked)
 
-    const { pendingKeys: _, ...result } = await promoteCopy(locked, standby, (copy) => runSourceChecks(locked.config, copy, locked.signal))
+    const promoted = await promoteCopy(locked, standby, (copy) => runSourceChecks(locked.config, copy, locked.signal))
+    const { pendingKeys: _, missingDefinitions = [], ...result } = promoted
+    if (missingDefinitions.length > 0 && !locked.settings.skipUnrestorable) {
+      const found = `missing: ${formatShortList(missingDefinitions)}`
+      result.checked.push({ name: 'constraints, indexes, triggers and policies', ok: false, expected: 'all of the backup', found })
+    }
     return result
   })
 }

@@ -12,10 +12,13 @@ import type { DriverContext } from '../core/progress.ts'
 import { type Manifest, type PointSummary, type Shrink, type VerificationRecord, listStoredObjects } from '../core/records.ts'
 import { newestFirst } from '../core/select-point.ts'
 import { acceptShrinkCommand } from '../core/shrink.ts'
-import { listApplicablePoints, selectStandbyPoint } from '../core/warm-standby.ts'
+import { describeVerificationFailure } from '../core/verification-failures.ts'
+import { createDamageTest, listApplicablePoints, mergeListings, selectStandbyPoint } from '../core/warm-standby.ts'
 import { type Warning, formatWarning, toWarnings } from '../core/warnings.ts'
 import { estimatePromotion, getPointTime } from '../drivers/postgres-logical/warm-standby/promote-standby.ts'
-import type { Standby } from '../drivers/postgres-logical/warm-standby/standby-record.ts'
+import { listDifferences, updateRoles } from '../drivers/postgres-logical/warm-standby/standby-differences.ts'
+import { planStandbyLoad } from '../drivers/postgres-logical/warm-standby/standby-load.ts'
+import { type Standby, updateDetails } from '../drivers/postgres-logical/warm-standby/standby-record.ts'
 import {
   type LockedStandby,
   type StandbyContext,
@@ -51,7 +54,7 @@ export async function openStandbyContext({ config }: StandbyServices, source: st
   return { signal, onProgress, requireCurrent, source, config: settings, settings: standby, connection, roles: server.roles }
 }
 
-/** A recovery point, and the first repository of its source that has it. */
+/** A recovery point, and the first repository of its source that has an undamaged copy, or else any copy. */
 export type ReachablePoint = PointSummary & { repository: string }
 
 /**
@@ -73,8 +76,27 @@ export async function listReachablePoints(services: StandbyServices, source: str
     })
   }
   const listings = await Promise.all(listSourceRepositories(getSourceConfig(services.config, source)).map(list))
-  const points = Array.from(Map.groupBy(listings.flat(), ({ id }) => id).values(), ([first]) => first as ReachablePoint)
-  return { points, warnings }
+  return { points: mergeListings(listings), warnings }
+}
+
+/**
+ * Opens a recovery point for reading.
+ *
+ * @param cacheDir - If given, `cachedArtifacts` keeps the objects that it reads in this folder.
+ * @throws NOT_FOUND if the repository lacks the manifest.
+ */
+export async function openPoint(
+  services: StandbyServices,
+  { source, signal }: StandbyContext,
+  { id, repository }: Pick<ReachablePoint, 'id' | 'repository'>,
+  cacheDir?: string,
+) {
+  const [store, catalog] = await Promise.all([services.store(repository), services.catalog(repository)])
+  const { manifest, digest: manifestDigest } = await catalog.readManifest(source, id)
+  const { identityFile } = services.config.encryption
+  const read = (from: StoreReader) => createArtifactSource({ store: from, identityFile, findHeaders: catalog.headers(), signal })
+  const cachedArtifacts = cacheDir === undefined ? undefined : read(createCachingReader(store, cacheDir))
+  return { point: { manifest, artifacts: read(store), cachedArtifacts }, manifestDigest }
 }
 
 /** Returns the folder with the cached objects of a standby. */
@@ -90,25 +112,14 @@ export async function applyPoint(
   standby: Standby | undefined,
   { id, repository, check }: Pick<ReachablePoint, 'id' | 'repository'> & { check: 'never' | 'due' | 'now' },
 ): Promise<StandbyMove & { manifestDigest: string }> {
-  const { config } = services
-  const [store, catalog] = await Promise.all([services.store(repository), services.catalog(repository)])
-  const { manifest, digest: manifestDigest } = await catalog.readManifest(locked.source, id)
-  await requireFreeName(locked, manifest)
-  const read = (from: StoreReader) =>
-    createArtifactSource({
-      store: from,
-      identityFile: config.encryption.identityFile,
-      findHeaders: catalog.headers(),
-      signal: locked.signal,
-    })
-
   const cacheDir = getCacheDir(locked)
-  const hasCache = config.repositories[repository]?.type !== 'folder' && (await ensureOwnDir(cacheDir))
-  const point = { manifest, artifacts: read(store), cachedArtifacts: hasCache ? read(createCachingReader(store, cacheDir)) : undefined }
+  const hasCache = services.config.repositories[repository]?.type !== 'folder' && (await ensureOwnDir(cacheDir))
+  const { point, manifestDigest } = await openPoint(services, locked, { id, repository }, hasCache ? cacheDir : undefined)
+  await requireFreeName(locked, point.manifest)
   const move = await moveStandby(locked, standby, point, check)
 
   // A damaged file in the cache is one reason for a rebuild.
-  if (hasCache) await pruneCache(cacheDir, move.method === 'rebuild' ? [] : listStoredObjects(manifest))
+  if (hasCache) await pruneCache(cacheDir, move.method === 'rebuild' ? [] : listStoredObjects(point.manifest))
   return { ...move, manifestDigest }
 }
 
@@ -160,7 +171,8 @@ export async function updateWarmStandby(
     const { manifest } = standby.point
     const catalog = await services.catalog(point.repository)
     const schemaVerifiedIn = standby.details.missingTables.length === 0 ? await findVerifiedSchema(services, manifest, points) : undefined
-    if (move.method !== 'none' || !point.applied || (schemaVerifiedIn && !point.applied.isVerified)) {
+    const hasFailed = describeVerificationFailure(point, points) !== undefined
+    if (move.method !== 'none' || !point.applied || (schemaVerifiedIn && !point.applied.isVerified && !hasFailed)) {
       const record = { source, id: point.id, manifestDigest, workflowId, runId, schemaVerifiedIn }
       const { error } = await writeIfPossible(() => catalog.appendVerification(toRecord(record, manifest, secondsSince(startedAt))))
       warnings.push(...toWarnings('not-recorded', error && `no record says that ${point.id} was applied: ${error.message}`))
@@ -169,20 +181,42 @@ export async function updateWarmStandby(
     const unverified = `${point.id} does not count as verified yet. A backup with this schema must pass a verification from scratch: holdfast verify ${source}`
     return {
       ...(await describeStandby(locked, standby)),
+      ...(await findDifferences(locked, standby)),
       ...move,
       source,
       reason: move.reason && leftovers > 0 ? `${move.reason}, and an earlier load was interrupted` : move.reason,
       comparedAt: standby.details.comparedAt,
-      isVerified: schemaVerifiedIn !== undefined,
+      isVerified: schemaVerifiedIn !== undefined && !hasFailed,
       seconds: secondsSince(startedAt),
       notes: [...(move.method === 'rebuild' ? standby.details.notes : []), ...(schemaVerifiedIn ? [] : [unverified])],
       warnings: [
         ...warnings,
         ...(move.method === 'rebuild' ? standby.details.warnings : []),
+        ...toWarnings('verification-failed', createDamageTest(points)(point) ? describeDamage(source, point.id) : undefined),
         ...toWarnings('source-shrank', shrink && describeHeldBack(source, shrink)),
       ],
     }
   })
+}
+
+const describeDamage = (source: string, id: string): string =>
+  `the stored objects of ${id} are damaged, so the standby may be its last good copy, and keeps it. Take a new backup: holdfast backup ${source} --verify full`
+
+/** Limits the size of an update's result. */
+const MAX_LISTED_DIFFERENCES = 100
+
+/** Repairs the roles that an update may change, and returns how the promoted standby would still differ from the backup. */
+async function findDifferences(
+  locked: LockedStandby,
+  standby: Standby,
+): Promise<Pick<WarmStandbyState, 'differences' | 'differenceCount'>> {
+  // The plan of the promotion reads only the standby's record, and accepts what the server cannot hold.
+  const planned = await planStandbyLoad(locked, standby.point, standby.database, true)
+  const all = [...(await updateRoles(locked, planned, standby)), ...(await listDifferences(locked, planned, standby))]
+  const sorted = all.toSorted((a, b) => Number(a.isAccepted ?? false) - Number(b.isAccepted ?? false))
+  const differences = sorted.slice(0, MAX_LISTED_DIFFERENCES)
+  await updateDetails({ ...locked, database: standby.database }, standby, { differences })
+  return { differences, differenceCount: all.length }
 }
 
 async function describeStandby(context: StandbyContext, standby: Standby): Promise<WarmStandbyState> {

@@ -1,26 +1,35 @@
 /**
- * Compares promoted warm standbys with their source, after random writes, schema changes and killed workers. The oracle reads the catalogs
- * and the rows of both databases itself. `HOLDFAST_TEST_MINUTES=20` repeats the rounds for that long, and `HOLDFAST_TEST_SEED` repeats a run.
+ * Compares promoted warm standbys with their source, after random writes, changes of the schema and the roles, and killed workers. The
+ * oracle reads the catalogs and the rows of both databases itself. `HOLDFAST_TEST_MINUTES=20` repeats the rounds for that long, and
+ * `HOLDFAST_TEST_SEED` repeats a run. `HOLDFAST_TEST_STANDBY_VERSION=18` gives the standby a newer major version than the source.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import pg from 'pg'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { createRandom } from '../../scripts/rounds/random.ts'
+import type { PostgresVersion } from '../../scripts/toolbox/postgres.ts'
 import { SHOP_SQL, type StandbyLab, openStandbyLab } from '../support/warm-standby.ts'
 
 const SEED = Number(process.env['HOLDFAST_TEST_SEED'] ?? Date.now() % 1_000_000)
 const DURATION_MS = Number(process.env['HOLDFAST_TEST_MINUTES'] ?? 0) * 60_000
+const STANDBY_VERSION = (Number(process.env['HOLDFAST_TEST_STANDBY_VERSION']) || undefined) as PostgresVersion | undefined
 const BACKUPS_PER_ROUND = 8
 
 const random = createRandom(SEED)
 const pick = <T>(choices: readonly T[]): T => choices[random(choices.length)] as T
-const counts = { promotions: 0, differences: 0, rebuilds: 0, kills: 0, writes: 0 }
+const counts = { promotions: 0, differences: 0, rebuilds: 0, kills: 0, writes: 0, validations: 0, roleChanges: 0 }
 let lab: StandbyLab
 
+/** Holdfast creates these roles on the standby's server, so its updates must keep them equal to the source's. */
+const GROUPS = ['clerks', 'auditors']
+const USERS = ['alice', 'bob', 'carol']
+
 beforeAll(async () => {
-  lab = await openStandbyLab({ sources: { shop: { shrinkThreshold: 'off' } } })
+  lab = await openStandbyLab({ version: STANDBY_VERSION, sources: { shop: { shrinkThreshold: 'off' } } })
   // Otherwise the first CLUSTER would change the schema.
   await lab.write('shop', `${SHOP_SQL}; alter table orders cluster on orders_pkey`)
+  await lab.primary.query([...GROUPS, ...USERS].map((role) => `create role ${role}`).join(';'))
+  await lab.write('shop', `grant select on customers to ${GROUPS.join()}; grant select on notes to ${USERS.join()}`)
 })
 afterAll(() => lab?.close())
 
@@ -62,6 +71,50 @@ const SCHEMA_CHANGES: ((name: string) => string)[] = [
   (name) => `create policy ${name} on orders to reader using (id = ${random(9)})`,
 ]
 
+/** Tables, each with a constraint that all writes satisfy. */
+const CONSTRAINTS = [
+  ['orders', 'check (customer > 0)'],
+  ['visits', 'check (id > 0)'],
+  ['notes', 'check (id >= 0)'],
+  ['orders', 'foreign key (customer) references customers'],
+] as const
+
+const ROLE_CHANGES: (() => string)[] = [
+  () => `grant ${pick(GROUPS)} to ${pick(USERS)}${pick(['', ' with admin option'])}`,
+  () => `revoke ${pick(['', 'admin option for '])}${pick(GROUPS)} from ${pick(USERS)}`,
+  () => pick(['grant clerks to auditors', 'revoke clerks from auditors']),
+  () => `alter role ${pick(USERS)} ${pick(['login', 'nologin', 'inherit', 'noinherit', 'createdb', 'nocreatedb'])}`,
+  () => `alter role ${pick(USERS)} connection limit ${random(5) - 1} valid until '${pick(['infinity', '2090-01-01'])}'`,
+  () => `alter role ${pick(USERS)} ${pick(['', 'in database shop '])}set search_path to ${pick(['default', 'public', '"$user", other'])}`,
+  () => `alter role ${pick(USERS)} set statement_timeout to ${pick(['default', `'${1 + random(9)}min'`])}`,
+]
+
+/** Describes the roles by their effective rights and by the settings that their sessions get in the database. */
+const ROLES_SQL = `select rolname, rolcanlogin, rolinherit, rolcreatedb, rolconnlimit, coalesce(rolvaliduntil, 'infinity')::text as expiry,
+    array(select concat_ws(' ', name, pg_has_role(r.oid, name, 'member'), pg_has_role(r.oid, name, 'usage'),
+      pg_has_role(r.oid, name, 'member with admin option')) from unnest('{${GROUPS}}'::name[]) name where name <> rolname) as groups,
+    array(select distinct on (split_part(item, '=', 1)) item from pg_db_role_setting, unnest(setconfig) item where setrole = r.oid
+      order by split_part(item, '=', 1), setdatabase desc) as settings
+  from pg_roles r where rolname = any('{${[...GROUPS, ...USERS]}}') order by 1`
+
+/** A writer can cause a deadlock, so the statement is repeated. */
+const retry = (sql: string) => expect.poll(() => lab.primary.query(sql, 'shop'), { timeout: 60_000 }).toBeDefined()
+
+/** Adds a constraint as NOT VALID, and returns the statement that validates it. */
+async function addConstraint(): Promise<string> {
+  const [table, definition] = pick(CONSTRAINTS)
+  const name = `added_${random(1e9)}`
+  await retry(`set role app; alter table ${table} add constraint ${name} ${definition} not valid`)
+  return `set role app; alter table ${table} validate constraint ${name}`
+}
+
+async function changeRoles(): Promise<void> {
+  for (let left = random(5); left > 0; left -= 1) {
+    await lab.primary.query(pick(ROLE_CHANGES)())
+    counts.roleChanges += 1
+  }
+}
+
 /** Writes until `signal` aborts. The pause limits the size of the differences. */
 async function runWriter(signal: AbortSignal): Promise<void> {
   const client = new pg.Client({ host: lab.primary.address, port: lab.primary.port, user: 'app', database: 'shop' })
@@ -88,9 +141,9 @@ async function killWorkerDuring(action: Promise<unknown>): Promise<void> {
 }
 
 /** Takes a backup while the writers run. A rebuild without a reason would hide a fault of the difference. */
-async function backUpOnce({ isFirst, isKilled }: { isFirst: boolean; isKilled: boolean }): Promise<void> {
+async function backUpOnce({ mayRebuild, isKilled }: { mayRebuild: boolean; isKilled: boolean }): Promise<void> {
+  await changeRoles()
   const isSchemaChanged = random(7) === 0
-  const retry = (sql: string) => expect.poll(() => lab.primary.query(sql, 'shop'), { timeout: 60_000 }).toBeDefined()
   if (isSchemaChanged) await retry(`set role app; ${pick(SCHEMA_CHANGES)(`added_${random(1e9)}`)}`)
   const maintenance = random(3) === 0 ? pick(MAINTENANCE) : undefined
   if (maintenance) await retry(maintenance)
@@ -98,32 +151,51 @@ async function backUpOnce({ isFirst, isKilled }: { isFirst: boolean; isKilled: b
   const { update } = await lab.startBackup('shop', '--kind', random(4) === 0 ? 'full' : 'incremental')
   const result = update.result()
   if (isKilled) await killWorkerDuring(result)
-  const { method, reason, warnings } = await result
+  const { method, reason, warnings, differences } = await result
   expect(warnings).toEqual([])
-  if (!isFirst && !isSchemaChanged) expect(reason, maintenance).toBeUndefined()
+  expect(differences).not.toContainEqual(expect.not.objectContaining({ isAccepted: true }))
+  if (!mayRebuild && !isSchemaChanged) expect(reason, maintenance).toBeUndefined()
   if (method !== 'none') counts[method === 'rebuild' ? 'rebuilds' : 'differences'] += 1
 }
 
 async function runRound(): Promise<void> {
   // The last number stands for the promotion.
   const killedAt = random(BACKUPS_PER_ROUND + 2)
+  // The last number stands for the backup that meets the promotion.
+  const validatedAt = 1 + random(BACKUPS_PER_ROUND)
+  const validation = await addConstraint()
+  const validateIfDue = async (number: number) => {
+    if (number !== validatedAt) return
+    await retry(validation)
+    counts.validations += 1
+  }
+
   const stop = new AbortController()
   const writers = Promise.all([runWriter(stop.signal), runWriter(stop.signal)])
   try {
-    for (let number = 0; number < BACKUPS_PER_ROUND; number += 1) await backUpOnce({ isFirst: number === 0, isKilled: number === killedAt })
+    for (let number = 0; number < BACKUPS_PER_ROUND; number += 1) {
+      await validateIfDue(number)
+      await backUpOnce({ mayRebuild: number === 0 || number === validatedAt, isKilled: number === killedAt })
+    }
   } finally {
     stop.abort()
     await writers
   }
 
   // The promotion meets the update of the last backup.
+  await validateIfDue(BACKUPS_PER_ROUND)
+  await changeRoles()
   await lab.startBackup('shop', '--kind', 'incremental')
   const promotion = lab.promote('shop')
   if (killedAt >= BACKUPS_PER_ROUND) await killWorkerDuring(promotion)
   expect((await promotion).warnings).toEqual([])
   expect(await lab.compare('shop')).toEqual([])
+  expect(await lab.dr.query(ROLES_SQL)).toEqual(await lab.primary.query(ROLES_SQL))
   counts.promotions += 1
+
+  // The roles of a promoted standby are no longer Holdfast's, so the next standby needs new ones.
   await lab.dr.query('drop database shop')
+  await lab.dr.query(`drop role ${[...GROUPS, ...USERS].join()}`)
 }
 
 it(`promotes standbys that are equal to their source (seed ${SEED})`, { timeout: DURATION_MS + 600_000 }, async () => {

@@ -2,9 +2,10 @@
 import { describe, expect, it } from 'vitest'
 import { planRetention } from '../../src/core/retention-policy.ts'
 import { findNewestVerified, findNewestVerifiedOrApplied } from '../../src/core/select-point.ts'
-import { selectStandbyPoint } from '../../src/core/warm-standby.ts'
+import { mergeListings, selectStandbyPoint } from '../../src/core/warm-standby.ts'
 import { NONE, NOW, failed, point, verified } from '../support/retention.ts'
 
+const damaged = { verification: { depth: 'read', at: NOW.toISOString(), ok: false } } as const
 const applied = { applied: { at: NOW.toISOString(), isVerified: true } }
 
 describe('the recovery point for a warm standby', () => {
@@ -22,6 +23,18 @@ describe('the recovery point for a warm standby', () => {
   it('is older than the present one only if that one is listed and has failed', () => {
     expect(select(point(4))).toBeUndefined()
     expect(select(point(3, failed), point(4))).toBe(point(4).id)
+  })
+
+  it('is not older than the present one if only stored objects are damaged', () => {
+    expect(select(point(3, damaged), point(4))).toBeUndefined()
+    expect(select(point(3, { parents: [point(4).id] }), point(4, damaged), point(5))).toBeUndefined()
+    expect(select(point(1, damaged), point(2), point(3, damaged))).toBe(point(2).id)
+  })
+
+  it('comes from a replica if the first copy is damaged, but not if its data has failed', () => {
+    const replica = [point(1), point(2)]
+    expect(select(...mergeListings([[point(1, damaged), point(2)], replica]))).toBe(point(1).id)
+    expect(select(...mergeListings([[point(1, failed), point(2)], replica]))).toBe(point(2).id)
   })
 })
 

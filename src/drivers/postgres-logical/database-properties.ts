@@ -26,18 +26,34 @@ export const readDatabaseProperties = (on: Client | string): Promise<DatabasePro
 /** Matches the list settings, whose elements are stored with quotes. */
 const LIST_SETTING = /^(?:search_path|temp_tablespaces|\w+_preload_libraries)$/
 
-/** Returns the statement that makes a setting the default in a database. `values` is SQL. */
-function formatSettingSql({ role, name }: DatabaseSetting, database: string, values: string): string {
-  const scope = `${role === null ? '' : `role ${quoteIdentifier(role)} in `}database ${quoteIdentifier(database)}`
-  return `alter ${scope} set ${quoteIdentifier(name)} to ${values}`
+/** Returns the statement that makes a setting the default in a database, or without `database` in all of them. `values` is SQL. */
+function formatSettingSql({ role, name }: DatabaseSetting, database: string | undefined, values: string): string {
+  const scopes = [role !== null && `role ${quoteIdentifier(role)}`, database !== undefined && `database ${quoteIdentifier(database)}`]
+  return `alter ${scopes.filter(Boolean).join(' in ')} set ${quoteIdentifier(name)} to ${values}`
 }
 
 const formatValues = ({ name, value }: DatabaseSetting): string =>
   (LIST_SETTING.test(name) ? splitLibraryList(value) : [value]).map(quoteLiteral).join(', ') || `''`
 
+/** Returns the statement that makes a setting the default in `database`, or of its role in all databases. It can contain a secret. */
+export const formatSettingStatement = (setting: DatabaseSetting, database?: string): string =>
+  formatSettingSql(setting, database, formatValues(setting))
+
+/** Like {@link formatSettingStatement}, for a message. The value of a custom parameter is withheld, because it can be a secret. */
+export const formatVisibleSetting = (setting: DatabaseSetting, database?: string): string =>
+  setting.name.includes('.')
+    ? `${formatSettingSql(setting, database, "'…'")}. To get the value, read the file "settings" after: ${formatUnpackCommand()}`
+    : formatSettingStatement(setting, database)
+
 /** Makes a setting the default in a database, and throws the server's error if that fails. Needs a transaction. */
-export async function applySetting(client: Client, database: string, setting: DatabaseSetting): Promise<void> {
-  const sql = formatSettingSql(setting, database, formatValues(setting))
+export const applySetting = (client: Client, database: string, setting: DatabaseSetting): Promise<void> =>
+  runSettingStatement(client, setting, formatSettingStatement(setting, database))
+
+/** Removes the default of a setting in a database, and throws the server's error if that fails. Needs a transaction. */
+export const resetSetting = (client: Client, database: string, setting: DatabaseSetting): Promise<void> =>
+  runSettingStatement(client, setting, formatSettingSql(setting, database, 'default'))
+
+async function runSettingStatement(client: Client, setting: DatabaseSetting, sql: string): Promise<void> {
   await client.query(`savepoint setting; ${sql}`).catch(async (error: { code?: string }) => {
     if (error.code !== '42501' || setting.role === null) throw error
     // A member without the admin option may not alter a role, but may act as it, and every role may change its own settings.

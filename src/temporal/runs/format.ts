@@ -32,7 +32,7 @@ import { formatConnectCommand, formatCopyBackCommand } from '../../core/shell.ts
 import { formatWarning, type Warning } from '../../core/warnings.ts'
 import type { RunListing } from './describe.ts'
 import { formatDrillReport } from './format-drill.ts'
-import type { WarmStandbyUpdate } from '../../contract/warm-standby.ts'
+import { type WarmStandbyUpdate, formatDifferences } from '../../contract/warm-standby.ts'
 
 /** Lines of output. Undefined entries are skipped. */
 export type Lines = (string | undefined)[]
@@ -51,7 +51,7 @@ const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) =>
   updateWarmStandby: (update) => [
     describeStandbyUpdate(update),
     `  all rows last matched the backup at ${formatLocalTime(update.comparedAt, 'seconds')}`,
-    ...update.notes.map((note) => `  ${note}`),
+    ...[...new Set([...update.notes, ...formatDifferences(update)])].map((note) => `  ${note}`),
     ...formatWarnings(update.warnings),
   ],
   promoteWarmStandby: ({ address, recoveryPoint, notes, warnings }) => [

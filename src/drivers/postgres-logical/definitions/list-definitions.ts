@@ -31,7 +31,7 @@ export interface DefinitionDifference {
 const NON_DEFINITION_KINDS = /^(?:ENCODING|STDSTRINGS|SEARCHPATH|SEQUENCE SET|BLOBS?|BLOB METADATA|DATABASE(?: PROPERTIES)?)$| DATA$/
 
 /** The database itself does not count, because a restore may use another name. Large objects count as data. */
-const isDefinition = ({ kind, name }: TocEntry): boolean =>
+export const isDefinition = ({ kind, name }: TocEntry): boolean =>
   !NON_DEFINITION_KINDS.test(kind) && !(/^(?:ACL|COMMENT|SECURITY LABEL)$/.test(kind) && /^(?:DATABASE|LARGE OBJECTS?) /.test(name))
 
 /** pg_dump writes these entries even for the objects of an extension, which belong to the role that restores the dump. */
@@ -48,7 +48,7 @@ const FORCE_STATEMENT = /^ALTER TABLE ONLY .* FORCE ROW LEVEL SECURITY;$/m
  * Splits an entry into its objects. A restore adds a constraint as NOT VALID if existing rows violate it, and pg_dump then prints a CHECK
  * outside of its table. Neither changes the result.
  */
-function splitEntry({ kind, name, sql }: TocEntry): { kind: string; name: string; text: string }[] {
+export function splitEntry({ kind, name, sql }: TocEntry): { kind: string; name: string; text: string }[] {
   const text = sql.trim()
   if (kind === 'CHECK CONSTRAINT') return [{ kind, name, text: ADDED_CHECK.exec(text)?.[1] ?? text }]
   if (kind === 'FK CONSTRAINT') return [{ kind, name, text: text.replace(/ NOT VALID;$/, ';') }]
@@ -98,7 +98,10 @@ export function listDefinitions(entries: readonly TocEntry[]): Definitions {
 export const hasSameText = (one: Definition | undefined, other: Definition | undefined): boolean =>
   one !== undefined && other !== undefined && (one.text === other.text || unquoteKeywords(one.text) === unquoteKeywords(other.text))
 
-/** Returns the SHA-256 of all definitions, in hexadecimal. */
+/**
+ * Returns the SHA-256 of all definitions, in hexadecimal. It ignores what a restore may change, such as whether a constraint is validated,
+ * so equal digests do not prove that two dumps create the same objects.
+ */
 export function hashDefinitions(definitions: Definitions): string {
   const lines = Array.from(definitions, ([key, { owner, text }]) => JSON.stringify([key, owner, unquoteKeywords(text)]))
   return hash('sha256', lines.sort().join('\n'))
@@ -117,7 +120,7 @@ export function diffDefinitions(expected: Definitions, found: Definitions): Defi
 }
 
 /** Checks are stored unencrypted. The strings of other kinds, such as a default, a function or a user mapping, can contain a secret. */
-const KINDS_WITH_VISIBLE_STRINGS = /CONSTRAINT$|^INDEX$|^POLICY$/
+export const KINDS_WITH_VISIBLE_STRINGS = /CONSTRAINT$|^INDEX$|^POLICY$/
 const MAX_TEXT_LENGTH = 300
 const MAX_LISTED = 10
 

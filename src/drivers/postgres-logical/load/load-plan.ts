@@ -3,7 +3,7 @@ import type { Warning } from '../../../core/warnings.ts'
 import type { TocEntry } from '../../../postgres/dump-toc.ts'
 import type { LoginRights } from '../../../postgres/login-rights.ts'
 import type { RoleMapping } from '../../../postgres/role-mapping.ts'
-import type { DatabaseProperties } from '../../../postgres/server-settings.ts'
+import type { DatabaseProperties, DatabaseSetting } from '../../../postgres/server-settings.ts'
 import type { DatabaseTarget, TargetJob } from '../restore-target.ts'
 
 /** What a load creates and leaves out, and what the operator is told about it. */
@@ -19,6 +19,8 @@ export interface LoadPlan {
   newRoles: string[]
   /** The owner, privileges and settings of the restored database. */
   properties: DatabaseProperties
+  /** The settings in `properties` that the login may not set. `risks` has a sentence for each. */
+  rejectedSettings: DatabaseSetting[]
   /** The entries that are not loaded. */
   leftOut: Set<TocEntry>
   /** The entries that the server may refuse without failing the restore. */

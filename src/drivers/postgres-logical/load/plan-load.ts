@@ -35,6 +35,7 @@ export async function planLoad(request: PlanRequest): Promise<LoadPlan> {
     usedRoles: new Set(),
     newRoles: [],
     properties,
+    rejectedSettings: [],
     leftOut: new Set(entries.filter((entry) => omitted.some(({ hasEntry }) => hasEntry(entry)))),
     optional: new Set(),
     refusals: new Map(),

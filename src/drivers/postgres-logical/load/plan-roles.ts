@@ -1,5 +1,6 @@
 /** Decides which role of a live server gets the objects, privileges and policies of each role of the source. Only reads. */
 import { formatShortList } from '../../../core/format.ts'
+import type { Manifest } from '../../../core/records.ts'
 import { quoteShellArg } from '../../../core/shell.ts'
 import { queryValue } from '../../../postgres/client.ts'
 import { collectReachable } from '../../../postgres/dependencies.ts'
@@ -104,19 +105,25 @@ export async function planRoles(request: PlanRequest, plan: LoadPlan): Promise<O
 }
 
 /** Returns the used roles with their members, and the roles that those are members of. An application often logs in as such a member. */
-function listRelatedRoles(used: ReadonlySet<string>, memberships: readonly Membership[]): Set<string> {
+export function listRelatedRoles(used: ReadonlySet<string>, memberships: readonly Membership[]): Set<string> {
   const withMembers = collectReachable(used, (role) => memberships.flatMap(({ group, member }) => (group === role ? member : [])))
   return collectReachable(withMembers, (role) => listGroups(role, memberships))
 }
 
-const listGroups = (role: string, memberships: readonly Membership[]): string[] =>
+/** Returns the roles of which `role` is a direct member. */
+export const listGroups = (role: string, memberships: readonly Membership[]): string[] =>
   memberships.flatMap(({ group, member }) => (member === role ? group : []))
+
+/** Returns the roles that belong to the source's server rather than to its applications: the first superuser, and the provider's roles. */
+export function listReservedRoles(manifest: Manifest): string[] {
+  const { bootstrapRole, roles } = readRecordedSource(manifest).database
+  return [bootstrapRole ?? [], findProvider(roles)?.roles ?? []].flat()
+}
 
 /** Selects the roles to create among those that the server lacks. */
 function planNewRoles({ job, target, rights }: PlanRequest, plan: LoadPlan, missing: string[], related: ReadonlySet<string>): Obstacle[] {
   const createsRoles = target.isCopy ? job.options.createRoles : rights.canCreateRoles && job.options.roles?.['*'] === undefined
-  const { database } = readRecordedSource(job.manifest)
-  const reserved = [database.bootstrapRole, ...(findProvider(database.roles)?.roles ?? [])]
+  const reserved = listReservedRoles(job.manifest)
   const used = plan.usedRoles
   const isWanted = (role: string) => {
     if (used.has(role) || (!target.isCopy && rights.isSuperuser)) return true

@@ -28,8 +28,9 @@ export async function planProperties(request: PlanRequest, plan: LoadPlan): Prom
   if (!rights.isSuperuser) {
     // The login administers the roles that it creates.
     const tried = settings.map((setting) => ({ ...setting, role: plan.newRoles.includes(setting.role ?? '') ? null : setting.role }))
-    for (const [index, isAllowed] of (await trySettings(target.server, tried)).entries())
-      if (!isAllowed) plan.risks.push(describeRejectedSetting(settings[index] as DatabaseSetting, target.live, 'will lack'))
+    const allowed = await trySettings(target.server, tried)
+    plan.rejectedSettings = settings.filter((_, index) => !allowed[index])
+    plan.risks.push(...plan.rejectedSettings.map((setting) => describeRejectedSetting(setting, target.live, 'will lack')))
   }
   return { ...properties, owner, grants: grants ?? null, settings }
 }

@@ -33,6 +33,33 @@ interface NewRoles {
   names: readonly string[]
   /** If true, no role becomes a superuser. */
   isCopy: boolean
+  /** If set, the roles become members of this role and of no other, get no members, and get none of the {@link PRIVILEGED_ATTRIBUTES}. */
+  marker?: string
+}
+
+/** The attributes with which a role can get at the data of other databases or roles. */
+export const PRIVILEGED_ATTRIBUTES = ['SUPERUSER', 'CREATEROLE', 'REPLICATION', 'BYPASSRLS']
+/** All boolean attributes of a role. */
+export const ROLE_FLAGS = ['LOGIN', 'INHERIT', 'CREATEDB', ...PRIVILEGED_ATTRIBUTES]
+
+/** The attributes of a role, apart from its password. */
+export interface RoleAttributes {
+  /** The {@link ROLE_FLAGS} that the role has. */
+  flags: string[]
+  /** -1 if there is no limit. */
+  connectionLimit: number
+  /** The time at which the password expires, as PostgreSQL prints it, or `infinity`. */
+  validUntil: string
+}
+
+/** The direct membership of the role `member` in the role `group`. */
+export interface RoleMembership {
+  group: string
+  member: string
+  isAdmin: boolean
+  /** Undefined before PostgreSQL 16, where the attribute INHERIT of the member decides. */
+  inherits?: boolean | undefined
+  canSet: boolean
 }
 
 /**
@@ -49,7 +76,7 @@ export async function loadRoles(load: LoadJob, chosen?: NewRoles): Promise<Warni
   else {
     // Without a globals artifact, only the role names are known.
     const missing = (chosen?.names ?? readRecordedSource(manifest).database.roles).filter((role) => !existing.includes(role))
-    for (const role of missing) await queryRows(connection, `create role ${quoteIdentifier(role)} nologin`)
+    for (const role of missing) await queryRows(connection, `create role ${quoteIdentifier(role)} nologin${formatInRole(chosen?.marker)}`)
   }
   if (!load.isSuperuser)
     for (const role of chosen?.names ?? []) await queryRows(connection, `grant ${quoteIdentifier(role)} to current_user`)
@@ -62,12 +89,37 @@ async function readGlobals({ manifest, artifacts }: Pick<LoadJob, 'manifest' | '
 }
 
 /** Returns the direct memberships between the roles of the source, or undefined if the backup lacks them. */
-export async function readMemberships(job: Pick<LoadJob, 'manifest' | 'artifacts'>) {
+export async function readMemberships(job: Pick<LoadJob, 'manifest' | 'artifacts'>): Promise<RoleMembership[] | undefined> {
   if (!findArtifact(job.manifest, 'globals')) return undefined
-  return (await readGlobals(job)).flatMap((statement) => {
-    const [group, member] = MEMBERSHIP_STATEMENT.exec(statement)?.slice(1).map(unquoteIdentifier) ?? []
-    return group === undefined || member === undefined ? [] : { group, member }
+  const grants = (await readGlobals(job)).flatMap((statement) => {
+    const [start, group = '', member = ''] = MEMBERSHIP_STATEMENT.exec(statement) ?? []
+    if (start === undefined) return []
+    const options = statement.slice(start.length).replace(GRANTED_BY, '')
+    return { group: unquoteIdentifier(group), member: unquoteIdentifier(member), options }
   })
+
+  // Since PostgreSQL 16, each grantor has its own grant, and the member has the options of all of them.
+  return Array.from(Map.groupBy(grants, ({ group, member }) => JSON.stringify([group, member])).values(), (same) => {
+    const [{ group, member }] = same as [(typeof same)[number]]
+    const count = (option: string) => same.filter(({ options }) => options.includes(option)).length
+    const inherits = count('INHERIT') > 0 ? count('INHERIT TRUE') > 0 : undefined
+    return { group, member, isAdmin: count('ADMIN OPTION') > 0, inherits, canSet: count('SET FALSE') < same.length }
+  })
+}
+
+/** Returns the attributes of the source's roles by name. Empty if the backup lacks them. */
+export async function readRoleAttributes(job: Pick<LoadJob, 'manifest' | 'artifacts'>): Promise<Map<string, RoleAttributes>> {
+  const roles = new Map<string, RoleAttributes>()
+  for (const statement of await readGlobals(job)) {
+    const [start, , role = '', words = ''] = ROLE_ATTRIBUTES.exec(statement) ?? []
+    if (start === undefined) continue
+    roles.set(unquoteIdentifier(role), {
+      flags: words.split(' ').filter((word) => ROLE_FLAGS.includes(word)),
+      connectionLimit: words.endsWith(' CONNECTION LIMIT') ? Number.parseInt(statement.slice(start.length), 10) : -1,
+      validUntil: / VALID UNTIL '([^']*)';$/.exec(statement)?.[1] ?? 'infinity',
+    })
+  }
+  return roles
 }
 
 /** Returns a note about each of the new roles `names` that may log in, but whose password the backup does not have. */
@@ -79,16 +131,6 @@ export async function describeMissingPasswords(load: LoadJob, names: readonly st
     return isWithoutPassword && names.includes(unquoteIdentifier(role)) ? unquoteIdentifier(role) : []
   })
   return roles.map(formatMissingPassword)
-}
-
-/** Returns notes about what the new roles `names` lack, if they were created as for a copy. */
-export async function describeNewRoles(load: LoadJob, names: readonly string[]): Promise<string[]> {
-  const superusers = (names.length > 0 ? await readGlobals(load) : []).flatMap((statement) => {
-    const [, , role = '', attributes = ''] = ROLE_ATTRIBUTES.exec(statement) ?? []
-    return / SUPERUSER\b/.test(attributes) && names.includes(unquoteIdentifier(role)) ? role : []
-  })
-  const notes = superusers.map((role) => `the role ${role} is a superuser on the source, but was created without that attribute`)
-  return [...notes, ...(await describeMissingPasswords(load, names))]
 }
 
 /** Returns the note about a role that was created without its password. */
@@ -322,6 +364,7 @@ async function restoreGlobals(load: LoadJob, chosen?: NewRoles & { existing: str
     .map(await createRewriter(load))
     .filter((text) => !chosen || (!TABLESPACE.test(text) && isAboutNewRoles(text, chosen)))
     .map((text) => (chosen && (chosen.isCopy || !load.isSuperuser) ? removeReservedAttributes(text, load.isSuperuser) : text))
+    .flatMap((text) => (chosen?.marker === undefined ? text : restrictRoleStatement(text, chosen.marker)))
     .map((text) => text.replace(LOCATION, "SET allow_in_place_tablespaces = on; $1 '';"))
   const failed = await runAll(statements)
   // Retry without GRANTED BY, because the grantor may be missing on this server or lack the privilege.
@@ -349,6 +392,16 @@ function isAboutNewRoles(line: string, { names, existing }: NewRoles & { existin
 }
 
 const ROLE_ATTRIBUTES = new RegExp(`^(ALTER ROLE ${ROLE} WITH)((?: [A-Z]+)+)`)
+
+const formatInRole = (group: string | undefined): string => (group === undefined ? '' : ` in role ${quoteIdentifier(group)}`)
+
+/** Adapts a statement of pg_dumpall to the option `marker`. Returns no statement for a membership. */
+function restrictRoleStatement(line: string, marker: string): string[] {
+  if (MEMBERSHIP_STATEMENT.test(line)) return []
+  if (line.startsWith('CREATE ROLE ')) return [`${line.slice(0, -1)}${formatInRole(marker)};`]
+  const removePrivileged = (words: string) => words.replace(/ (\w+)/g, (match, word) => (PRIVILEGED_ATTRIBUTES.includes(word) ? '' : match))
+  return [line.replace(ROLE_ATTRIBUTES, (_, start: string, _role, words: string) => `${start}${removePrivileged(words)}`)]
+}
 
 /** Removes SUPERUSER from the attributes of a role. For other administrators, even naming some of the negated attributes is an error. */
 const removeReservedAttributes = (line: string, isSuperuser: boolean): string =>

@@ -1,21 +1,23 @@
 /** Promotes a warm standby: completes its load, gives it its name, and opens it. Each step can be repeated after a crash. */
 import { LOCAL_IO_MS, allowSilence } from '../../../concurrency/watchdog.ts'
-import type { PendingKey } from '../../../contract/warm-standby.ts'
+import type { PendingKey, StandbyDifference } from '../../../contract/warm-standby.ts'
 import { HoldfastError, amendError } from '../../../core/errors.ts'
 import { secondsSince } from '../../../core/format.ts'
 import { type Manifest, getDataTime } from '../../../core/records.ts'
 import { type Warning, dedupeWarnings, toWarnings } from '../../../core/warnings.ts'
 import { queryValue, withDatabase, withClient } from '../../../postgres/client.ts'
 import { type TocEntry, describeEntry } from '../../../postgres/dump-toc.ts'
+import type { DatabaseSetting } from '../../../postgres/server-settings.ts'
 import { quoteIdentifier, unquoteIdentifier } from '../../../postgres/sql.ts'
 import { dropLogin, formatLoginName } from '../../../postgres/temporary-login.ts'
-import { applyDatabaseProperties, applyDatabaseSettings } from '../database-properties.ts'
+import { applyDatabaseProperties, applyDatabaseSettings, readDatabaseProperties, resetSetting } from '../database-properties.ts'
 import { dropDatabase, swapDatabaseNames } from '../database-swap.ts'
 import { dumpDefinitions } from '../definitions/check-staged.ts'
+import { type MissingDefinition, listMissingDefinitions } from '../definitions/missing-definitions.ts'
 import { selectSessionSettings } from '../live-settings.ts'
-import { listOmittedExtensions, runExtensionSteps } from '../load/extension-steps.ts'
+import { runExtensionSteps } from '../load/extension-steps.ts'
 import { runRestorePass } from '../load/load-archive.ts'
-import { type LocalArchive, STANDBY_SCHEMA, skipOutsideSelection, withLoadSession } from '../load/load-job.ts'
+import { type LoadTarget, type LocalArchive, STANDBY_SCHEMA, skipOutsideSelection, withLoadSession } from '../load/load-job.ts'
 import { toProblemWarning } from '../load/load-problems.ts'
 import { listIncompleteObjects, toIncompleteWarning } from '../load/materialized-views.ts'
 import { PRODUCTION_KINDS, readEntries } from '../load/plan-load.ts'
@@ -26,9 +28,11 @@ import { describeValuesAhead } from '../load/transaction-ids.ts'
 import { readAdminStatements, replaceMissingPolicies } from '../load/unprivileged-load.ts'
 import { requireComplete } from '../require-complete.ts'
 import { describeForeignSessions, findDatabaseOid } from '../restore-target.ts'
-import { compareDefinitions, describeOmittedData, handOverAndCheck, stagingReplacedError } from '../stage-database.ts'
+import { compareDefinitions, handOverAndCheck, stagingReplacedError } from '../stage-database.ts'
 import { checkExtensionsWork } from '../verify.ts'
 import { listConstraints, planForeignKeys, validateKeys } from './foreign-keys.ts'
+import { releaseRoles } from './marker-role.ts'
+import { describeRejectedSettings, listKnownLosses, updateRoles } from './standby-differences.ts'
 import { type StandbyLoad, listDeferredEntries, planStandbyLoad, skipEntries, withStandbyLoad } from './standby-load.ts'
 import { type Standby, readStandby, updateDetails } from './standby-record.ts'
 import {
@@ -50,6 +54,8 @@ export interface CompletedStandby {
   /** The time up to which it has the writes of the source (ISO 8601). */
   dataTime: string
   pendingKeys: PendingKey[]
+  /** The first constraints, indexes, triggers and policies of the backup that the database lacks, by their labels. Each has a warning. */
+  missingDefinitions?: string[]
   notes: string[]
   warnings: Warning[]
 }
@@ -69,7 +75,7 @@ export async function estimatePromotion({ connection, signal }: StandbyContext, 
 }
 
 /**
- * Creates the remaining objects of a standby, and assigns the owners and privileges. An object that the server rejects is a warning.
+ * Creates the remaining objects of a standby, and assigns the owners and privileges. An object that is missing then is a warning.
  * Afterwards, no backup can be applied to the standby.
  *
  * @param isDrill - If true, the database is a copy, which must not act as production.
@@ -107,9 +113,18 @@ export function completeStandby(locked: LockedStandby, standby: Standby, isDrill
     const connection = withDatabase(load.connection, load.database)
     const pendingNames = pendingKeys.map(({ name }) => unquoteIdentifier(name))
     const incomplete = await listIncompleteObjects(connection, plan.entries, pendingNames)
+
+    // A pending key may be on the partitions of its table for now. The validation of the keys reports any problem with it.
+    const isPending = ({ kind, name }: TocEntry) => kind === 'FK CONSTRAINT' && pendingNames.some((key) => name.endsWith(` ${key}`))
+    const missing = await listMissingDefinitions(skipEntries(load, isPending), plan)
+
+    // The promotion may have applied another recovery point than the last update.
+    const roles = await updateRoles(locked, opened, standby)
+
     const warnings = [
-      ...[...standby.details.warnings, ...plan.warnings, ...opened.warnings, ...handedOver, ...incomplete.map(toIncompleteWarning)],
-      ...toWarnings('not-restored', ...listOmittedExtensions(manifest).map(({ warning }) => warning), ...describeOmittedData(manifest)),
+      ...[...listKnownLosses(opened, standby), ...opened.warnings, ...handedOver, ...incomplete.map(toIncompleteWarning)],
+      ...toWarnings('not-restored', ...describeFirst(missing.map(describeMissing), 'objects are missing')),
+      ...toWarnings('privileges', ...describeFirst(listMessages(roles, false), 'differences of roles remain')),
       ...toWarnings(
         'not-restored',
         standby.hasLostRows ? 'the unlogged tables are empty, because the server of the standby has crashed' : undefined,
@@ -117,17 +132,31 @@ export function completeStandby(locked: LockedStandby, standby: Standby, isDrill
     ]
     const subscriptions = plan.entries.filter((entry) => entry.kind === 'SUBSCRIPTION' && !load.shouldSkip?.(entry))
     const notes = [...standby.details.notes, ...opened.notes, ...plan.notes, ...subscriptions.map(describeSubscription)]
+    notes.push(...describeFirst(listMessages(roles, true), 'differences of unused roles remain'))
     return {
       oid: standby.oid,
       database: opened.target.live,
       recoveryPoint: manifest.id,
       dataTime: getPointTime(manifest),
       pendingKeys,
+      missingDefinitions: missing.slice(0, MAX_LISTED).map(({ label }) => label),
       notes: [...new Set(notes)],
       warnings: dedupeWarnings(warnings),
     }
   })
 }
+
+const MAX_LISTED = 50
+
+/** Returns the first messages, and then the number of the others, followed by `rest`. */
+const describeFirst = (messages: readonly string[], rest: string): string[] =>
+  messages.length > MAX_LISTED ? [...messages.slice(0, MAX_LISTED), `${messages.length - MAX_LISTED} more ${rest}`] : [...messages]
+
+const listMessages = (differences: readonly StandbyDifference[], areAccepted: boolean): string[] =>
+  differences.filter(({ isAccepted = false }) => isAccepted === areAccepted).map(({ message }) => message)
+
+const describeMissing = ({ label, statement }: MissingDefinition): string =>
+  `the promoted database lacks the ${label}. To create it: ${statement}`
 
 const describeSubscription = ({ name }: TocEntry): string =>
   `the subscription ${name} is stopped. To copy its tables again, empty them, then: alter subscription ${quoteIdentifier(name)} enable; alter subscription ${quoteIdentifier(name)} refresh publication;`
@@ -179,13 +208,30 @@ async function createDeferredObjects(opened: StandbyLoad, archive: LocalArchive,
  */
 export async function openStandby(locked: LockedStandby, standby: Standby): Promise<Warning[]> {
   const { connection, signal } = locked
-  const { job, target, rights, plan, recorded } = await planStandbyLoad(locked, standby.point, standby.database, true)
+  const planned = await planStandbyLoad(locked, standby.point, standby.database, true)
+  const { job, target, rights, plan, recorded } = planned
   const database = { connection, database: standby.database, signal, isSuperuser: rights.isSuperuser }
 
-  const rejected = await applyDatabaseSettings(database, plan.properties.settings, target.live)
+  await resetSearchPaths(database, plan.properties.settings, target.role)
+  const allowed = plan.properties.settings.filter((setting) => !plan.rejectedSettings.includes(setting))
+  const rejected = await applyDatabaseSettings(database, allowed, target.live)
   const missing = await (await selectSessionSettings(job, recorded)).describeDifferences(withDatabase(connection, standby.database))
   await applyDatabaseProperties(database, { ...plan.properties, settings: [] }, target.live, `drop schema ${STANDBY_SCHEMA} cascade`)
-  return toWarnings('settings', ...rejected, ...missing)
+  return [...describeRejectedSettings(planned), ...toWarnings('settings', ...rejected, ...missing)]
+}
+
+/** Removes the search paths that an earlier update has given to roles in this database, and that the backup no longer has. */
+function resetSearchPaths(target: LoadTarget, planned: readonly DatabaseSetting[], login: string): Promise<void> {
+  const isOutdated = ({ role, name }: DatabaseSetting) =>
+    name === 'search_path' && role !== null && role !== login && !planned.some((other) => other.role === role && other.name === name)
+  return withLoadSession(target, async (client) => {
+    for (const setting of (await readDatabaseProperties(client)).settings.filter(isOutdated)) {
+      // If the login may not reset the setting, an administrator has made it on purpose.
+      await client.query('begin')
+      await resetSetting(client, target.database, setting).catch(() => {})
+      await client.query('commit')
+    }
+  })
 }
 
 /** Commits a write as the administrator, with the database's own settings. Returns a warning if it is rejected. */
@@ -233,7 +279,7 @@ export async function commitPromotion(
   return [...warnings, ...(await testWrite(locked, database))]
 }
 
-/** Removes the login and the temporary databases of a promoted standby, and validates its foreign keys. */
+/** Removes the login, the marker role and the temporary databases of a promoted standby, and validates its foreign keys. */
 export async function finishPromotion(
   context: StandbyContext,
   { database, pendingKeys }: Pick<CompletedStandby, 'database' | 'pendingKeys'>,
@@ -241,6 +287,7 @@ export async function finishPromotion(
   await withStandbyLock(context, 'promotion', async (locked) => {
     await dropLeftovers(locked)
     await dropLogin(context.connection, formatLoginName(formatStandbyName(context.source)))
+    await releaseRoles(context)
   })
   return validateKeys({ ...context, database }, pendingKeys)
 }

@@ -15,11 +15,12 @@ import { formatLoginName } from '../../../postgres/temporary-login.ts'
 import { resolveSecret } from '../../../schema/secrets.ts'
 import type { LogicalSourceConfig } from '../config.ts'
 import { readRecordedSource } from '../database-info.ts'
+import { type MissingDefinition, listMissingDefinitions } from '../definitions/missing-definitions.ts'
 import { findSplitArchive } from '../dump/split-archive.ts'
 import { selectSessionSettings } from '../live-settings.ts'
 import type { LoadJob, LoadLogin } from '../load/load-job.ts'
 import type { LoadProblem } from '../load/load-problems.ts'
-import { describeNewRoles, loadRoles } from '../load/roles-and-database.ts'
+import { describeMissingPasswords } from '../load/roles-and-database.ts'
 import { admitLogin } from '../load/unprivileged-load.ts'
 import { requireComplete } from '../require-complete.ts'
 import {
@@ -32,6 +33,7 @@ import {
   planStaging,
 } from '../stage-database.ts'
 import { checkContent } from '../verify.ts'
+import { createStandbyRoles } from './marker-role.ts'
 import { RECORD_TABLES, type Standby } from './standby-record.ts'
 import { type LockedStandby, type StandbyContext, formatStandbyName, getPromotedName } from './standby-server.ts'
 import type { ReadablePoint } from './stored-rows.ts'
@@ -57,8 +59,18 @@ export const skipEntries = <Load extends LoadJob>(load: Load, isSkipped: (entry:
   shouldSkip: (entry) => isSkipped(entry) || (load.shouldSkip?.(entry) ?? false),
 })
 
+/** The plan for the load of one recovery point into a standby. */
+export interface PlannedStandbyLoad extends Omit<PreparedStaging, 'ownLoginReason'> {
+  job: RestoreJob<LogicalSourceConfig> & ReadablePoint
+}
+
 /** Compares a recovery point with the standby's server, as for a restore of the source's own database. Changes nothing. */
-export async function planStandbyLoad(context: LockedStandby, point: ReadablePoint, staging: string, skipUnrestorable: boolean) {
+export async function planStandbyLoad(
+  context: LockedStandby,
+  point: ReadablePoint,
+  staging: string,
+  skipUnrestorable: boolean,
+): Promise<PlannedStandbyLoad> {
   const { source, connection, roles, settings } = context
   const live = getPromotedName(context, point.manifest)
   const target = { server: connection, live, staging, role: formatLoginName(formatStandbyName(source)), isCopy: false }
@@ -68,8 +80,7 @@ export async function planStandbyLoad(context: LockedStandby, point: ReadablePoi
 }
 
 /** The load of one recovery point into a standby. */
-export interface StandbyLoad extends PreparedStaging {
-  job: RestoreJob<LogicalSourceConfig> & ReadablePoint
+export interface StandbyLoad extends PlannedStandbyLoad, Pick<PreparedStaging, 'ownLoginReason'> {
   /** Does not skip the deferred entries. */
   load: LoadJob & { login: LoadLogin }
   /** The header and table of contents of the archive. */
@@ -106,9 +117,8 @@ export async function withStandbyLoad<T>(
     const base = { ...(await createLoadJob(job, prepared, settings.applyTo(connection))), isStandby: true }
     await mkdir(base.dir, { mode: 0o700 })
 
-    // As for a copy, no role becomes a superuser, which could connect to the standby.
-    const warnings = [...toWarnings('settings', ...settings.warnings), ...(await loadRoles(base, { names: plan.newRoles, isCopy: true }))]
-    const notes = await describeNewRoles(base, plan.newRoles)
+    const warnings = [...toWarnings('settings', ...settings.warnings), ...(await createStandbyRoles(locked, base, plan.newRoles))]
+    const notes = await describeMissingPasswords(base, plan.newRoles)
 
     // The login owns the objects of the standby, so it stays, with a new password for each run.
     login = await openLoadLogin(base, prepared, { keepsRole: true })
@@ -139,6 +149,15 @@ async function readPointContents({ manifest, artifacts }: ReadablePoint): Promis
   const contents = await readLeadingContents(await artifacts.read(artifact))
   if (!contents) throw errors.integrity(`Cannot read the table of contents of ${manifest.id}`, { object: manifest.id })
   return contents
+}
+
+/** Lists the constraints and indexes that a standby lacks, apart from the deferred entries. */
+export function listMissingBeforePromotion({ load, plan }: Pick<StandbyLoad, 'plan'> & { load: LoadJob }): Promise<MissingDefinition[]> {
+  const deferred = listDeferredEntries(plan.entries)
+  return listMissingDefinitions(
+    skipEntries(load, ({ id }) => deferred.has(id)),
+    plan,
+  )
 }
 
 /**

@@ -7,7 +7,7 @@
 import { Readable } from 'node:stream'
 import { buffer } from 'node:stream/consumers'
 import { zstdCompressSync, zstdDecompressSync } from 'node:zlib'
-import type { PendingKey } from '../../../contract/warm-standby.ts'
+import type { PendingKey, StandbyDifference } from '../../../contract/warm-standby.ts'
 import { errors } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records.ts'
 import type { Warning } from '../../../core/warnings.ts'
@@ -34,6 +34,12 @@ export interface StandbyDetails {
   viewSeconds: number
   /** The tables of the backup that the standby lacks, as the manifest names them. */
   missingTables: string[]
+  /** The constraints and indexes that the standby lacked after its load, by their labels. Absent in the record of an earlier version. */
+  missingDefinitions?: string[]
+  /** The roles that the last update has compared with the backup. */
+  comparedRoles?: string[] | undefined
+  /** The differences that the last update has listed, for the preview of a promotion. */
+  differences?: StandbyDifference[]
   /** The problems of the load, which explain differences from the backup. */
   problems: LoadProblem[]
   /** What the standby lacks, and what its promotion has found so far. */

@@ -42,7 +42,14 @@ const hashSource = (source: string): string => hash('sha256', source).slice(0, 8
 export const formatStandbyName = (source: string): string =>
   `holdfast_standby_${source.length > 30 ? `${source.slice(0, 21)}_${hashSource(source)}` : source}`
 
-const formatTemporaryPrefix = (source: string): string => `holdfast_standby_${hashSource(source)}_temp_`
+/** The start of the names of all marker roles. */
+export const MARKER_PREFIX = 'holdfast_roles_'
+
+/** Returns the name of the role whose members are the roles that Holdfast has created for a standby. */
+export const formatMarkerName = (source: string): string => formatStandbyName(source).replace('holdfast_standby_', MARKER_PREFIX)
+
+/** Returns the start of the names that {@link createTemporaryName} returns. */
+export const formatTemporaryPrefix = (source: string): string => `holdfast_standby_${hashSource(source)}_temp_`
 
 /** Returns a new name for a database that is being loaded, is replaced, or belongs to a drill. A stale attempt cannot know it. */
 export const createTemporaryName = (source: string): string => `${formatTemporaryPrefix(source)}${randomBytes(4).toString('hex')}`

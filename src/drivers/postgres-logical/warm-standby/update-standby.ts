@@ -8,18 +8,28 @@ import { secondsSince } from '../../../core/format.ts'
 import type { Manifest } from '../../../core/records.ts'
 import { toWarnings } from '../../../core/warnings.ts'
 import { listRecordedExtensions } from '../../../postgres/extensions.ts'
+import { describeEntry } from '../../../postgres/dump-toc.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 import { CORRECTIONS_PART } from '../columns.ts'
 import { readRecordedSource } from '../database-info.ts'
 import { dropDatabase, swapDatabaseNames } from '../database-swap.ts'
+import { isDefinition } from '../definitions/list-definitions.ts'
 import { requireCompatibleServer } from '../in-place.ts'
 import { analyzeTables } from '../load/analyze.ts'
 import { refreshViews } from '../load/materialized-views.ts'
+import { readEntries } from '../load/plan-load.ts'
 import { loadDatabase, openDefinitions } from '../load/roles-and-database.ts'
 import { findDatabaseOid } from '../restore-target.ts'
 import { applySearchPaths } from '../stage-database.ts'
 import { type AppliedRows, applyDifference } from './apply-difference.ts'
-import { type StandbyLoad, compareStandby, listDeferredEntries, skipEntries, withStandbyLoad } from './standby-load.ts'
+import {
+  type StandbyLoad,
+  compareStandby,
+  listDeferredEntries,
+  listMissingBeforePromotion,
+  skipEntries,
+  withStandbyLoad,
+} from './standby-load.ts'
 import { type Standby, createRecord, readStandby, updateDetails } from './standby-record.ts'
 import { type LockedStandby, type StandbyContext, closeDatabase, createTemporaryName, formatStandbyName } from './standby-server.ts'
 import type { ReadablePoint } from './stored-rows.ts'
@@ -42,7 +52,7 @@ export async function findStandby(context: StandbyContext): Promise<Standby | un
   })
 }
 
-/** Returns a text that is equal for two recovery points if the same database can hold the rows of both. */
+/** Returns a text that is equal for two recovery points if their manifests show no difference in the schema. */
 export function describeSchema(manifest: Manifest): string {
   const { database, columns, selection, unrestorable, providerOnly } = readRecordedSource(manifest)
   const { encoding, collate, ctype, provider, icuLocale, icuRules, searchPath } = database
@@ -57,10 +67,34 @@ export function describeSchema(manifest: Manifest): string {
   ])
 }
 
-/** Returns the reason why only a rebuild can bring the standby to a recovery point, as far as the manifests show one. */
-export function findRebuildReason({ point: { manifest: current } }: Standby, next: Manifest): string | undefined {
-  if (describeSchema(current) !== describeSchema(next)) return 'the schema has changed'
-  return current.content?.largeObjects.digest === next.content?.largeObjects.digest ? undefined : 'large objects have changed'
+/**
+ * Returns the exact text of the definitions that a standby has before its promotion. The digest in the manifest cannot replace it, because
+ * that ignores what a restore may change. For example, a CHECK constraint is part of the standby only once it is validated.
+ */
+async function readLoadedDefinitions(point: ReadablePoint): Promise<string> {
+  const entries = await readEntries(point)
+  const deferred = listDeferredEntries(entries)
+  const skipped = new Set(readRecordedSource(point.manifest).unrestorable)
+  const loaded = entries.filter((entry) => isDefinition(entry) && !deferred.has(entry.id) && !skipped.has(describeEntry(entry)))
+  return loaded
+    .map(({ kind, schema, name, sql, tablespace }) => JSON.stringify([kind, schema, name, sql, tablespace]))
+    .sort()
+    .join('\n')
+}
+
+/**
+ * Returns the reason why only a rebuild can bring the standby to a recovery point, as far as the definitions and the manifests show one.
+ *
+ * @throws INTEGRITY if the table of contents of `next` is damaged.
+ */
+export async function findRebuildReason({ point: current }: Standby, next: ReadablePoint): Promise<string | undefined> {
+  if (current.manifest.id === next.manifest.id) return undefined
+  const hasSameSchema =
+    describeSchema(current.manifest) === describeSchema(next.manifest) &&
+    (await readLoadedDefinitions(current)) === (await readLoadedDefinitions(next))
+  if (!hasSameSchema) return 'the schema has changed'
+  const [before, after] = [current, next].map(({ manifest }) => manifest.content?.largeObjects.digest)
+  return before === after ? undefined : 'large objects have changed'
 }
 
 /** The result of {@link moveStandby}. `reason` says why the standby was rebuilt. */
@@ -91,7 +125,7 @@ export async function moveStandby(
   const reason =
     standby.hasLostRows && check !== 'never'
       ? 'a crash of the server has emptied its unlogged tables'
-      : findRebuildReason(standby, point.manifest)
+      : await findRebuildReason(standby, point)
   if (reason) return rebuild(reason)
 
   const isCurrent = standby.point.manifest.id === point.manifest.id
@@ -99,11 +133,17 @@ export async function moveStandby(
     check === 'now' || (check === 'due' && Math.abs(Date.now() - Date.parse(standby.details.comparedAt)) >= COMPARISON_INTERVAL_MS)
   if (isCurrent && !isDue) return { standby, method: 'none' }
 
-  const result = await withStandbyLoad(locked, { point, into: standby }, async (opened) => {
+  // A comparison needs only the standby's record, so it also works if the stored objects are damaged.
+  const result = await withStandbyLoad(locked, { point: isCurrent ? standby.point : point, into: standby }, async (opened) => {
     const applied: Partial<AppliedRows> | { reason: string } = isCurrent ? {} : await applyDifference(opened, standby)
     if ('reason' in applied) return applied
     const difference = isDue ? await findChanges(opened, standby) : undefined
     if (difference) return { reason: `the comparison of all rows found a change: ${difference}` }
+
+    // A promotion does not wait for a rebuild. It reports the missing objects.
+    const missing = check === 'never' ? [] : await listMissingBeforePromotion(opened)
+    const lost = missing.find(({ label }) => !standby.details.missingDefinitions?.includes(label))
+    if (lost) return { reason: `the standby lacks the ${lost.label}` }
 
     const { notes, comparedAt } = standby.details
     await updateDetails(opened.load, standby, {
@@ -178,6 +218,8 @@ async function loadStandby(locked: LockedStandby, opened: StandbyLoad, old: Stan
     loadSeconds: secondsSince(startedAt),
     viewSeconds,
     missingTables,
+    missingDefinitions: (await listMissingBeforePromotion(opened)).map(({ label }) => label),
+    comparedRoles: old?.details.comparedRoles,
     problems,
     warnings: [...plan.warnings, ...opened.warnings, ...warnings],
     notes: [...(old?.details.notes ?? []), ...opened.notes],
