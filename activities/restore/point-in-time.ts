@@ -16,7 +16,9 @@ import { listSourceHosts } from '../../src/config/sites.ts'
 import { createRepositoryRanker } from './rank-repositories.ts'
 import { getSourceConfig, type RepositoryDriver, type Services } from '../runtime/services.ts'
 import type { WindowQuery } from '../../src/contract/recovery-windows.ts'
-import { createPgbackrestInspector } from '../../src/status/recovery-windows.ts'
+import { listSourceRepositories } from '../../src/config/lookup.ts'
+import { createArchiverProbe } from '../../src/status/archiver-failures.ts'
+import { addArchiverFailure, createPgbackrestInspector, createStoredPointLister } from '../../src/status/recovery-windows.ts'
 import { checkNewerPoints } from '../../src/repository/catalog/newer-records.ts'
 import { needsUpgrade } from '../../src/repository/catalog/signed-records.ts'
 
@@ -29,6 +31,7 @@ interface InstanceRef {
 export function createPitrActivities(services: Services) {
   const listDirs = ({ source, instance }: InstanceRef) => listInstanceDirs(instanceDir(services, source, instance))
   const inspectPgbackrest = createPgbackrestInspector()
+  const probeArchiver = createArchiverProbe(services.config, services)
   return {
     /** Selects the base backup and its repository. */
     planRecovery: withContext((query: BaseBackupQuery, { host }) => findBaseBackup(services, query, host)),
@@ -39,16 +42,25 @@ export function createPitrActivities(services: Services) {
      */
     inspectRestoreOptions: withContext(async ({ source, withWindows }: { source: string; withWindows: boolean }, { host }) => {
       const { pointInTime, liveServerHint } = await services.repositoryDriver(source, host)
-      const archive = withWindows ? await pointInTime?.window?.() : undefined
+      const listPoints = createStoredPointLister(services, source, listSourceRepositories(getSourceConfig(services.config, source)))
+      const archive = withWindows ? await pointInTime?.window?.(listPoints) : undefined
       return { liveServerHint, windows: archive?.windows.filter(({ isBackupOnly }) => !isBackupOnly) ?? [] }
     }),
 
-    /** Returns the recovery windows in the pgBackRest repositories of a source, as this host sees them. */
-    inspectWindows: withContext((query: WindowQuery, { host }) =>
-      inspectPgbackrest(query, async (repository) =>
-        (await services.repositoryDriver(query.source, host, repository)).pointInTime?.window?.(),
-      ),
-    ),
+    /** Returns the recovery windows in the pgBackRest repositories of a source and the state of its archiver, as this host sees them. */
+    inspectWindows: withContext(async (query: WindowQuery, { host }) => {
+      const { source, repositories, isArchiverOnly } = query
+      const readWindows = async (repository: string) => {
+        const { pointInTime } = await services.repositoryDriver(source, host, repository)
+        return pointInTime?.window?.(createStoredPointLister(services, source, [repository]))
+      }
+      const [inspections, archiverFailure] = await Promise.all([
+        isArchiverOnly ? Object.fromEntries(repositories.map((repository) => [repository, {}])) : inspectPgbackrest(query, readWindows),
+        // A request without repositories only tests whether this host answers.
+        repositories.length > 0 ? probeArchiver(source) : undefined,
+      ])
+      return addArchiverFailure(inspections, archiverFailure)
+    }),
 
     /**
      * Lists the hosts on which restored copies (instances) of a source may exist. For a primary and standby pair, returns both hosts,

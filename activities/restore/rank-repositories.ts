@@ -1,5 +1,6 @@
 /** Rates the repositories of a source, so that a recovery reads from the repository that answers and has the newest data. */
 import { listManifestRepositories, listSourceRepositories } from '../../src/config/lookup.ts'
+import type { RecoveryWindows } from '../../src/core/pitr-plan.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { isDamaged } from '../../src/core/verification-failures.ts'
 import { isFallbackPoint } from '../../src/core/replication-policy.ts'
@@ -60,6 +61,16 @@ export function createPointLister(services: Services, source: string, host?: str
 }
 
 /**
+ * Returns a text that sorts the WAL of repositories from worst to best. The high bits of a system identifier are the time of initdb, so
+ * the cluster after an upgrade outranks the one before it. A segment name begins with its timeline, so within a cluster, the WAL after a
+ * failover outranks all WAL of the old primary.
+ */
+function rankWal({ windows, gaps }: RecoveryWindows): string {
+  const last = windows.at(-1)
+  return `${(last?.systemId ?? '').padStart(20, '0')}${last?.to.wal ?? ''}${gaps.every(({ expired }) => expired) ? '1' : ''}`
+}
+
+/**
  * Creates the `rank` function for `searchRepositories`, which throws if a repository is unreachable.
  *
  * If WAL is replayed, pgBackRest repositories rank by the end of their recoverable WAL, and then by the absence of gaps. Otherwise the
@@ -78,8 +89,7 @@ export function createRepositoryRanker(
   return async (repository: string): Promise<string> => {
     const isOwn = repository === configured.repository
     const [points, wal] = await Promise.all([listPoints(repository), withOwnWal.includes(repository) ? readWal(repository) : undefined])
-    // A segment name begins with its timeline, so the WAL after a failover outranks all WAL of the old primary.
-    if (wal && replaysWal) return `${wal.windows.at(-1)?.to.wal ?? ''}${wal.gaps.every(({ expired }) => expired) ? '1' : ''}`
+    if (wal && replaysWal) return rankWal(wal)
     // The rank of the own repository reports a failure to list it.
     const damagedIds = avoidsDamage ? (await listOwnPoints().catch(() => [])).filter(isDamaged).map(({ id }) => id) : []
     const isCandidate = (point: PointSummary) =>

@@ -10,6 +10,8 @@ export interface ObservedWindows extends RecoveryWindows {
 export interface WalInspection {
   wal?: ObservedWindows
   problem?: string
+  /** The reason why the live server does not archive its WAL. Absent if it does, or if it was not asked. */
+  archiverFailure?: string
 }
 
 /** The inspections of one source, by the name of the repository. */
@@ -19,4 +21,6 @@ export type WalInspections = Record<string, WalInspection>
 export interface WindowQuery {
   source: string
   repositories: string[]
+  /** If true, only the live server is asked about its archiver, and the repositories are not read. */
+  isArchiverOnly?: boolean
 }

@@ -46,6 +46,8 @@ export interface PitrBase {
 
 /** A range on one timeline in which every moment is recoverable. */
 export interface RecoveryWindow {
+  /** The system identifier of the PostgreSQL cluster. Timelines and LSNs are comparable only within one cluster. */
+  systemId?: string
   timeline: number
   from: { lsn: string; time: string; label: string }
   to: { lsn: string; time: string; wal: string }
@@ -72,6 +74,8 @@ interface RecoveryGap {
 export interface RecoveryWindows {
   windows: RecoveryWindow[]
   gaps: RecoveryGap[]
+  /** The system identifier of the cluster that archives now, if all recovery points belong to earlier clusters. */
+  clusterWithoutBackup?: string
 }
 
 /** The base backup and timeline that were selected for a target. */
@@ -90,8 +94,12 @@ const WHOLE_SECOND_MS = 1000
 /**
  * Returns the point-in-time recovery windows of a WAL archive, and the WAL gaps after the oldest backup. Each window extends from the first
  * backup in a contiguous range of WAL to the end of that range.
+ *
+ * @param archive - The WAL of one cluster.
+ * @param bases - The backups of that cluster.
+ * @param stored - The subset of `bases` that has recovery points. Only these backups start a window.
  */
-export function computePitrWindows(archive: WalArchiveListing, bases: readonly PitrBase[]): RecoveryWindows {
+export function computePitrWindows(archive: WalArchiveListing, bases: readonly PitrBase[], stored = bases): RecoveryWindows {
   const timelines = new Set(archive.segments.flatMap(({ wal }) => parseSegmentName(wal, archive.segmentBytes)?.timeline ?? []))
   const windows: RecoveryWindow[] = []
   const gaps: RecoveryGap[] = []
@@ -102,7 +110,7 @@ export function computePitrWindows(archive: WalArchiveListing, bases: readonly P
       ...bases.filter((base) => isInTimelineHistory(base, timeline, archive)).map((base) => segmentNumber(base.walStart, archive)),
     )
     for (const [index, range] of ranges.entries()) {
-      const first = listBasesInRange(range, timeline, archive, bases)[0]
+      const first = listBasesInRange(range, timeline, archive, stored)[0]
       const after = ranges[index + 1]
       const expired = after && isPrunedGap(range, after, archive, bases) ? true : undefined
       if (first && range.last.number >= forkSegment)

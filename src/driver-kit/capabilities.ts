@@ -26,6 +26,12 @@ export interface Snapshots<C> {
   prune?(job: Job<C>, retention: SnapshotRetentionRequest): Promise<SnapshotExpiry>
 }
 
+/**
+ * Lists the recovery points of a source. `label` is the label in the engine's own repository, if any. `readManifest` returns undefined if the
+ * recovery point was deleted in the meantime.
+ */
+export type StoredPointLister = () => Promise<{ label?: string | undefined; readManifest(): Promise<Manifest | undefined> }[]>
+
 /** The point-in-time recovery capability, for engines that can replay a log up to a target position. */
 export interface PointInTime<C> {
   /** Selects the base backup and timeline for a target, without side effects. Throws TARGET_OUT_OF_RANGE or TARGET_AMBIGUOUS. */
@@ -34,8 +40,15 @@ export interface PointInTime<C> {
     target: ReplayStopTarget,
     manifests: readonly Manifest[],
   ): Promise<{ label: string; timeline: number; pointId?: string }>
-  /** Returns the recovery windows and gaps of a source that archives its WAL. */
-  window?(source: SourceContext<C>): Promise<RecoveryWindows>
+  /**
+   * Returns the recovery windows and gaps of a source that archives its WAL.
+   *
+   * @param listPoints - Lists the stored recovery points, at which windows can start. If omitted, an engine with its own repository counts all
+   *   backups in that repository.
+   */
+  window?(source: SourceContext<C>, listPoints?: StoredPointLister): Promise<RecoveryWindows>
+  /** Asks the live server whether it archives its WAL. Returns the reason if it does not. Throws if the server cannot be reached. */
+  findArchiverFailure?(source: SourceContext<C>, signal: AbortSignal): Promise<string | undefined>
   /** Returns the highest timeline of a cluster that has archived WAL, unless that is its first timeline. */
   findNewestTimeline?(source: SourceContext<C>, systemId: string): Promise<TimelineSighting | undefined>
   /** Ends the current WAL segment, waits until the segment is archived, and returns its name. */

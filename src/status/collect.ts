@@ -16,7 +16,13 @@ import { SWITCH_WORKFLOWS } from './failover-groups.ts'
 import { assessHealth, type Overview } from './health.ts'
 import { buildSourceFacts, type SourceFacts } from './overview.ts'
 import { type CatalogProvider, listRecoveryPoints, omitSecondBackups, readRestoreSeconds } from './list-points.ts'
-import { combineInspections, createWalInspector, probeSourceHosts, type CollectorOptions } from './recovery-windows.ts'
+import {
+  combineInspections,
+  createArchiverInspector,
+  createWalInspector,
+  probeSourceHosts,
+  type CollectorOptions,
+} from './recovery-windows.ts'
 import { addSiteLoss, assessSiteLoss } from './site-loss.ts'
 import { addProjections } from './storage-costs.ts'
 import { createTemporalInspector, emptyTemporalState } from './read-temporal.ts'
@@ -42,6 +48,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
   const restores = createKeyedCache<number | undefined>()
   const inspectTemporal = client ? createTemporalInspector(client, config) : async () => emptyTemporalState(config)
   const inspectWal = createWalInspector({ config, services, client }, hostCacheMs)
+  const inspectArchiver = createArchiverInspector({ config, services, client }, hostCacheMs)
   const inspectDrills = createDrillInspector(services, config)
   const findMissing = createMissingRecordFinder(services, config)
   const findUnlisted = createUnlistedDatabaseFinder(config)
@@ -86,8 +93,9 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       const freshness = getMaxBackupAge(settings)
       const points = omitSecondBackups(bySource.get(source) ?? [], repository).toSorted(newestFirst)
       const group = findCurrentTimeline(config, source, temporalState)
-      const inspections = await inspectWal(source, { now, unusable, group, isOffline: temporalState.temporal !== undefined })
-      const { wal, problem } = combineInspections(inspections)
+      const request = { now, unusable, group, isOffline: temporalState.temporal !== undefined }
+      const [inspections, pushFailure] = await Promise.all([inspectWal(source, request), inspectArchiver(source, request)])
+      const { wal, problem, archiverFailure = pushFailure } = combineInspections(inspections)
       const verified = findNewestVerified(points)
       const cacheKey = `${verified?.id}/${verified?.verification?.at}`
       const restoreSeconds = verified && (await restores(source, cacheKey, () => readRestoreSeconds(tolerantServices, config, verified)))
@@ -100,6 +108,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
         ...(problem !== undefined && !wal && { lossSeconds: undefined, defaultLossSeconds: undefined }),
         ...describeWarmStandby(settings, standbyRuns.get(source), points, now),
         withoutSite: assessSiteLoss(config, source, { listing, inspections, unusable, now }),
+        archiverFailure,
         repositories,
         dropped: describeDrop(config, source),
         ...(isUnscheduled(config, source) && { isUnscheduled: true }),

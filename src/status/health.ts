@@ -67,6 +67,8 @@ export const REASONS = {
   backupIncomplete: { health: 'degraded', kind: 'run', topic: 'omissions' },
   clockWrong: { health: 'unknown', kind: 'records', topic: 'clock' },
   walUnreadable: { health: 'unknown', kind: 'wal', topic: 'log' },
+  archiverFailing: { health: 'failing', kind: 'wal', topic: 'archiver' },
+  clusterWithoutBackup: { health: 'stale', kind: 'stale', topic: 'source' },
   walGap: { health: 'degraded', kind: 'wal', topic: 'log' },
   primaryMissing: { health: 'degraded', kind: 'failing', topic: 'replica' },
   replicaMissing: { health: 'degraded', kind: 'run', topic: 'replica' },
@@ -339,7 +341,13 @@ function* contentReasons(facts: SourceFacts): Generator<SourceReason> {
   }
 }
 
-function* walReasons({ walGaps = 0, windowProblem: detail }: SourceFacts): Generator<SourceReason> {
+function* walReasons({ source, walGaps = 0, window, windowProblem: detail, archiverFailure }: SourceFacts): Generator<SourceReason> {
+  if (archiverFailure !== undefined)
+    yield { code: 'archiverFailing', text: 'WAL archiving fails', detail: archiverFailure, command: 'holdfast doctor --only sources' }
+  if (window?.clusterWithoutBackup !== undefined) {
+    const text = `The newest WAL is from a new cluster, ${window.clusterWithoutBackup}, which has no backup`
+    yield { code: 'clusterWithoutBackup', text, command: `holdfast backup ${source} --kind full --verify full` }
+  }
   if (detail !== undefined) yield { code: 'walUnreadable', text: 'The archived WAL cannot be read', detail, command: 'holdfast doctor' }
   if (walGaps > 0) yield { code: 'walGap', text: `The archived WAL has ${plural(walGaps, 'gap')}`, command: 'holdfast status --window' }
 }

@@ -74,6 +74,8 @@ export interface SourceFacts extends SourceStatus {
   backupSeconds?: number
   /** The number of gaps in the archived WAL. Absent if the source archives none, or the archive could not be read. */
   walGaps?: number
+  /** The reason why the live server does not archive its WAL. */
+  archiverFailure?: string
   /** The backup activity on each of the last 91 days, oldest first. */
   days: DayState[]
   /** When the next backup is due. */
@@ -181,7 +183,10 @@ export function buildSourceFacts(source: string, input: SourceFactsInput): Sourc
       ...(!verified.verified && { fromScratchAt: findNewestVerified(points)?.createdAt }),
     },
     ...(newest && { newestAt: newest.createdAt, sizeBytes: newest.sizeBytes, backupSeconds: getBackupSeconds(newest) }),
-    ...(wal && { walGaps: countWalGaps(wal), window: { windows: wal.windows, gaps: wal.gaps } }),
+    ...(wal && {
+      walGaps: countWalGaps(wal),
+      window: { windows: wal.windows, gaps: wal.gaps, clusterWithoutBackup: wal.clusterWithoutBackup },
+    }),
     days: buildDayHistory(points, sourceRuns, now),
     next,
   }

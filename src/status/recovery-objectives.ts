@@ -6,7 +6,7 @@ import type { ObservedWindows } from '../contract/recovery-windows.ts'
 import { formatDuration, parseDurationSeconds } from '../core/format.ts'
 import { canBeBase } from '../core/delta-policy.ts'
 import type { PageViolation } from '../core/page-report.ts'
-import { getWindowEnd, type RecoveryWindows } from '../core/pitr-plan.ts'
+import { getWindowEnd, type RecoveryWindow, type RecoveryWindows } from '../core/pitr-plan.ts'
 import { findNewestPoint, newestFirst, findNewestVerifiedOrApplied } from '../core/select-point.ts'
 import { findUnclearedFailures } from '../core/verification-failures.ts'
 import { getDataTime, type PointSummary, type Shrink, type TableShrink } from '../core/records.ts'
@@ -100,7 +100,11 @@ export function computeObjectiveStatus({ objectives, verified, chosen, restoreSe
  */
 function estimateLossSeconds(point: PointSummary, wal: ObservedWindows | undefined, now: number): number {
   const sincePoint = (now - Date.parse(getDataTime(point))) / 1000
-  const ends = (wal?.windows ?? []).filter(({ isBackupOnly }) => !isBackupOnly).toSorted((a, b) => getWindowEnd(b) - getWindowEnd(a))
+  // A backup cannot replay the WAL of another cluster.
+  const isOwnCluster = ({ systemId }: RecoveryWindow) => !systemId || !point.position || systemId === point.position.systemId
+  const ends = (wal?.windows ?? [])
+    .filter((window) => !window.isBackupOnly && isOwnCluster(window))
+    .toSorted((a, b) => getWindowEnd(b) - getWindowEnd(a))
   const [last] = ends
   if (!wal || !last) return sincePoint
   const isUnbroken = countWalGaps(wal) === 0 || Date.parse(point.completedAt) >= Date.parse(last.from.time)

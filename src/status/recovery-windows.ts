@@ -5,19 +5,29 @@
 import { randomUUID } from 'node:crypto'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Client } from '@temporalio/client'
-import { getSourceConfig, listArchiveRepositories, listManifestRepositories, listSourceArchives } from '../config/lookup.ts'
-import { type Config, type SourceConfig, usesPgbackrest } from '../config/schema.ts'
+import {
+  getSourceConfig,
+  listArchiveRepositories,
+  listManifestRepositories,
+  listSourceArchives,
+  listSourceRepositories,
+} from '../config/lookup.ts'
+import { type Config, isCluster, type SourceConfig, usesPgbackrest } from '../config/schema.ts'
 import { findSourceGroup, listSiteNames, listSourceHosts, listSourceNodes } from '../config/sites.ts'
 import { CONTROL_QUEUE, hostQueue } from '../contract/queues-and-roles.ts'
 import type { WalInspection, WalInspections, WindowQuery } from '../contract/recovery-windows.ts'
 import { errors, messageOf } from '../core/errors.ts'
 import { parseDurationSeconds } from '../core/format.ts'
-import { getWindowEnd, type RecoveryWindows } from '../core/pitr-plan.ts'
+import { getWindowEnd, type RecoveryWindow, type RecoveryWindows } from '../core/pitr-plan.ts'
 import { createSilentContext } from '../core/progress.ts'
 import { findNewestPoint } from '../core/select-point.ts'
 import type { Source } from '../drivers/source.ts'
 import { callPeer } from '../network/circuit-breaker.ts'
 import { withoutWatchdog } from '../concurrency/watchdog.ts'
+import type { StoredPointLister } from '../driver-kit/capabilities.ts'
+import { tryRepositories } from '../repository/try-repositories.ts'
+import { withRepositoryTimeout } from '../storage/select-readable-replica.ts'
+import { createArchiverProbe, type LiveDrivers } from './archiver-failures.ts'
 import type { CatalogProvider } from './list-points.ts'
 import { countWorkers } from '../temporal/task-queues.ts'
 
@@ -29,14 +39,16 @@ export interface WalDrivers {
     repository?: string,
     walRepository?: string,
   ): Promise<
-    { pointInTime?: { window?(): Promise<RecoveryWindows> } } & Partial<Pick<Source, 'restoreOptions' | 'partsHint' | 'externalRepository'>>
+    { pointInTime?: { window?(listPoints: StoredPointLister): Promise<RecoveryWindows> } } & Partial<
+      Pick<Source, 'restoreOptions' | 'partsHint' | 'externalRepository'>
+    >
   >
 }
 
 /** The dependencies of everything that reads the status. */
 export interface CollectorOptions {
   config: Config
-  services: CatalogProvider & WalDrivers
+  services: CatalogProvider & WalDrivers & LiveDrivers
   /** Connects to Temporal, or throws TEMPORAL_UNREACHABLE. If this option is omitted, only repository data is used. */
   client?(): Promise<Client>
 }
@@ -46,6 +58,31 @@ type WindowReader = () => Promise<RecoveryWindows | undefined>
 /** How long an inspection is reused. Listing an archive takes seconds, and gaps rarely change. */
 export const WAL_CACHE_MS = 600_000
 const MINUTE_MS = 60_000
+
+/**
+ * Returns a function that lists the recovery points of a source in the first of `repositories` that can be read. The function throws the
+ * error of the first repository if none can.
+ */
+export const createStoredPointLister =
+  (services: CatalogProvider, source: string, repositories: readonly string[]): StoredPointLister =>
+  async () => {
+    const { found, failures } = await tryRepositories(repositories, async (repository) => {
+      const catalog = await services.catalog(repository)
+      const request = catalog.scan(source)
+      const { points } = await (repositories.length > 1 ? withRepositoryTimeout(request, repository) : request)
+      return points.map(({ id, label }) => ({ label, readManifest: () => catalog.findManifest(source, id) }))
+    })
+    if (found) return found
+    throw (
+      failures[0]?.error ?? errors.storeUnreachable(`Cannot list the recovery points of ${source}: none of its repositories can be read`)
+    )
+  }
+
+/** Returns the inspections with `archiverFailure` set on each. */
+export const addArchiverFailure = (inspections: WalInspections, archiverFailure: string | undefined): WalInspections =>
+  archiverFailure === undefined
+    ? inspections
+    : Object.fromEntries(Object.entries(inspections).map(([repository, found]) => [repository, { ...found, archiverFailure }]))
 
 async function inspect(read: WindowReader, inspectedAt = Date.now()): Promise<WalInspection> {
   try {
@@ -125,7 +162,7 @@ async function readLocally({ services }: CollectorOptions, source: string, repos
   for (const host of hosts) {
     const { externalRepository, pointInTime } = await services.repositoryDriver(source, host, repository)
     const checks = await externalRepository?.check(createSilentContext(), manifest).catch(() => undefined)
-    if (checks?.every(({ ok }) => ok)) return pointInTime?.window?.()
+    if (checks?.every(({ ok }) => ok)) return pointInTime?.window?.(createStoredPointLister(services, source, [repository]))
   }
   throw errors.workerUnreachable(
     `no worker on ${hosts.join(' or ')} reported it, and pgBackRest on this machine does not find ${newest.id} of ${repository}`,
@@ -144,7 +181,8 @@ export function combineInspections(inspections: WalInspections): WalInspection {
   const all = Object.values(inspections)
   const end = Math.max(...all.map(findWindowEnd))
   const wal = all.find((found) => found.wal && findWindowEnd(found) >= end - MINUTE_MS)?.wal
-  return { wal, problem: all.find(({ problem }) => problem)?.problem }
+  const { archiverFailure } = all.find((found) => found.archiverFailure) ?? {}
+  return { wal, problem: all.find(({ problem }) => problem)?.problem, archiverFailure }
 }
 
 interface InspectionRequest {
@@ -163,9 +201,13 @@ interface InspectionRequest {
  * received the new timeline.
  */
 function markReplacedWindows(inspections: WalInspections, { timeline, switchedAt }: InspectionRequest['group'] = {}): WalInspections {
-  const current = timeline || Math.max(...Object.values(inspections).map(({ wal }) => wal?.windows.at(-1)?.timeline ?? 0))
   const marked = structuredClone(inspections)
-  for (const window of Object.values(marked).flatMap(({ wal }) => wal?.windows ?? []))
+  const lastWindows = Object.values(marked).flatMap(({ wal }) => wal?.windows.at(-1) ?? [])
+  // The timelines of the clusters before an upgrade are unrelated to those of the current cluster.
+  const { systemId } = lastWindows.toSorted((a, b) => Date.parse(a.from.time) - Date.parse(b.from.time)).at(-1) ?? {}
+  const isOfCurrentCluster = (window: RecoveryWindow) => window.systemId === systemId
+  const current = timeline || Math.max(0, ...lastWindows.filter(isOfCurrentCluster).map((window) => window.timeline))
+  for (const window of Object.values(marked).flatMap(({ wal }) => wal?.windows.filter(isOfCurrentCluster) ?? []))
     if (window.timeline < current) window.replacedAt = (window.timeline === current - 1 && switchedAt) || window.from.time
   return marked
 }
@@ -189,12 +231,14 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
     return inspectPgbackrest({ source, repositories }, (repository) => readLocally(options, source, repository, hosts))
   }
 
-  const readArchive = (source: string, repositories: string[], { now }: InspectionRequest): Promise<WalInspections> => {
+  const readArchive = (source: string, repositories: string[], { now, unusable = [] }: InspectionRequest): Promise<WalInspections> => {
+    const catalogs = listSourceRepositories(getSourceConfig(config, source)).filter((name) => !unusable.includes(name))
     // Without sites, it does not matter which repository has the WAL.
     const isSeparate = listSiteNames(config).length > 0
     return inspectEach(isSeparate ? repositories : repositories.slice(0, 1), (repository) => {
       const open = () => services.repositoryDriver(source, undefined, undefined, isSeparate ? repository : undefined)
-      return inspect(async () => (await open()).pointInTime?.window?.(), now)
+      const listPoints = createStoredPointLister(services, source, isSeparate && catalogs.includes(repository) ? [repository] : catalogs)
+      return inspect(async () => (await open()).pointInTime?.window?.(listPoints), now)
     })
   }
 
@@ -224,7 +268,7 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
 
     const rpoMs = 1000 * parseDurationSeconds(settings.objectives?.rpo ?? '0s')
     const expiries = Object.values(found).map((one) =>
-      one.wal?.windows.length === 0 || one.problem ? now + MINUTE_MS : findWindowEnd(one) + rpoMs,
+      one.wal?.windows.length === 0 || one.wal?.clusterWithoutBackup || one.problem ? now + MINUTE_MS : findWindowEnd(one) + rpoMs,
     )
     const expiresAt = Math.min(now + cacheMs, ...expiries.filter((at) => at > now))
     cache.set(source, { key, expiresAt, found })
@@ -234,6 +278,38 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
   return async (source: string, request: InspectionRequest = {}): Promise<WalInspections> => {
     const found = await readCached(source, request)
     return findSourceGroup(config, source) ? markReplacedWindows(found, request.group) : found
+  }
+}
+
+/**
+ * Returns a function that reports why a source with `engine: basebackup` does not archive its WAL, and never throws. For pgBackRest, the
+ * failure is part of the WAL inspection instead, which saves a second request to the database host.
+ *
+ * @param cacheMs - How long an answer is reused.
+ */
+export function createArchiverInspector(options: CollectorOptions, cacheMs = MINUTE_MS) {
+  const { config, services, client } = options
+  const probe = createArchiverProbe(config, services)
+  const cache = new Map<string, { askedAt: number; failure: string | undefined }>()
+
+  const ask = async (source: string, { isOffline }: InspectionRequest): Promise<string | undefined> => {
+    const settings = getSourceConfig(config, source)
+    if (!client || !isCluster(settings) || usesPgbackrest(settings)) return undefined
+    // The address of a source with its own worker may be valid only on that worker's machine.
+    const hosts = listSourceHosts(config, source)
+    if (hosts.length === 0) return probe(source)
+    const query = { source, repositories: [settings.repository], isArchiverOnly: true }
+    const answer = isOffline ? undefined : (await askHosts(options, query, hosts))[settings.repository]
+    return answer ? answer.archiverFailure : cache.get(source)?.failure
+  }
+
+  return async (source: string, request: InspectionRequest = {}): Promise<string | undefined> => {
+    const { now = Date.now() } = request
+    const cached = cache.get(source)
+    if (cached && now - cached.askedAt < cacheMs) return cached.failure
+    const failure = await ask(source, request)
+    cache.set(source, { askedAt: now, failure })
+    return failure
   }
 }
 

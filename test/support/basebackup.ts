@@ -9,6 +9,7 @@ import type { ArtifactSource } from '../../src/repository/stream/artifact-source
 import { basebackupSource } from '../../src/drivers/postgres-physical/config.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import type { StoredPointLister } from '../../src/driver-kit/capabilities.ts'
 import { callService, pgService } from './pg-service.ts'
 import { dropTemplates, openPhysicalSource, type PhysicalDriver } from './physical.ts'
 import { ARCHIVE, archiveCommand, giveToPostgres, writeArchiveConfig } from './wal-shipping.ts'
@@ -27,6 +28,12 @@ export interface BasebackupSource {
   scratch(): string
   destroy(): Promise<void>
 }
+
+/** Returns the argument of `pointInTime.window` for a catalog with these recovery points. */
+export const listStored =
+  (...manifests: Manifest[]): StoredPointLister =>
+  async () =>
+    manifests.map((manifest) => ({ label: manifest.reference?.label, readManifest: async () => manifest }))
 
 export interface BasebackupOptions extends Pick<ClusterOptions, 'version' | 'settings' | 'initdb'> {
   /** Keeps template0 and template1. They are two thirds of the files that each backup and restore copies. */

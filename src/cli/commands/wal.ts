@@ -12,9 +12,11 @@ import { createFailure } from '../../temporal/runs/plain-failure.ts'
 import { openStore } from '../../repository/stores/open.ts'
 import type { Store } from '../../repository/stores/store.ts'
 import { deleteWalFiles, selectWalFilesBefore } from '../../repository/wal/prune.ts'
-import { listWalFiles, summarizeWalArchive, type WalArchiveSummary } from '../../repository/wal/list.ts'
+import { listIdentifiedWalFiles } from '../../repository/wal/clusters.ts'
+import { getDataDirOfWalFile, readDataDirSystemId } from '../../repository/wal/system-id.ts'
+import { summarizeWalArchive, type WalArchiveSummary } from '../../repository/wal/list.ts'
 import { fetchWal } from '../../repository/wal/fetch.ts'
-import type { ReadableWalArchive } from '../../repository/wal/layout.ts'
+import { type FetchableWalArchive, parseWalName, qualifyWalName } from '../../repository/wal/layout.ts'
 import { pushWal } from '../../repository/wal/push.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { AS_OF_OPTION, type CommandContext } from '../context.ts'
@@ -47,7 +49,7 @@ export function addWalCommands(program: CliCommand): void {
 }
 
 interface OpenedArchive {
-  wal: ReadableWalArchive & { store: Store }
+  wal: FetchableWalArchive & { store: Store }
   config: Config
   output: CommandOutput
   signal: AbortSignal
@@ -61,8 +63,10 @@ async function pushFile({ wal, config, output, signal }: OpenedArchive, { path }
   return EXIT.ok
 }
 
-async function fetchFile({ wal, config, output, signal }: OpenedArchive, { archive, name, destination }: OptionValues): Promise<number> {
-  const record = await fetchWal({ ...wal, identityFile: config.encryption.identityFile }, name, destination, signal)
+async function fetchFile({ wal, output, signal }: OpenedArchive, { archive, name, destination }: OptionValues): Promise<number> {
+  // PostgreSQL runs restore_command in the data directory. pg_rewind runs it elsewhere, but with a destination in pg_wal.
+  const systemId = (await readDataDirSystemId(getDataDirOfWalFile(destination))) ?? (await readDataDirSystemId('.'))
+  const record = await fetchWal(wal, qualifyWalName(name, systemId), destination, signal)
   if (record) {
     output.result({ name, destination, plainBytes: record.artifact.plainBytes }, [])
     return EXIT.ok
@@ -85,12 +89,13 @@ async function listArchive({ wal, config, output, signal }: OpenedArchive, { arc
 async function pruneArchive({ wal, config, output, signal }: OpenedArchive, { archive, oldest, dryRun }: OptionValues): Promise<number> {
   requireNoOwner(config, archive)
   await wal.store.checkId?.()
-  const files = selectWalFilesBefore((await listWalFiles(wal)).files, oldest, archive)
+  // PostgreSQL runs archive_cleanup_command in the data directory.
+  const limit = qualifyWalName(oldest, await readDataDirSystemId('.'))
+  const files = selectWalFilesBefore(await listIdentifiedWalFiles(wal), limit, archive)
   const locked = dryRun ? undefined : await deleteWalFiles(wal, files, () => signal.throwIfAborted())
   const removed = files.slice(0, locked === undefined ? undefined : files.findIndex(({ name }) => name === locked))
   const storedBytes = removed.reduce((sum, file) => sum + file.storedBytes, 0)
-  const first = removed[0]?.name
-  const last = removed.at(-1)?.name
+  const [first, last] = [removed[0], removed.at(-1)].map((file) => file && parseWalName(file.name).name)
   const summary = `${removed.length} files, ${formatBytes(storedBytes)}, ${dryRun ? 'would be deleted' : 'removed'}: ${first} to ${last}`
   output.result({ archive, oldest, dryRun, files: removed.length, storedBytes, first, last, locked }, [
     first === undefined ? 'nothing is older' : summary,
@@ -123,10 +128,16 @@ function requireNoOwner(config: Config, archive: string): void {
 
 function formatArchiveContents({ timelines, gaps, series, unread, others, unrecorded, unreadable }: WalArchiveSummary): string[] {
   const rows = timelines.map((t) => [String(t.timeline), t.first, t.last, String(t.segments), formatBytes(t.storedBytes), t.lastAt])
+  const table = [['timeline', 'first', 'last', 'segments', 'stored', 'last archived'], ...rows]
+  const clusters = ['cluster', ...timelines.flatMap(({ systemId }) => systemId ?? [])]
+  if (clusters.length > 1) for (const [index, row] of table.entries()) row.unshift(clusters[index] ?? '')
   const rest = others - unread - series.reduce((sum, { files }) => sum + files, 0)
   return [
-    ...(rows.length > 0 ? formatColumns([['timeline', 'first', 'last', 'segments', 'stored', 'last archived'], ...rows]) : []),
-    ...gaps.map(({ from, to, segments }) => `MISSING ${from}${segments > 1 ? ` to ${to}, ${segments} segments` : ''}`),
+    ...(rows.length > 0 ? formatColumns(table) : []),
+    ...gaps.map(
+      ({ systemId, from, to, segments }) =>
+        `MISSING ${qualifyWalName(from, systemId)}${segments > 1 ? ` to ${to}, ${segments} segments` : ''}`,
+    ),
     ...series.flatMap(formatSeries),
     ...(rows.length + series.length + unread === 0 ? ['no segments'] : []),
     ...(unread > 0 ? [`${unread} files without numbers in their names: Holdfast cannot tell whether any are missing`] : []),
@@ -175,7 +186,7 @@ function withArchive(use: (opened: OpenedArchive, values: OptionValues) => Promi
     let store: Store | undefined
     try {
       store = await openStore(name, { ...repository, asOf: options.asOf })
-      const wal = { archive, store, verifier: createVerifier(config.signing.publicKeys) }
+      const wal = { archive, store, verifier: createVerifier(config.signing.publicKeys), identityFile: config.encryption.identityFile }
       return await use({ wal, config, output, signal: controller.signal }, values)
     } catch (error) {
       if (!controller.signal.aborted) throw error

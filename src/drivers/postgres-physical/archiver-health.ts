@@ -18,6 +18,8 @@ export interface ArchiveHealth {
   lastFailedAt?: string
   /** True if the latest archiving attempt failed. */
   failing: boolean
+  /** The oldest file that waits to be archived, if the archiver has made no progress for `ARCHIVE_TIMEOUT_MS`. */
+  stalledWal?: string
   /** Bytes of WAL written after the last archived segment. */
   pendingBytes?: number
 }
@@ -36,7 +38,40 @@ export async function readArchiveHealth(client: Client): Promise<ArchiveHealth> 
       .filter(([, value]) => value !== null)
       .map(([key, value]) => [key, value instanceof Date ? value.toISOString() : value]),
   ) as unknown as ArchiveHealth
-  return { ...health, pendingBytes: await readPendingWalBytes(client, health.lastArchivedWal) }
+  const stalledWal = await findStalledWal(client)
+  return { ...health, ...(stalledWal && { stalledWal }), pendingBytes: await readPendingWalBytes(client, health.lastArchivedWal) }
+}
+
+/**
+ * `pg_stat_archiver` counts no failure if `archive_command` hangs, is killed, or is not found. Only the waiting files show that. Returns
+ * undefined if the role may not list them.
+ *
+ * @see https://www.postgresql.org/docs/current/continuous-archiving.html#BACKUP-ARCHIVING-WAL
+ */
+async function findStalledWal(client: Client): Promise<string | undefined> {
+  const canList = `select has_function_privilege('pg_catalog.pg_ls_archive_statusdir()', 'execute') and not pg_is_in_recovery()`
+  if (!(await queryValue<boolean>(client, canList))) return undefined
+  const { rows } = await client.query<{ name: string }>(
+    `select left(f.name, -length('.ready')) as name from pg_ls_archive_statusdir() as f, pg_stat_archiver as a
+     where f.name like '%.ready' and greatest(f.modification, a.last_archived_time) < now() - $1 * interval '1 millisecond'
+     order by f.name limit 1`,
+    [ARCHIVE_TIMEOUT_MS],
+  )
+  return rows[0]?.name
+}
+
+/**
+ * Returns the reason why a server does not archive its WAL, or undefined if it does. Applies the same checks as the preflight of a backup.
+ *
+ * @throws SOURCE_UNREACHABLE if the server cannot be reached.
+ */
+export async function findArchiverFailure(connection: string, expected: ArchiverDescription, signal: AbortSignal) {
+  const health = await withClient(connection, { signal }, readArchiveHealth)
+  const failed = checkArchiveHealth(health, expected).find(({ required, ok }) => required && !ok)
+  // The command can contain credentials, and the status is sent to notification channels.
+  return (
+    failed && (failed.name.startsWith('archive_command') ? `archive_command is not a valid ${expected.program} command` : failed.detail)
+  )
 }
 
 async function readPendingWalBytes(client: Client, wal: string | undefined): Promise<number | undefined> {
@@ -87,8 +122,11 @@ function checkArchiveTimeout(seconds: number, rpoSeconds = Infinity): SourcePref
 
 function checkArchiverStatus(health: ArchiveHealth): SourcePreflightCheck {
   const { failing, lastFailedWal, lastFailedAt, lastArchivedWal, lastArchivedAt, pendingBytes } = health
-  if (failing) {
-    const detail = `archiving fails: ${lastFailedWal} at ${lastFailedAt}; the last archived segment is ${lastArchivedWal ?? 'none'}`
+  if (failing || health.stalledWal) {
+    const problem = failing
+      ? `${lastFailedWal} at ${lastFailedAt}`
+      : `${health.stalledWal} has waited for more than ${ARCHIVE_TIMEOUT_MS / 1000} s`
+    const detail = `archiving fails: ${problem}; the last archived segment is ${lastArchivedWal ?? 'none'}`
     const next = "read the output of archive_command in the PostgreSQL log, then run the command manually as the server's OS user"
     return requiredCheck('archiver', false, detail, next)
   }

@@ -6,7 +6,7 @@ import type { SourceContext } from '../../driver-kit/job.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import type { PhysicalEngine, WalArchive } from './engine.ts'
 
-type ViewedSource = SourceContext<PhysicalSourceConfig & { asOf?: string }>
+type ViewedSource = SourceContext<PhysicalSourceConfig & { asOf?: string }> & { manifest: Manifest }
 
 /** Opens the archive that the server writes to, regardless of `--as-of`. */
 export function openPresentArchive(engine: PhysicalEngine, source: ViewedSource): WalArchive {
@@ -16,7 +16,7 @@ export function openPresentArchive(engine: PhysicalEngine, source: ViewedSource)
     config: { ...config, asOf: undefined },
     archive: archive && ((name) => archive(name, { isPresent: true })),
   }
-  return engine.openArchive(present)
+  return engine.openArchive(present, source.manifest.consistency.systemId)
 }
 
 const findLastTimeline = ({ segments, histories }: WalArchiveListing): number =>
@@ -28,11 +28,11 @@ const findLastTimeline = ({ segments, histories }: WalArchiveListing): number =>
  *
  * @throws ARCHIVE_UNHEALTHY if the archive has a later timeline, or if its end is hidden, because a later timeline may be hidden too.
  */
-export async function requireContinuableArchive(engine: PhysicalEngine, job: ViewedSource & { manifest: Manifest }): Promise<void> {
+export async function requireContinuableArchive(engine: PhysicalEngine, job: ViewedSource): Promise<void> {
   const { source, config, manifest } = job
   if (!config.asOf) return
   const list = (archive: WalArchive) => archive.archive(manifest.consistency.systemId)
-  const earlier = await list(engine.openArchive(job))
+  const earlier = await list(engine.openArchive(job, manifest.consistency.systemId))
   const present = await list(openPresentArchive(engine, job)).catch(ignoreErrorCodes('NOT_FOUND', 'INTEGRITY', 'SIGNATURE_INVALID'))
   const end = earlier.segments
     .map(({ wal }) => wal)

@@ -68,7 +68,7 @@ export const basebackupSource = z.strictObject({
   wal: z
     .strictObject({
       archive: name.describe('name of the archive, defined under archives, that archive_command writes to with holdfast wal push'),
-      previousArchives: z.array(name).default([]).describe('archives from before an upgrade of PostgreSQL'),
+      previousArchives: z.array(name).default([]).describe('archives that the source wrote to earlier'),
     })
     .describe('the WAL archive'),
   pitrWindow: duration

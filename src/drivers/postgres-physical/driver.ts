@@ -3,12 +3,13 @@ import { join } from 'node:path'
 import { createSilentContext } from '../../core/progress.ts'
 import { markWalPosition } from '../../postgres/backup-sessions.ts'
 import { withClient } from '../../postgres/client.ts'
+import { readSystemId } from '../../postgres/login-rights.ts'
 import { readServerSettings, storeSettings } from '../../postgres/server-settings.ts'
 import { destroyInstance } from '../../postgres/isolated-instance.ts'
 import { listPhysicalOmissions } from '../../postgres/table-selection.ts'
 import type { Driver } from '../../driver-kit/driver.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
-import { switchWalAndAwaitArchive } from './archiver-health.ts'
+import { findArchiverFailure, switchWalAndAwaitArchive } from './archiver-health.ts'
 import { basebackupEngine } from './basebackup/engine.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import type { PhysicalEngine } from './engine.ts'
@@ -44,7 +45,7 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
       await checkpointAfterPromotion(job.connection)
       const position = await withClient(job.connection, {}, (client) => readTimelinePosition(client, job.connection, job.signal))
       const output = await engine.backup({ ...job, config: withPrograms, position })
-      const { warnings, ...history } = await describeHistory(engine.openArchive(job), output, position)
+      const { warnings, ...history } = await describeHistory(engine.openArchive(job, output.consistency.systemId), output, position)
       const settings = await withClient(job.connection, {}, (client) => readServerSettings(client, config.verify.checks))
       const stored = await storeSettings(job, settings)
       return {
@@ -63,8 +64,13 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
     inPlace: inPlaceHint === undefined ? createInPlace(engine) : undefined,
     inPlaceHint,
     pointInTime: {
-      switchWal: (source) => switchWalAndAwaitArchive({ ...source, ...createSilentContext() }, engine.openArchive(source)),
-      findNewestTimeline: async (source, systemId) => findNewestTimeline(await engine.openArchive(source).archive(systemId), systemId),
+      async switchWal(source) {
+        const archive = engine.openArchive(source, await readSystemId(source.connection))
+        return switchWalAndAwaitArchive({ ...source, ...createSilentContext() }, archive)
+      },
+      findArchiverFailure: ({ connection }, signal) => findArchiverFailure(connection, engine.describeArchiver(config), signal),
+      findNewestTimeline: async (source, systemId) =>
+        findNewestTimeline(await engine.openArchive(source, systemId).archive(systemId), systemId),
       ...engine.pointInTime,
     },
   }

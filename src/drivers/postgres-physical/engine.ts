@@ -21,8 +21,8 @@ export interface PhysicalEngine<C = PhysicalSourceConfig> {
   /** Runs the preflight checks that are specific to the backup engine, and returns them with the versions of its programs. */
   preflight(job: Job<C>, client: Client, server: ClusterSummary): Promise<Omit<PreflightResult, 'estimateBytes'>>
   backup(job: PhysicalBackupJob<C>): Promise<BackupOutput>
-  /** Opens the archive that the server currently writes to. */
-  openArchive(source: SourceContext<C>): WalArchive
+  /** Opens the archive that the server currently writes to, for reading the WAL of the cluster with the given system identifier. */
+  openArchive(source: SourceContext<C>, systemId: string | undefined): WalArchive
   /**
    * Opens the backup of a recovery point for a restore. `needsArchive` is true if the restore replays archived WAL beyond the end of the
    * backup, as in point-in-time recovery.
@@ -76,7 +76,7 @@ export interface WalArchive {
    */
   archiveGet(wal: string, to: string, restored?: InstanceDirs): Promise<boolean>
   hasWal(wal: string): Promise<boolean>
-  /** Lists the archived WAL of the cluster with the given system identifier. Defaults to the current cluster. */
+  /** Lists the archived WAL of the cluster with the given system identifier. Defaults to the cluster that the archive was opened for. */
   archive(systemId?: string): Promise<WalArchiveListing>
   /**
    * Calls `use`, and meanwhile serves archived WAL to the `restore_command` of a recovering server. If the archive becomes unreadable,

@@ -131,7 +131,7 @@ async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Prom
       next: 'restore to a new instance, or stop the server and restore by hand with pgbackrest restore --tablespace-map-all',
     })
   await requireContinuableArchive(engine, job)
-  await planInPlaceRecovery(engine.openArchive(job), job)
+  await planInPlaceRecovery(engine.openArchive(job, job.manifest.consistency.systemId), job)
 }
 
 /**
@@ -150,7 +150,7 @@ async function stage(engine: PhysicalEngine, job: InPlaceJob) {
   const cluster = getLiveCluster(job)
   const { osUser } = cluster
   const { warnings, ...staged } = await stageDirectory(toSwapTarget(cluster, job.manifest.id), job, async (dir) => {
-    const target = await planInPlaceRecovery(engine.openArchive(job), job)
+    const target = await planInPlaceRecovery(engine.openArchive(job, job.manifest.consistency.systemId), job)
     const backup = await engine.openBackup(job, true)
     const restored = await restoreAndReplay({ ...job, dir, stopAt: target.stagingTarget }, backup)
     const { dataDir: path, workDir } = restored.dirs
@@ -200,7 +200,7 @@ async function commit(
   const cluster = getLiveCluster(job)
   const { dataDir } = cluster
   const stagingDir = dirname(staged.path)
-  const archive = engine.openArchive(job)
+  const archive = engine.openArchive(job, job.manifest.consistency.systemId)
   const { keptAs, replacedAt, started } = await archive.serveWal(join(stagingDir, 'engine'), job.signal, async (signal) => {
     const swap = {
       ...toSwapTarget(cluster, job.manifest.id),

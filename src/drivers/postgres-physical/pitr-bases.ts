@@ -1,8 +1,8 @@
 /**
  * Converts the manifests of physical backups to the input for point-in-time recovery planning, and selects the base backup for a target.
  */
-import { errors } from '../../core/errors.ts'
-import { choosePitrBase, type PitrBase, type PitrChoice } from '../../core/pitr-plan.ts'
+import { errors, hasErrorCode } from '../../core/errors.ts'
+import { choosePitrBase, computePitrWindows, type PitrBase, type PitrChoice, type RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { Manifest } from '../../core/records.ts'
 import { parseSegmentTimeline, type WalArchiveListing } from '../../core/wal-lsns.ts'
 import type { ReplayStopTarget } from '../../driver-kit/job.ts'
@@ -57,23 +57,64 @@ export function getRestorePointFields({ consistency }: Manifest): Pick<PitrBase,
   return { nextXid: typeof nextXid === 'string' ? nextXid : undefined, restorePoint: name && lsn ? { name, lsn } : undefined }
 }
 
+/** The archived WAL and the backups of one cluster. `pg_upgrade` and initdb each start a new cluster, with a new system identifier. */
+export interface ClusterHistory {
+  systemId: string | undefined
+  archive: WalArchiveListing
+  /** The backups that have a recovery point. */
+  bases: PitrBase[]
+  /** All backups, if the engine also knows backups without a recovery point. They explain the gaps that pruning has left. */
+  backups?: PitrBase[]
+}
+
+/** Returns the system identifier of the newest cluster, if only earlier clusters have recovery points. */
+const findClusterWithoutBackup = ([newest, ...earlier]: readonly ClusterHistory[]): string | undefined =>
+  newest?.bases.length === 0 && earlier.some(({ bases }) => bases.length > 0) ? newest.systemId : undefined
+
 /**
- * Selects the base backup and timeline for a recovery target. A major upgrade of PostgreSQL starts a separate history of backups and WAL,
- * under a new system identifier. Uses the newest history that can reach the target.
+ * Computes the recovery windows and gaps of each cluster separately, and returns them with the newest cluster last.
  *
  * @param systems - One history per system identifier, newest first.
- * @throws The error from `choosePitrBase` for the newest history, if no history can reach the target.
  */
-export function selectBaseAcrossSystems(
-  systems: readonly { archive: WalArchiveListing; bases: PitrBase[] }[],
-  target: ReplayStopTarget,
-): PitrChoice {
+export function computeWindowsAcrossSystems(systems: readonly ClusterHistory[]): RecoveryWindows {
+  const all = systems.toReversed().map(({ systemId, archive, bases, backups = bases }) => {
+    const { windows, gaps } = computePitrWindows(archive, backups, bases)
+    return { windows: windows.map((window) => ({ ...window, systemId })), gaps }
+  })
+  return {
+    windows: all.flatMap(({ windows }) => windows),
+    gaps: all.flatMap(({ gaps }) => gaps),
+    clusterWithoutBackup: findClusterWithoutBackup(systems),
+  }
+}
+
+/**
+ * Selects the base backup and timeline for a recovery target, in the newest cluster that can reach the target.
+ *
+ * @param systems - One history per system identifier, newest first.
+ * @throws TARGET_OUT_OF_RANGE if the target is the end of the WAL, and only earlier clusters have backups.
+ * @throws The error from `choosePitrBase` for the newest cluster with backups, if no cluster can reach the target.
+ */
+export function selectBaseAcrossSystems(systems: readonly ClusterHistory[], target: ReplayStopTarget): PitrChoice {
+  const withoutBackup = findClusterWithoutBackup(systems)
+  if (target.endOfLog && withoutBackup !== undefined)
+    throw errors.targetOutOfRange(
+      `Cannot recover to the latest state: the newest WAL is from the cluster ${withoutBackup}, which has no backup. A new cluster begins with pg_upgrade or initdb`,
+      { object: withoutBackup, next: 'to restore the earlier cluster, choose a recovery point, or a time from holdfast status --window' },
+    )
+
+  // Every cluster accepts the name of an unknown restore point, so the cluster that is known to have it must be the only candidate.
+  const hasRestorePoint = ({ bases }: ClusterHistory) => bases.some(({ restorePoint }) => restorePoint && restorePoint.name === target.name)
+  const withBackups = systems.filter(({ bases }) => bases.length > 0)
+  const candidates = [systems.filter(hasRestorePoint), withBackups].find(({ length }) => length > 0) ?? systems
+
   const failures: unknown[] = []
-  // `latest` always uses the newest system identifier. Other targets may be earlier than a major upgrade.
-  for (const { archive, bases } of target.endOfLog ? systems.slice(0, 1) : systems) {
+  for (const { archive, bases } of target.endOfLog ? systems.slice(0, 1) : candidates) {
     try {
       return choosePitrBase(bases, target, archive)
     } catch (error) {
+      // This cluster reaches the target. The same LSN or transaction ID in an earlier cluster is unrelated.
+      if (hasErrorCode(error, 'TARGET_AMBIGUOUS')) throw error
       failures.push(error)
     }
   }

@@ -6,13 +6,16 @@ import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { hasErrnoCode, errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { processExists } from '../../process/procfs.ts'
 import { createArtifactSource } from '../stream/artifact-source.ts'
-import { archivePrefix, findWalRecord, parseWalName, type ReadableWalArchive, type WalRecord, type FetchableWalArchive } from './layout.ts'
+import { findClusterWalRecord, findOnlyCluster, listIdentifiedWalFiles } from './clusters.ts'
+import { archivePrefix, parseWalName, type ReadableWalArchive, type WalRecord, type FetchableWalArchive } from './layout.ts'
 
 /**
  * Writes an archived file to `destination` atomically, after checking its digests.
  *
+ * @param name - A file name, or `<system identifier>/<file name>` to select a PostgreSQL cluster.
  * @returns The file's record, or undefined if the file is not archived.
  * @throws NOT_FOUND if the archive is empty, so that an unmounted disk is not mistaken for the end of the WAL.
+ * @throws TARGET_AMBIGUOUS if `name` selects no cluster, and several clusters have the file.
  * @throws INTEGRITY or SIGNATURE_INVALID if the file or its record is damaged.
  */
 export async function fetchWal(
@@ -21,7 +24,10 @@ export async function fetchWal(
   destination: string,
   signal?: AbortSignal,
 ): Promise<WalRecord | undefined> {
-  const record = await findWalRecord(archive, parseWalName(name))
+  const file = parseWalName(name)
+  const systemId =
+    file.kind === 'other' ? undefined : (file.systemId ?? findOnlyCluster(await listIdentifiedWalFiles(archive), name, archive.archive))
+  const record = await findClusterWalRecord(archive, file.name, systemId)
   if (!record) {
     // Only a listing reveals an empty archive, because a missing bucket and a missing object give the same error.
     if (await hasWalObjects(archive)) return undefined

@@ -20,6 +20,8 @@ export interface WalName {
   kind: WalKind
   /** The timeline ID from the file name. Set only for PostgreSQL WAL files. */
   timeline?: number
+  /** The system identifier of the PostgreSQL cluster in whose folder the file is stored. */
+  systemId?: string
 }
 
 const NAME_PATTERNS: [WalKind, RegExp][] = [
@@ -29,44 +31,62 @@ const NAME_PATTERNS: [WalKind, RegExp][] = [
   ['history', /^[0-9A-F]{8}\.history$/],
 ]
 
+const QUALIFIED_NAME = /^(\d{1,20})\/([0-9A-F]{8}[^/]+)$/
+
+const classifyName = (name: string): WalKind => NAME_PATTERNS.find(([, form]) => form.test(name))?.[0] ?? 'other'
+
 /**
- * Classifies a file name and extracts its timeline. Names that PostgreSQL does not use have the kind `other`.
+ * Returns `<system identifier>/<file name>`, which is unique in an archive with several clusters. Returns the name unchanged if the cluster
+ * is unknown, or if the name is not a plain PostgreSQL WAL file name.
+ */
+export const qualifyWalName = (name: string, systemId: string | undefined): string =>
+  systemId === undefined || classifyName(name) === 'other' ? name : `${systemId}/${name}`
+
+/**
+ * Classifies a file name and extracts its timeline. Names that PostgreSQL does not use have the kind `other`. Also accepts the result of
+ * {@link qualifyWalName}.
  *
  * @throws INPUT_INVALID unless the name is a valid key segment of at most 200 characters.
  */
 export function parseWalName(name: string): WalName {
+  const [, systemId, fileName = ''] = QUALIFIED_NAME.exec(name) ?? []
+  if (classifyName(fileName) !== 'other') return { ...parseWalName(fileName), systemId }
   if (name.length > MAX_NAME_LENGTH || name.includes('/') || findKeyProblem(name)) {
     throw errors.inputInvalid(`Cannot archive a file named ${JSON.stringify(name)}`, {
       object: name,
       next: `use 1 to ${MAX_NAME_LENGTH} printable ASCII characters without "/" and "\\", and do not start with "."`,
     })
   }
-  const [kind] = NAME_PATTERNS.find(([, form]) => form.test(name)) ?? ['other' as const]
+  const kind = classifyName(name)
   return kind === 'other' ? { name, kind } : { name, kind, timeline: Number.parseInt(name.slice(0, 8), 16) }
 }
 
 export const archivePrefix = (archive: string): string => `${WAL_ROOT}${archive}/`
 
 /** Returns the key prefix of a file's record and data objects. */
-export function walFilePrefix(archive: string, { name, timeline }: WalName): string {
-  return `${archivePrefix(archive)}${timeline === undefined ? OTHER_FOLDER : name.slice(0, 8)}/${name}/`
+export function walFilePrefix(archive: string, { name, timeline, systemId }: WalName): string {
+  const clusterFolder = systemId === undefined ? '' : `${systemId}/`
+  return `${archivePrefix(archive)}${clusterFolder}${timeline === undefined ? OTHER_FOLDER : name.slice(0, 8)}/${name}/`
 }
 
 export const walRecordKey = (archive: string, name: WalName): string => `${walFilePrefix(archive, name)}${RECORD_FILE}`
 
 /**
- * Parses an object key of a WAL archive. Returns the name of the archived file, and whether the object is that file's signed record.
- * Returns undefined for unrelated keys.
+ * Parses an object key of a WAL archive. Returns the qualified name of the archived file, and whether the object is that file's signed
+ * record. Returns undefined for unrelated keys.
  */
 export function parseWalKey(archive: string, key: string): { name: string; isRecord: boolean } | undefined {
-  const [, name, file] = /^[^/]+\/([^/]+)\/([^/]+)$/.exec(key.slice(archivePrefix(archive).length)) ?? []
-  return name === undefined ? undefined : { name, isRecord: file === RECORD_FILE }
+  const [, systemId, name, file] = /^(?:(\d{1,20})\/)?[^/]+\/([^/]+)\/([^/]+)$/.exec(key.slice(archivePrefix(archive).length)) ?? []
+  if (name === undefined || (systemId !== undefined && classifyName(name) === 'other')) return undefined
+  return { name: qualifyWalName(name, systemId), isRecord: file === RECORD_FILE }
 }
 
 /** The signed record of an archived file. It is written once, after the data; a file without a record is not archived. */
 export const walRecordSchema = defineRecord('wal', {
   archive: z.string(),
   name: z.string(),
+  /** The system identifier of the PostgreSQL cluster that wrote the file, if it is known. */
+  systemId: z.string().optional(),
   archivedAt: z.iso.datetime({ offset: true }),
   /** The file's modification time. Everything logged up to that time is in this file or an earlier one. */
   writtenAt: z.iso.datetime({ offset: true }),
@@ -115,9 +135,9 @@ export async function findWalRecord(archive: ReadableWalArchive, name: WalName):
 export async function readWalRecord(archive: ReadableWalArchive, name: WalName): Promise<{ record: WalRecord; bytes: Buffer }> {
   const key = walRecordKey(archive.archive, name)
   const { record, bytes } = await readRecord(archive, walRecordSchema, key)
-  // A valid record that was copied from another name or archive would supply the wrong WAL.
-  if (record.archive === archive.archive && record.name === name.name) return { record, bytes }
-  throw misplacedRecordError(key, `it belongs to ${record.archive} ${record.name}`)
+  // A valid record that was copied from another name, cluster or archive would supply the wrong WAL.
+  if (record.archive === archive.archive && record.name === name.name && record.systemId === name.systemId) return { record, bytes }
+  throw misplacedRecordError(key, `it belongs to ${record.archive} ${qualifyWalName(record.name, record.systemId)}`)
 }
 
 /** Returns true if a key has the name of an archived file's record or data, in any archive. */

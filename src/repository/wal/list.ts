@@ -1,12 +1,18 @@
 /** Lists the contents of a WAL archive: its timelines, gaps and damaged records. */
 import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, parseSegmentTimeline } from '../../core/wal-lsns.ts'
-import { archivePrefix, findWalRecord, parseWalKey, parseWalName, type ReadableWalArchive, walRecordKey, isWalKey } from './layout.ts'
+import { type IdentifiableWalArchive, identifyWalFiles, listSystemIds, selectClusterFiles } from './clusters.ts'
+import { type ArchivedWalFile, listWalFiles } from './files.ts'
+import { findWalRecord, parseWalName, qualifyWalName, type ReadableWalArchive, walRecordKey } from './layout.ts'
 import { detectSeries, type SegmentSeries, findWalGaps, type WalGap } from './gaps.ts'
 import { compareKeys } from '../stores/store.ts'
 import { type CatalogProblem, readOrReport } from '../catalog/signed-records.ts'
 
+export { type ArchivedWalFile, listWalFiles }
+
 interface TimelineSummary {
+  /** The system identifier of the cluster. Present only if the archive has several clusters. */
+  systemId?: string
   timeline: number
   segments: number
   first: string
@@ -18,9 +24,10 @@ interface TimelineSummary {
 
 /** A summary of a WAL archive, as `holdfast wal list` shows it. */
 export interface WalArchiveSummary {
+  /** The segment size of the cluster that archived last. */
   segmentBytes: number
   timelines: TimelineSummary[]
-  gaps: WalGap[]
+  gaps: (WalGap & Pick<TimelineSummary, 'systemId'>)[]
   /** The time at which the newest file was archived, or null if the archive is empty. */
   newestAt: string | null
   /**
@@ -51,33 +58,37 @@ interface WalSummaryOptions {
   signal?: AbortSignal
 }
 
-/** A file in a WAL archive, as derived from the store's listing. */
-export interface ArchivedWalFile {
-  name: string
-  /** The time when the file was archived: the modification time of its signed record, or of its newest object if the record is missing. */
-  archivedAt: Date
-  storedBytes: number
-  /** Keys of the file's data objects, excluding its record. */
-  objects: string[]
-}
-
 /** Summarizes a WAL archive from the store's listing and the signed records of its files. Needs no decryption key. */
 export async function summarizeWalArchive(
-  archive: ReadableWalArchive,
+  archive: IdentifiableWalArchive,
   { names, records = false, signal }: WalSummaryOptions = {},
 ): Promise<WalArchiveSummary> {
   const { files, unrecorded } = await listWalFiles(archive)
   const unreadable = records ? await findDamagedRecords(archive, getFileNames(files), signal) : []
   const damagedNames = new Set(unreadable.map(({ name }) => name))
-  const readable = files.filter(({ name }) => !damagedNames.has(name))
   const segments = files.filter(isSegment)
-  const wal = await readPostgresArchive(archive, files, readable)
+
+  // Each cluster has its own timelines and gaps.
+  const identified = await identifyWalFiles(archive, files)
+  const systemIds = listSystemIds(identified.toSorted((a, b) => b.archivedAt.getTime() - a.archivedAt.getTime())).reverse()
+  const clusters = await mapConcurrently(systemIds.length > 0 ? systemIds : [undefined], async (systemId) => {
+    const own = selectClusterFiles(identified, systemId)
+    const readable = own.filter(({ name }) => !damagedNames.has(name))
+    const label = systemIds.length > 1 ? { systemId } : {}
+    const wal = await readPostgresArchive(archive, own, readable)
+    return {
+      segmentBytes: wal.segmentBytes,
+      timelines: summarizeTimelines(own.filter(isSegment)).map((timeline) => ({ ...label, ...timeline })),
+      gaps: findWalGaps(wal).map((gap) => ({ ...label, ...gap })),
+    }
+  })
+
   const otherNames = getFileNames(files).filter((name) => parseWalName(name).kind === 'other')
   const { series, unread } = detectSeries(otherNames, names)
   return {
-    segmentBytes: wal.segmentBytes,
-    timelines: summarizeTimelines(segments),
-    gaps: findWalGaps(wal),
+    segmentBytes: clusters.at(-1)?.segmentBytes ?? DEFAULT_SEGMENT_BYTES,
+    timelines: clusters.flatMap(({ timelines }) => timelines),
+    gaps: clusters.flatMap(({ gaps }) => gaps),
     newestAt: findNewestArchiveTime(files),
     others: files.length - segments.length,
     series,
@@ -88,9 +99,9 @@ export async function summarizeWalArchive(
 }
 
 /**
- * Returns the segment size, segments and timeline histories of a PostgreSQL WAL archive, for planning a recovery.
+ * Returns the segment size, segments and timeline histories of one PostgreSQL cluster, for planning a recovery.
  *
- * @param files - All files in the archive.
+ * @param files - All files of that cluster. See `selectClusterFiles`.
  * @param readable - The subset of `files` whose signed metadata is intact. Defaults to all files. Reading damaged metadata throws.
  */
 export async function readPostgresArchive(
@@ -109,7 +120,7 @@ export async function readPostgresArchive(
   }
   return {
     segmentBytes: record?.artifact.plainBytes ?? DEFAULT_SEGMENT_BYTES,
-    segments: files.filter(isSegment).map(({ name, archivedAt }) => ({ wal: name, storedAt: archivedAt.toISOString() })),
+    segments: files.filter(isSegment).map(({ name, archivedAt }) => ({ wal: parseWalName(name).name, storedAt: archivedAt.toISOString() })),
     histories,
   }
 }
@@ -122,35 +133,10 @@ function findNewestArchiveTime(files: readonly ArchivedWalFile[]): string | null
   return times.length === 0 ? null : new Date(times.reduce((a, b) => Math.max(a, b))).toISOString()
 }
 
-/**
- * Lists the files of a WAL archive. `files` has the completely archived files, and `unrecorded` the files with data but no signed record.
- */
-export async function listWalFiles({ archive, store }: Pick<ReadableWalArchive, 'archive' | 'store'>) {
-  const found = new Map<string, ArchivedWalFile & { record?: Date }>()
-  for await (const { key, size, modified } of store.list(archivePrefix(archive))) {
-    const parsed = parseWalKey(archive, key)
-    if (!parsed || !isWalKey(key)) continue
-    const entry = found.get(parsed.name) ?? { name: parsed.name, archivedAt: modified, storedBytes: 0, objects: [] }
-    found.set(parsed.name, entry)
-    if (parsed.isRecord) entry.record = modified
-    else {
-      entry.storedBytes += size
-      entry.objects.push(key)
-    }
-    if (modified > entry.archivedAt) entry.archivedAt = modified
-  }
-  const files: ArchivedWalFile[] = []
-  const unrecorded: ArchivedWalFile[] = []
-  for (const { record, ...file } of found.values()) {
-    if (record) files.push({ ...file, archivedAt: record })
-    else unrecorded.push(file)
-  }
-  return { files, unrecorded }
-}
-
 function summarizeTimelines(segments: ArchivedWalFile[]): TimelineSummary[] {
   const timelines = new Map<number, TimelineSummary>()
-  for (const { name, archivedAt, storedBytes } of segments.toSorted((a, b) => compareKeys(a.name, b.name))) {
+  const unqualified = segments.map((file) => ({ ...file, name: parseWalName(file.name).name }))
+  for (const { name, archivedAt, storedBytes } of unqualified.sort((a, b) => compareKeys(a.name, b.name))) {
     const timeline = parseSegmentTimeline(name)
     const { segments: count = 0, first = name, storedBytes: bytes = 0 } = timelines.get(timeline) ?? {}
     const lastAt = archivedAt.toISOString()
@@ -170,7 +156,7 @@ export async function findDamagedRecords(archive: ReadableWalArchive, names: str
     signal?.throwIfAborted()
     const problems: CatalogProblem[] = []
     await readOrReport(problems, walRecordKey(archive.archive, file), () => findWalRecord(archive, file))
-    return problems.map((problem) => ({ name: file.name, ...problem }))
+    return problems.map((problem) => ({ name: qualifyWalName(file.name, file.systemId), ...problem }))
   })
   return damaged.flat()
 }

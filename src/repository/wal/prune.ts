@@ -1,28 +1,33 @@
 /** Selects and deletes archived WAL files that are no longer needed. */
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { type Store, compareKeys } from '../stores/store.ts'
-import type { ArchivedWalFile } from './list.ts'
+import { findOnlyCluster, type IdentifiedWalFile, selectClusterFiles } from './clusters.ts'
+import type { ArchivedWalFile } from './files.ts'
 import { parseWalName, walRecordKey, findWalRecord, type ReadableWalArchive } from './layout.ts'
 
 /**
  * Returns the files that precede the oldest segment to keep, in deletion order.
  *
  * Segment numbers continue across timelines, so earlier segments of older timelines are included. Newer timelines are kept, because they
- * may have branched off earlier. History files are always kept.
+ * may have branched off earlier. History files are always kept, and so are the files of other clusters.
  *
- * @param oldest - A segment name, or the name of a base backup's `.backup` file, which starts with its first segment.
+ * @param oldest - A segment name, or the name of a base backup's `.backup` file, which starts with its first segment. The prefix
+ *   `<system identifier>/` selects a cluster.
+ * @throws TARGET_AMBIGUOUS if `oldest` selects no cluster, and several clusters have that segment.
  * @throws INPUT_INVALID if `oldest` is not such a name.
  * @throws NOT_FOUND if the archive does not contain that segment.
  */
-export function selectWalFilesBefore(files: readonly ArchivedWalFile[], oldest: string, archive: string): ArchivedWalFile[] {
+export function selectWalFilesBefore(all: readonly IdentifiedWalFile[], oldest: string, archive: string): ArchivedWalFile[] {
   const limit = parseWalPosition(oldest)
   if (!limit)
     throw errors.inputInvalid(`${JSON.stringify(oldest)} is not the name of a WAL segment`, {
       object: oldest,
       next: 'give the oldest segment to keep, like 0000000100000000000000A3, or the .backup file of the oldest base backup',
     })
-  const segment = oldest.slice(0, 24)
-  if (!files.some(({ name }) => name === segment))
+  const { name: oldestName, systemId } = parseWalName(oldest)
+  const segment = oldestName.slice(0, 24)
+  const files = selectClusterFiles(all, systemId ?? findOnlyCluster(all, segment, archive))
+  if (!files.some(({ name }) => parseWalName(name).name === segment))
     throw errors.notFound(`Cannot prune ${archive}: it does not have ${segment}, the oldest segment to keep`, {
       object: segment,
       next: `list its segments: holdfast wal list ${archive}`,
@@ -40,8 +45,8 @@ export function selectWalFilesBefore(files: readonly ArchivedWalFile[], oldest: 
  * Parses the timeline and segment number from a WAL file name, or returns undefined if the name contains no segment number. `number` sorts
  * in WAL order for any segment size.
  */
-function parseWalPosition(name: string): { timeline: number; number: string } | undefined {
-  const { kind, timeline } = parseWalName(name)
+function parseWalPosition(qualifiedName: string): { timeline: number; number: string } | undefined {
+  const { name, kind, timeline } = parseWalName(qualifiedName)
   if (kind === 'other' || kind === 'history' || timeline === undefined) return undefined
   return { timeline, number: name.slice(8, 24) }
 }

@@ -6,7 +6,7 @@ import { text } from 'node:stream/consumers'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { signRecord } from '../catalog/signed-records.ts'
 import type { Signer } from '../catalog/signing.ts'
-import { errors, messageOf, hasErrorCode } from '../../core/errors.ts'
+import { errors, messageOf, hasErrorCode, isIntegrityError } from '../../core/errors.ts'
 import { VERSION } from '../../core/version.ts'
 import { parseHistory } from '../../core/wal-lsns.ts'
 import { createArtifactSink } from '../stream/artifact-sink.ts'
@@ -21,12 +21,15 @@ import {
   walRecordKey,
   walRecordSchema,
 } from './layout.ts'
+import { readWalFileSystemId } from './system-id.ts'
 
 export interface WritableWalArchive extends ReadableWalArchive {
   store: Store
   signer: Signer | undefined
   recipients: readonly string[]
   compressionLevel: number
+  /** The decryption key, if this machine has it. Used only to find the cluster of a file that an earlier version archived. */
+  identityFile?: string | undefined
 }
 
 interface WalPushResult {
@@ -37,6 +40,10 @@ interface WalPushResult {
   storedBytes: number
 }
 
+const SHARED_ARCHIVE_HINT = 'find out which other server uses this archive, and give each server its own'
+const DIVERGED_CLUSTER_HINT =
+  'either an older copy of the data directory was put back, or a copy of this cluster runs on another server. To keep the data of this server, give it a new archive and take a full backup: see "When a file conflicts" in docs/wal.md'
+
 const MIB = 1024 * 1024
 /** The maximum size of a file that is uploaded in one request. Unlike a multipart upload, an interrupted request leaves no data behind. */
 const MAX_SINGLE_REQUEST_BYTES = 64 * MIB
@@ -45,13 +52,13 @@ const estimateMaxStoredBytes = (bytes: number): number => bytes + Math.ceil(byte
 
 /**
  * Archives a WAL file: uploads the data, and then a signed metadata record that refers to the data. Resolves once both are durable.
- * Idempotent. Concurrent calls for the same file never delete each other's data.
+ * Idempotent. Concurrent calls for the same file never delete each other's data. A PostgreSQL file is stored in the folder of its cluster.
  *
- * @throws STORE_CONFLICT if different content is archived under the same name. That content is kept.
+ * @throws STORE_CONFLICT if the same cluster has archived different content under the same name. That content is kept.
  * @throws INPUT_INVALID if the file is unreadable, is a truncated segment, or changes during the push.
  */
 export async function pushWal(archive: WritableWalArchive, path: string, signal?: AbortSignal): Promise<WalPushResult> {
-  const name = parseWalName(basename(path))
+  const fileName = parseWalName(basename(path))
   const store = tolerateDeniedCleanup(archive.store)
   // Check the ID first, so that a file found in the wrong repository does not count as archived.
   await store.checkId?.()
@@ -60,9 +67,10 @@ export async function pushWal(archive: WritableWalArchive, path: string, signal?
     throw errors.inputInvalid(`Cannot read ${path}: ${messageOf(error)}`, { object: path, next, cause: error })
   })
   try {
-    const size = await validateWalFileSize(file, path, name)
+    const size = await validateWalFileSize(file, path, fileName)
+    const name = { ...fileName, systemId: await readWalFileSystemId(path, fileName) }
     const job = { archive: { ...archive, store }, name, file, path, signal }
-    const pushed = (await compareWithArchived(job)) ?? (await archiveFile(job))
+    const pushed = (await compareWithArchived(job)) ?? (await compareWithUnlabeled(job)) ?? (await archiveFile(job))
     if (size > MAX_SINGLE_REQUEST_BYTES) await abortPendingUploads(store, walFilePrefix(archive.archive, name))
     const { plainBytes, storedBytes } = pushed.record.artifact
     return { name: name.name, outcome: pushed.outcome, plainBytes, storedBytes }
@@ -107,6 +115,7 @@ async function createSignedWalRecord({ archive, name, file, signal }: PushJob, a
     type: 'wal',
     archive: archive.archive,
     name: name.name,
+    systemId: name.systemId,
     archivedAt: new Date().toISOString(),
     writtenAt: (await file.stat()).mtime.toISOString(),
     holdfastVersion: VERSION,
@@ -157,6 +166,23 @@ async function compareWithWinner(job: PushJob, cause?: unknown): Promise<PushOut
 }
 
 /**
+ * Like {@link compareWithArchived}, for a file of the same name that an earlier version stored outside the cluster's folder. A different
+ * file is a conflict only if it is known to come from the same cluster.
+ */
+async function compareWithUnlabeled(job: PushJob): Promise<PushOutcome | undefined> {
+  const { systemId, ...name } = job.name
+  if (systemId === undefined) return undefined
+  try {
+    return await compareWithArchived({ ...job, name })
+  } catch (error) {
+    if (!hasErrorCode(error, 'STORE_CONFLICT') && !isIntegrityError(error)) throw error
+    const { identifyUnlabeledFile } = await import('./clusters.ts')
+    if ((await identifyUnlabeledFile(job.archive, name.name)) === systemId) throw error
+    return undefined
+  }
+}
+
+/**
  * Compares the local file with the archived file of the same name. Returns the outcome `same` if they match, or undefined if the file is
  * not archived. Throws if the archived file differs or is damaged.
  */
@@ -170,7 +196,7 @@ async function compareWithArchived(job: PushJob): Promise<PushOutcome | undefine
   if (digest !== artifact.contentBlake3) {
     throw errors.storeConflict(
       `Cannot archive ${name}: ${archive} already has a different file of that name, archived at ${archivedAt} with BLAKE3 ${artifact.contentBlake3}; this one has ${digest}`,
-      { object: name, next: 'find out which other server uses this archive, and give each server its own' },
+      { object: name, next: job.name.kind === 'other' ? SHARED_ARCHIVE_HINT : DIVERGED_CLUSTER_HINT },
     )
   }
   const { size } = objects.find(({ key }) => key === artifact.key) ?? {}

@@ -12,7 +12,7 @@ import { getPhysicalBackup } from '../../../src/drivers/postgres-physical/pitr-b
 import { run } from '../../../src/process/run.ts'
 import { until } from '../../../src/concurrency/wait.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../../conformance/driver.ts'
-import { type BasebackupSource, createBasebackupSource } from '../../support/basebackup.ts'
+import { type BasebackupSource, createBasebackupSource, listStored } from '../../support/basebackup.ts'
 import { commandOf } from '../../support/format.ts'
 import { withClient } from '../../support/session.ts'
 import { bindInPlace } from '../../support/bound-in-place.ts'
@@ -121,7 +121,7 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17 with summarize_wal
       const rows = await inCopy(source, full, target, (_, query) => query('select count(*)::int as visits from visits'))
       expect(rows).toEqual([{ visits }])
     }
-    expect(await source.driver.pointInTime.window()).toMatchObject({ windows: [{ timeline: 1 }], gaps: [] })
+    expect(await source.driver.pointInTime.window(listStored(full))).toMatchObject({ windows: [{ timeline: 1 }], gaps: [] })
   })
 
   it('restore --offline prints commands that build a complete data directory', async () => {

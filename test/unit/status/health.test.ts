@@ -87,6 +87,8 @@ const CASES: [HealthReason['code'] | 'none', State, Health, Health | undefined, 
   ['clockWrong', source({ futureDated: ['p9'] }), 'unknown', 'unknown', 3],
   ['primaryMissing', source({ notInPrimary: 'hot' }), 'degraded', 'degraded', 3],
   ['walUnreadable', source({ windowProblem: 'no stanza' }), 'unknown', 'unknown', 3],
+  ['archiverFailing', source({ archiverFailure: 'archive_mode is off' }), 'failing', 'failing', 3],
+  ['clusterWithoutBackup', source({ window: { windows: [], gaps: [], clusterWithoutBackup: '7' } }), 'stale', 'stale', 3],
   ['walGap', source({ walGaps: 2 }), 'degraded', 'degraded', 3],
   ['lostWithSite', source({ withoutSite: [{ site: 'east', state: 'lost', detail: 'hot is in east' }] }), 'degraded', 'degraded', 3],
   [

@@ -37,8 +37,8 @@ export async function backup(job: Omit<BasebackupJob, 'dir'>): Promise<BackupOut
 
 async function takeBackup(job: BasebackupJob): Promise<BackupOutput> {
   const { connection, request } = job
-  const archive = openPushedArchive(job)
   const { systemId, segmentBytes, bytes, superuser } = await describeCluster(connection)
+  const archive = openPushedArchive(job, systemId)
   const taken = await withWalSender(job, (named) => backUpClusterFiles({ ...job, connection: named }, systemId))
   const mark = await markBackupEnd(job, archive, request.attempt > 1)
   const { timeline, lsnStart, lsnStop } = taken.summary

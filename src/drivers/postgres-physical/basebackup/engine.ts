@@ -14,13 +14,13 @@ import type { RestoreJob, SourcePreflightCheck } from '../../../driver-kit/job.t
 import { noteCheck, requiredCheck } from '../../../driver-kit/checks.ts'
 import type { BasebackupConfig } from '../config.ts'
 import type { InstanceDirs, PhysicalEngine } from '../engine.ts'
-import { getPhysicalBackup, pitrBaseFromManifest, rejectSequenceTarget, selectBaseAcrossSystems } from '../pitr-bases.ts'
+import { getPhysicalBackup, rejectSequenceTarget, selectBaseAcrossSystems } from '../pitr-bases.ts'
 import { requireSpace, resolveServerBinDir } from '../restore.ts'
 import { MAPS_REMOVED_NOTE, removeVisibilityMaps } from '../visibility-maps.ts'
 import { backup } from './backup.ts'
 import { listBackupArchives } from './pg-basebackup.ts'
 import {
-  getArchiveName,
+  listClusterHistories,
   openEmptyArchive,
   openPushedArchive,
   planWalPruning,
@@ -43,7 +43,9 @@ export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
   async openBackup(job, needsArchive) {
     const { role = 'postgres', database = role, archive = job.config.wal.archive, segmentBytes } = getPhysicalBackup(job.manifest)
     return {
-      archive: needsArchive ? openPushedArchive(job, archive) : openEmptyArchive(job, archive, segmentBytes),
+      archive: needsArchive
+        ? openPushedArchive(job, job.manifest.consistency.systemId, archive)
+        : openEmptyArchive(job, archive, segmentBytes),
       role,
       database,
       restoreFiles: (dirs) => restoreFiles(job, dirs),
@@ -60,11 +62,8 @@ export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
     async plan(source, target, manifests) {
       rejectSequenceTarget(target)
       const { wal } = source.config
-      const systems = [wal.archive, ...wal.previousArchives].map(async (name) => ({
-        archive: await openPushedArchive(source, name).archive(),
-        bases: manifests.filter((manifest) => getArchiveName(manifest) === name).map(pitrBaseFromManifest),
-      }))
-      const { label, timeline } = selectBaseAcrossSystems(await Promise.all(systems), target)
+      const systems = [wal.archive, ...wal.previousArchives].map((name) => listClusterHistories(source, name, manifests))
+      const { label, timeline } = selectBaseAcrossSystems((await Promise.all(systems)).flat(), target)
       return { label, timeline, pointId: label }
     },
     window: readRecoverableWindows,

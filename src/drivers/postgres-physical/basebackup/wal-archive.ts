@@ -1,37 +1,53 @@
 /** Reads the WAL archive that `holdfast wal push` fills, and plans its pruning. */
-import { errors } from '../../../core/errors.ts'
+import { mapConcurrently } from '../../../concurrency/parallel.ts'
+import { errors, ignoreErrorCodes } from '../../../core/errors.ts'
 import { parseDurationMs } from '../../../core/format.ts'
-import { computePitrWindows, type RecoveryWindows } from '../../../core/pitr-plan.ts'
+import type { RecoveryWindows } from '../../../core/pitr-plan.ts'
 import type { Manifest } from '../../../core/records.ts'
-import { DEFAULT_SEGMENT_BYTES, formatLsn, parseSegmentName, parseSegmentTimeline } from '../../../core/wal-lsns.ts'
+import { DEFAULT_SEGMENT_BYTES, parseSegmentName } from '../../../core/wal-lsns.ts'
 import { planArchivePruning, type WalPrunePlan } from '../../../core/wal-retention.ts'
 import { readWalWithFallback } from '../../../repository/try-repositories.ts'
+import { findClusterWalRecord, listIdentifiedWalFiles, listSystemIds, selectClusterFiles } from '../../../repository/wal/clusters.ts'
 import { fetchWal } from '../../../repository/wal/fetch.ts'
-import { type FetchableWalArchive, findWalRecord, parseWalName } from '../../../repository/wal/layout.ts'
-import { listWalFiles, readPostgresArchive } from '../../../repository/wal/list.ts'
-import type { WalPruneRequest } from '../../../driver-kit/capabilities.ts'
+import { type FetchableWalArchive, findWalRecord, parseWalName, qualifyWalName } from '../../../repository/wal/layout.ts'
+import { type ArchivedWalFile, readPostgresArchive } from '../../../repository/wal/list.ts'
+import type { StoredPointLister, WalPruneRequest } from '../../../driver-kit/capabilities.ts'
 import type { SourceContext } from '../../../driver-kit/job.ts'
 import type { BasebackupConfig } from '../config.ts'
 import type { WalArchive } from '../engine.ts'
-import { getPhysicalBackup, type PhysicalBackup } from '../pitr-bases.ts'
+import {
+  type ClusterHistory,
+  computeWindowsAcrossSystems,
+  getPhysicalBackup,
+  type PhysicalBackup,
+  pitrBaseFromManifest,
+} from '../pitr-bases.ts'
 import { serveWal } from './serve-wal.ts'
 
 type BasebackupSource = SourceContext<BasebackupConfig>
+
+const MIN_SEGMENT_BYTES = 1024 * 1024
 
 async function openStoredArchive(source: BasebackupSource, name: string): Promise<FetchableWalArchive> {
   if (!source.archive) throw errors.unexpected('the driver has no access to its WAL archive', { object: name })
   return source.archive(name)
 }
 
-/** Returns a reader for the named WAL archive. The archive is opened on first use. If opening fails, the next call retries. */
-export function openPushedArchive(source: BasebackupSource, name = source.config.wal.archive): WalArchive {
+/**
+ * Returns a reader for the WAL of the cluster `systemId` in the named archive. The archive is opened on first use. If opening fails, the
+ * next call retries.
+ */
+export function openPushedArchive(source: BasebackupSource, systemId: string | undefined, name = source.config.wal.archive): WalArchive {
   let opened: FetchableWalArchive | undefined
   const open = async () => (opened ??= await openStoredArchive(source, name))
   return withServing(source, {
     name,
-    archive: async () => readPostgresArchive(await open(), (await listWalFiles(await open())).files),
-    hasWal: async (wal) => (await findWalRecord(await open(), parseWalName(wal))) !== undefined,
-    archiveGet: async (wal, to) => (await readWalWithFallback(await open(), (replica) => fetchWal(replica, wal, to))).found !== undefined,
+    archive: async (id = systemId) => readPostgresArchive(await open(), selectClusterFiles(await listIdentifiedWalFiles(await open()), id)),
+    hasWal: async (wal) => (await findClusterWalRecord(await open(), wal, systemId)) !== undefined,
+    async archiveGet(wal, to) {
+      const { found } = await readWalWithFallback(await open(), (replica) => fetchWal(replica, qualifyWalName(wal, systemId), to))
+      return found !== undefined
+    },
   })
 }
 
@@ -53,27 +69,45 @@ const withServing = ({ config }: BasebackupSource, archive: Omit<WalArchive, 'se
 })
 
 /**
- * Returns the time ranges to which the source can be recovered. Each range needs a base backup and unbroken WAL after it. The base backups
- * are identified by the history files (`<segment>.<offset>.backup`) that PostgreSQL writes to the WAL archive.
+ * Returns the WAL and the backups of each cluster in the named archive, beginning with the cluster that was active last.
+ *
+ * @param manifests - The recovery points of the source. Those of other archives are ignored.
  */
-export async function readRecoverableWindows(source: BasebackupSource): Promise<RecoveryWindows> {
-  const archive = await openStoredArchive(source, source.config.wal.archive)
-  const { files } = await listWalFiles(archive)
-  const listing = await readPostgresArchive(archive, files)
-  const histories = files.filter(({ name }) => parseWalName(name).kind === 'backup')
-  const bases = histories.map(({ name, archivedAt }) => {
-    const wal = name.slice(0, 24)
-    const segmentStart = BigInt(parseSegmentName(wal, listing.segmentBytes)?.number ?? 0) * BigInt(listing.segmentBytes)
-    const lsnStop = formatLsn(segmentStart + BigInt(`0x${name.slice(25, 33)}`))
-    const stoppedAt = archivedAt.toISOString()
-    return { label: name, timeline: parseSegmentTimeline(wal), systemId: '', walStart: wal, walStop: wal, lsnStop, stoppedAt }
+export async function listClusterHistories(source: BasebackupSource, name: string, manifests: readonly Manifest[]) {
+  return readClusterHistories(await openStoredArchive(source, name), manifests)
+}
+
+async function readClusterHistories(archive: FetchableWalArchive, manifests: readonly Manifest[]): Promise<ClusterHistory[]> {
+  const files = await listIdentifiedWalFiles(archive)
+  const points = manifests.filter((manifest) => getArchiveName(manifest) === archive.archive)
+  const systemIds = [...new Set([...points.map(({ consistency }) => consistency.systemId), ...listSystemIds(files)])]
+  const histories = await mapConcurrently(systemIds.length > 0 ? systemIds : [undefined], async (systemId) => {
+    const bases = points.filter(({ consistency }) => consistency.systemId === systemId).map(pitrBaseFromManifest)
+    const lastFile = findLastArchived(files.filter((file) => file.systemId === systemId))
+    // In a replica repository, the listing has the time of the replication. The record has the time of the archiving.
+    const record =
+      lastFile && (await findWalRecord(archive, parseWalName(lastFile.name)).catch(ignoreErrorCodes('SIGNATURE_INVALID', 'INTEGRITY')))
+    const lastArchivedAt = new Date(record?.archivedAt ?? lastFile?.archivedAt ?? 0).getTime()
+    const activeAt = bases.reduce((last, { stoppedAt }) => Math.max(last, Date.parse(stoppedAt)), lastArchivedAt)
+    return { systemId, bases, activeAt, archive: await readPostgresArchive(archive, selectClusterFiles(files, systemId)) }
   })
-  const found = computePitrWindows(listing, bases)
+  return histories.sort((a, b) => b.activeAt - a.activeAt)
+}
+
+const findLastArchived = <File extends ArchivedWalFile>(files: readonly File[]): File | undefined =>
+  files.reduce<File | undefined>((last, file) => (last && last.archivedAt > file.archivedAt ? last : file), undefined)
+
+/**
+ * Returns the time ranges to which the source can be recovered. Each range starts at a stored recovery point, and needs
+ * unbroken WAL after it. The `.backup` files in the archive do not count, because a backup can fail after the server has archived that file.
+ */
+export async function readRecoverableWindows(source: BasebackupSource, listPoints?: StoredPointLister): Promise<RecoveryWindows> {
+  const archive = await openStoredArchive(source, source.config.wal.archive)
+  const manifests = await mapConcurrently((await listPoints?.()) ?? [], async (point) => (await point.readManifest()) ?? [])
+  const found = computeWindowsAcrossSystems(await readClusterHistories(archive, manifests.flat()))
   // In a replica repository, the listing has the time of the replication, which would overstate the window.
-  for (const { from, to } of archive.replicaRepository === undefined ? [] : found.windows) {
-    from.time = (await findWalRecord(archive, parseWalName(from.label)))?.archivedAt ?? from.time
-    to.time = (await findWalRecord(archive, parseWalName(to.wal)))?.archivedAt ?? from.time
-  }
+  for (const { systemId, from, to } of archive.replicaRepository === undefined ? [] : found.windows)
+    to.time = (await findClusterWalRecord(archive, to.wal, systemId))?.archivedAt ?? from.time
   return found
 }
 
@@ -106,16 +140,50 @@ export function planWalPruning(
   const own = points.filter((manifest) => getArchiveName(manifest) === archive)
   const usable = own.filter(({ id }) => !unusable.includes(id))
   const bases = [...selectBasesSince(own, since), ...selectBasesSince(usable, since)]
-  const segmentBytes = bases[0] && getPhysicalBackup(bases[0]).segmentBytes
-  const segmentNumber = (name: string) => parseSegmentName(name.slice(0, 24), segmentBytes)?.number ?? 0
+  if (bases.length === 0 && archive === wal.archive) return planArchivePruning([], { before, isCurrent: true })
+
+  // WAL positions are comparable only within one cluster.
+  const positioned = files.filter(({ name }) => !['history', 'other'].includes(parseWalName(name).kind))
+  const lastFile = findLastArchived(positioned)
+  const plans = [...Map.groupBy(positioned, ({ name }) => parseWalName(name).systemId)].map(([systemId, ofCluster]) => {
+    const dependents =
+      systemId === undefined
+        ? selectUnlabeledDependents(bases, ofCluster, files)
+        : bases.filter(({ consistency }) => consistency.systemId === systemId)
+    const isCurrent = archive === wal.archive && lastFile !== undefined && ofCluster.includes(lastFile)
+    return planClusterPruning(ofCluster, dependents, { before, isCurrent })
+  })
+  const needs = plans.flatMap(({ needed }) => needed ?? [])
+  return {
+    prunable: plans.flatMap(({ prunable }) => prunable),
+    needed: needs[0] && { segments: needs.reduce((sum, { segments }) => sum + segments, 0), by: needs[0].by },
+  }
+}
+
+/**
+ * Returns the backups that may need WAL that is stored outside the folder of a cluster. That excludes only a backup whose WAL starts in
+ * such a folder, and which completed after the last unlabeled file was archived.
+ */
+function selectUnlabeledDependents(bases: readonly Manifest[], unlabeled: readonly ArchivedWalFile[], all: readonly ArchivedWalFile[]) {
+  const names = new Set(all.map(({ name }) => name))
+  const lastArchivedAt = findLastArchived(unlabeled)?.archivedAt.getTime() ?? 0
+  return bases.filter((manifest) => {
+    const startsInFolder = names.has(`${manifest.consistency.systemId}/${getPhysicalBackup(manifest).walStart}`)
+    return !startsInFolder || Date.parse(manifest.completedAt) <= lastArchivedAt
+  })
+}
+
+function planClusterPruning(files: readonly ArchivedWalFile[], bases: readonly Manifest[], rules: { before: Date; isCurrent: boolean }) {
+  // The smallest segment size accepts every file name, and keeps the order of the names for any actual size.
+  const segmentNumber = (name: string) => parseSegmentName(parseWalName(name).name.slice(0, 24), MIN_SEGMENT_BYTES)?.number ?? 0
   // Take the minimum over all bases. After a restore in place to an earlier time, a newer backup may start at a lower WAL position.
   const [oldest] = bases
     .map((manifest) => ({ id: manifest.id, position: segmentNumber(getPhysicalBackup(manifest).walStart) }))
     .sort((a, b) => a.position - b.position)
   // Skip recent files. After a timeline switch, a recent file can have a lower WAL position than expired files, and would block pruning.
   const expired = files
-    .filter(({ name, archivedAt }) => archivedAt < before && !['history', 'other'].includes(parseWalName(name).kind))
+    .filter(({ archivedAt }) => archivedAt < rules.before)
     .map((file) => ({ ...file, position: segmentNumber(file.name) }))
     .sort((a, b) => a.position - b.position || (a.name < b.name ? -1 : 1))
-  return planArchivePruning(expired, { before, oldest, isCurrent: archive === wal.archive })
+  return planArchivePruning(expired, { ...rules, oldest })
 }

@@ -25,7 +25,7 @@ type Repository = ReturnType<typeof openRepositories>[number]
 
 async function readContents({ stanza, client }: Repository) {
   const [{ backups, systemId }, archive] = await Promise.all([stanza.info(), stanza.archive()])
-  return { client, archive, backups: backups.filter((backup) => backup.systemId === systemId) }
+  return { client, systemId, archive, backups: backups.filter((backup) => backup.systemId === systemId) }
 }
 
 /** Returns true if any repository of the source has the segment. Throws only if none can be read. */
@@ -48,12 +48,13 @@ export async function catchUpWal(config: PgbackrestConfig, { signal, onProgress 
   const listings = repositories.map(readContents)
   const readable = (await Promise.allSettled(listings)).flatMap((result) => (result.status === 'fulfilled' ? result.value : []))
   const catchUp = async ({ repository, client }: Repository, at: number): Promise<WalCatchUp> => {
-    const others = readable.filter((other) => other.client !== client)
     const dir = await mkdtemp(join(tmpdir(), 'holdfast-catch-up-'))
     let copied = 0
     try {
       await giveToPostgres(dir, config.osUser)
       const own = await (listings[at] as (typeof listings)[number])
+      // After pg_upgrade, a repository that has missed stanza-upgrade lists the WAL of the earlier cluster.
+      const others = readable.filter((other) => other.client !== client && other.systemId === own.systemId)
       const { timelines, segments } = listMissedWal(own, others, last)
       // The time at which the last segment of a range was stored counts as the end of its recovery window. Copying the newest segment
       // first keeps that time true if the copy is interrupted.
@@ -89,7 +90,10 @@ export async function findReplicaBlocker(config: PgbackrestConfig): Promise<stri
   if (last === undefined) return undefined
   const reasons = replicas.map(async (replica) => {
     try {
-      const { length } = listMissedWal(await readContents(replica), [own], last).segments
+      const contents = await readContents(replica)
+      if (contents.systemId !== undefined && contents.systemId !== own.systemId)
+        return `the stanza in ${replica.repository} belongs to another cluster, so it cannot receive WAL: run pgbackrest stanza-upgrade for it`
+      const { length } = listMissedWal(contents, [own], last).segments
       return length > 0 ? `${replica.repository} has missed ${length} WAL segments, which the schedule walSwitch has not copied yet` : []
     } catch (error) {
       return `Holdfast cannot tell whether ${replica.repository} has all WAL: ${messageOf(error)}`

@@ -1,6 +1,5 @@
 /** The pgBackRest engine. Its recovery points reference backups in a pgBackRest repository, which also holds the WAL. */
 import { hasErrorCode } from '../../../core/errors.ts'
-import { computePitrWindows } from '../../../core/pitr-plan.ts'
 import { createSilentContext } from '../../../core/progress.ts'
 import type { Manifest, VerificationCheck } from '../../../core/records.ts'
 import { parseConnection } from '../../../postgres/client.ts'
@@ -10,7 +9,13 @@ import { equalCheck, requiredCheck, warningCheck } from '../../../driver-kit/che
 import { switchWalAndAwaitArchive } from '../archiver-health.ts'
 import type { PgbackrestConfig } from '../config.ts'
 import type { PhysicalEngine } from '../engine.ts'
-import { getPhysicalBackup, getRestorePointFields, rejectSequenceTarget, selectBaseAcrossSystems } from '../pitr-bases.ts'
+import {
+  computeWindowsAcrossSystems,
+  getPhysicalBackup,
+  getRestorePointFields,
+  rejectSequenceTarget,
+  selectBaseAcrossSystems,
+} from '../pitr-bases.ts'
 import { backup, discardBackups } from './backup.ts'
 import { catchUpWal, findReplicaBlocker, hasWalInAny } from './catch-up.ts'
 import type { StanzaInfo } from './client.ts'
@@ -29,14 +34,14 @@ import { describeArchiver } from './wal-commands.ts'
 export async function planStanzaRecovery(stanza: Stanza, target: ReplayStopTarget, manifests: readonly Manifest[]) {
   rejectSequenceTarget(target)
   const systems = await listDatabaseSystems(stanza)
-  const candidates = systems.map(({ archive, backups }) => {
+  const candidates = systems.map(({ systemId, archive, backups }) => {
     const bases = backups.flatMap((base) => {
       const manifest = manifests.find(({ reference }) => reference?.label === base.label)
       if (manifest) return { ...base, ...getRestorePointFields(manifest) }
       // If manifests are given, only backups that have one are candidates. Holdfast makes no guarantees about other backups.
       return manifests.length === 0 ? base : []
     })
-    return { archive, bases }
+    return { systemId, archive, bases }
   })
   const { label, timeline } = selectBaseAcrossSystems(candidates, target)
   return { label, timeline, pointId: systems.flatMap(({ backups }) => backups).find((base) => base.label === label)?.pointId }
@@ -44,10 +49,12 @@ export async function planStanzaRecovery(stanza: Stanza, target: ReplayStopTarge
 
 const pointInTime: PointInTime<PgbackrestConfig> = {
   plan: ({ config }, target, manifests) => planStanzaRecovery(openStanza(config), target, manifests),
-  async window({ config }) {
+  async window({ config }, listPoints) {
+    const labels = listPoints && new Set((await listPoints()).map(({ label }) => label))
     const systems = await listDatabaseSystems(openStanza(config))
-    const all = systems.toReversed().map(({ archive, backups }) => computePitrWindows(archive, backups))
-    return { windows: all.flatMap(({ windows }) => windows), gaps: all.flatMap(({ gaps }) => gaps) }
+    return computeWindowsAcrossSystems(
+      systems.map((system) => ({ ...system, bases: system.backups.filter(({ label }) => labels?.has(label) ?? true) })),
+    )
   },
   switchWal: (source) =>
     switchWalAndAwaitArchive({ ...source, ...createSilentContext() }, { hasWal: (wal) => hasWalInAny(source.config, wal) }),

@@ -55,11 +55,17 @@ export function openStanza(location: StanzaLocation) {
 }
 
 /** Groups backups and WAL archives by PostgreSQL system identifier, newest first. A major upgrade changes the identifier. */
-export async function listDatabaseSystems(stanza: Stanza): Promise<{ archive: WalArchiveListing; backups: StanzaBackup[] }[]> {
+export async function listDatabaseSystems(
+  stanza: Stanza,
+): Promise<{ systemId: string | undefined; archive: WalArchiveListing; backups: StanzaBackup[] }[]> {
   const { backups, systemId } = await stanza.info()
   const ids = new Set([systemId, ...backups.map((backup) => backup.systemId).reverse()])
   return Promise.all(
-    [...ids].map(async (id) => ({ archive: await stanza.archive(id), backups: backups.filter((backup) => backup.systemId === id) })),
+    [...ids].map(async (id) => ({
+      systemId: id,
+      archive: await stanza.archive(id),
+      backups: backups.filter((backup) => backup.systemId === id),
+    })),
   )
 }
 

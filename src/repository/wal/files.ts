@@ -1,0 +1,39 @@
+/** Lists the files of a WAL archive, without reading them. */
+import { archivePrefix, isWalKey, parseWalKey, type ReadableWalArchive } from './layout.ts'
+
+/** A file in a WAL archive, as derived from the store's listing. */
+export interface ArchivedWalFile {
+  /** The file name, or `<system identifier>/<file name>` for a file in the folder of a PostgreSQL cluster. */
+  name: string
+  /** The time when the file was archived: the modification time of its signed record, or of its newest object if the record is missing. */
+  archivedAt: Date
+  storedBytes: number
+  /** Keys of the file's data objects, excluding its record. */
+  objects: string[]
+}
+
+/**
+ * Lists the files of a WAL archive. `files` has the completely archived files, and `unrecorded` the files with data but no signed record.
+ */
+export async function listWalFiles({ archive, store }: Pick<ReadableWalArchive, 'archive' | 'store'>) {
+  const found = new Map<string, ArchivedWalFile & { record?: Date }>()
+  for await (const { key, size, modified } of store.list(archivePrefix(archive))) {
+    const parsed = parseWalKey(archive, key)
+    if (!parsed || !isWalKey(key)) continue
+    const entry = found.get(parsed.name) ?? { name: parsed.name, archivedAt: modified, storedBytes: 0, objects: [] }
+    found.set(parsed.name, entry)
+    if (parsed.isRecord) entry.record = modified
+    else {
+      entry.storedBytes += size
+      entry.objects.push(key)
+    }
+    if (modified > entry.archivedAt) entry.archivedAt = modified
+  }
+  const files: ArchivedWalFile[] = []
+  const unrecorded: ArchivedWalFile[] = []
+  for (const { record, ...file } of found.values()) {
+    if (record) files.push({ ...file, archivedAt: record })
+    else unrecorded.push(file)
+  }
+  return { files, unrecorded }
+}
