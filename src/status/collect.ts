@@ -16,13 +16,7 @@ import { SWITCH_WORKFLOWS } from './failover-groups.ts'
 import { assessHealth, type Overview } from './health.ts'
 import { buildSourceFacts, type SourceFacts } from './overview.ts'
 import { type CatalogProvider, listRecoveryPoints, omitSecondBackups, readRestoreSeconds } from './list-points.ts'
-import {
-  combineInspections,
-  createArchiverInspector,
-  createWalInspector,
-  probeSourceHosts,
-  type CollectorOptions,
-} from './recovery-windows.ts'
+import { combineInspections, createWalInspector, probeSourceHosts, type CollectorOptions } from './recovery-windows.ts'
 import { addSiteLoss, assessSiteLoss } from './site-loss.ts'
 import { addProjections } from './storage-costs.ts'
 import { createTemporalInspector, emptyTemporalState } from './read-temporal.ts'
@@ -48,7 +42,6 @@ export function createOverviewCollector({ config, services, client }: CollectorO
   const restores = createKeyedCache<number | undefined>()
   const inspectTemporal = client ? createTemporalInspector(client, config) : async () => emptyTemporalState(config)
   const inspectWal = createWalInspector({ config, services, client }, hostCacheMs)
-  const inspectArchiver = createArchiverInspector({ config, services, client }, hostCacheMs)
   const inspectDrills = createDrillInspector(services, config)
   const findMissing = createMissingRecordFinder(services, config)
   const findUnlisted = createUnlistedDatabaseFinder(config)
@@ -93,9 +86,8 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       const freshness = getMaxBackupAge(settings)
       const points = omitSecondBackups(bySource.get(source) ?? [], repository).toSorted(newestFirst)
       const group = findCurrentTimeline(config, source, temporalState)
-      const request = { now, unusable, group, isOffline: temporalState.temporal !== undefined }
-      const [inspections, pushFailure] = await Promise.all([inspectWal(source, request), inspectArchiver(source, request)])
-      const { wal, problem, archiverFailure = pushFailure } = combineInspections(inspections)
+      const inspections = await inspectWal(source, { now, unusable, group, isOffline: temporalState.temporal !== undefined })
+      const { wal, problem, archiverFailure } = combineInspections(inspections)
       const verified = findNewestVerified(points)
       const cacheKey = `${verified?.id}/${verified?.verification?.at}`
       const restoreSeconds = verified && (await restores(source, cacheKey, () => readRestoreSeconds(tolerantServices, config, verified)))

@@ -192,6 +192,8 @@ interface InspectionRequest {
   unusable?: readonly string[]
   /** True if the caller has failed to reach Temporal. */
   isOffline?: boolean
+  /** True if the caller does not need `archiverFailure`, so that it need not wait for the live server. */
+  skipsArchiver?: boolean
   /** For a source in a failover group: the timeline of the primary, and the start of the last switch (ISO 8601), as far as they are known. */
   group?: { timeline?: number; switchedAt?: string }
 }
@@ -221,6 +223,7 @@ function markReplacedWindows(inspections: WalInspections, { timeline, switchedAt
 export function createWalInspector(options: CollectorOptions, hostCacheMs = MINUTE_MS) {
   const { config, services } = options
   const inspectPgbackrest = createPgbackrestInspector()
+  const inspectArchiver = createArchiverInspector(options, hostCacheMs)
   const cache = new Map<string, { key: string; expiresAt: number; found: WalInspections }>()
 
   const readFromHosts = async (source: string, repositories: string[], { isOffline }: InspectionRequest): Promise<WalInspections> => {
@@ -276,7 +279,11 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
   }
 
   return async (source: string, request: InspectionRequest = {}): Promise<WalInspections> => {
-    const found = await readCached(source, request)
+    const [archived, failure] = await Promise.all([
+      readCached(source, request),
+      request.skipsArchiver ? undefined : inspectArchiver(source, request),
+    ])
+    const found = addArchiverFailure(archived, failure)
     return findSourceGroup(config, source) ? markReplacedWindows(found, request.group) : found
   }
 }
@@ -287,14 +294,14 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
  *
  * @param cacheMs - How long an answer is reused.
  */
-export function createArchiverInspector(options: CollectorOptions, cacheMs = MINUTE_MS) {
+function createArchiverInspector(options: CollectorOptions, cacheMs: number) {
   const { config, services, client } = options
   const probe = createArchiverProbe(config, services)
   const cache = new Map<string, { askedAt: number; failure: string | undefined }>()
 
   const ask = async (source: string, { isOffline }: InspectionRequest): Promise<string | undefined> => {
     const settings = getSourceConfig(config, source)
-    if (!client || !isCluster(settings) || usesPgbackrest(settings)) return undefined
+    if (!client || !isCluster(settings) || usesPgbackrest(settings) || findSourceGroup(config, source)) return undefined
     // The address of a source with its own worker may be valid only on that worker's machine.
     const hosts = listSourceHosts(config, source)
     if (hosts.length === 0) return probe(source)
@@ -315,4 +322,4 @@ export function createArchiverInspector(options: CollectorOptions, cacheMs = MIN
 
 /** Reads the current recovery windows of a source, without a cache. */
 export const readSourceWindows = async (options: CollectorOptions, source: string): Promise<WalInspection> =>
-  combineInspections(await createWalInspector(options)(source))
+  combineInspections(await createWalInspector(options)(source, { skipsArchiver: true }))

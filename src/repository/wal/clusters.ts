@@ -40,7 +40,7 @@ export async function identifyWalFiles(archive: IdentifiableWalArchive, files: r
 
 /**
  * Sets `systemId` on unlabeled segments, which must be in the order of archiving. One cluster follows another, so a binary search finds each
- * change of cluster with few downloads. Segments stay unidentified if the header at either end of their range is unreadable.
+ * change of cluster with few downloads. Segments between two unreadable headers stay unidentified.
  */
 async function identifySegments(archive: IdentifiableWalArchive, segments: IdentifiedWalFile[]): Promise<void> {
   const [first, last] = [segments[0], segments.at(-1)]

@@ -4,6 +4,7 @@
  */
 import { open } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
+import { hasErrnoCode } from '../../core/errors.ts'
 import { ifMissing } from '../../filesystem/missing-files.ts'
 import type { WalName } from './layout.ts'
 
@@ -23,9 +24,12 @@ export function parseSegmentSystemId(header: Buffer, segmentBytes: number): stri
   return isHeader ? header.readBigUInt64LE(24).toString() : undefined
 }
 
-/** Returns the system identifier of the cluster in `dataDir`, or undefined if that directory has no control file. */
+/** Returns the system identifier of the cluster in `dataDir`, or undefined if that directory has no readable control file. */
 export async function readDataDirSystemId(dataDir: string): Promise<string | undefined> {
-  const start = await readFileStart(join(dataDir, 'global', 'pg_control'))
+  // A command that is run by hand may have a working directory that its user cannot read.
+  const start = await readFileStart(join(dataDir, 'global', 'pg_control')).catch((error: unknown) => {
+    if (!hasErrnoCode(error, 'EACCES')) throw error
+  })
   return start && start.bytes.length >= 8 ? start.bytes.readBigUInt64LE(0).toString() : undefined
 }
 

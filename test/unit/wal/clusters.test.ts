@@ -12,6 +12,7 @@ import { listWalFiles, summarizeWalArchive } from '../../../src/repository/wal/l
 import { deleteWalFiles, selectWalFilesBefore } from '../../../src/repository/wal/prune.ts'
 import { pushWal } from '../../../src/repository/wal/push.ts'
 import { replicateWal } from '../../../src/repository/wal/replicate.ts'
+import { makeIdentity } from '../../support/age.ts'
 import { type ArchiveUnderTest, createArchive, MIB, segmentBytes } from '../../support/archive.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 
@@ -114,6 +115,15 @@ describe('a file that an earlier version archived', () => {
     expect(await pushWal(fixture.on(store), path)).toMatchObject({ outcome: 'same' })
     await expect(push(OLD, segment(1))).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
     expect(await fetchesAs(`${NEW}/${segment(1)}`, await push(NEW, segment(1)))).toBe(true)
+  })
+
+  it('is listed without a cluster if the decryption key is missing or wrong', async () => {
+    await pushUnlabeled(OLD, segment(1))
+    const wrongKey = await makeIdentity(await mkdtemp(join(fixture.dir, 'key-')))
+    for (const identityFile of [undefined, join(fixture.dir, 'missing'), wrongKey.file])
+      expect(await listIdentifiedWalFiles({ ...fixture.on(store), identityFile })).toMatchObject([
+        { name: segment(1), systemId: undefined },
+      ])
   })
 
   it('is assigned to its cluster if two clusters have written to the archive', async () => {
