@@ -21,6 +21,6 @@ export type WalInspections = Record<string, WalInspection>
 export interface WindowQuery {
   source: string
   repositories: string[]
-  /** If true, only the live server is asked about its archiver, and the repositories are not read. */
+  /** If true, only the archiver of the live server is checked, and the repositories are not read. */
   isArchiverOnly?: boolean
 }

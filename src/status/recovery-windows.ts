@@ -205,7 +205,7 @@ interface InspectionRequest {
 function markReplacedWindows(inspections: WalInspections, { timeline, switchedAt }: InspectionRequest['group'] = {}): WalInspections {
   const marked = structuredClone(inspections)
   const lastWindows = Object.values(marked).flatMap(({ wal }) => wal?.windows.at(-1) ?? [])
-  // The timelines of the clusters before an upgrade are unrelated to those of the current cluster.
+  // Timelines from before an upgrade belong to another cluster, and cannot be compared.
   const { systemId } = lastWindows.toSorted((a, b) => Date.parse(a.from.time) - Date.parse(b.from.time)).at(-1) ?? {}
   const isOfCurrentCluster = (window: RecoveryWindow) => window.systemId === systemId
   const current = timeline || Math.max(0, ...lastWindows.filter(isOfCurrentCluster).map((window) => window.timeline))

@@ -44,7 +44,7 @@ async function createArchivingCluster(version?: 17): Promise<Cluster> {
   return cluster
 }
 
-/** Gives the database's user a configuration with its own copy of the signing key, and without a decryption key. */
+/** Writes a configuration for the database's user, with its own copy of the signing key, and without a decryption key. */
 async function writeArchiverConfig(): Promise<void> {
   const { repositories, encryption, signing, archives } = parse(await readFile(stack.configFile, 'utf8'))
   const privateKeyFile = join(root, 'etc', 'signing.pem')
@@ -98,7 +98,7 @@ describe.skipIf(!lookUpProgram('postgres-17'))('a WAL archive with several clust
     )
     await writeArchiverConfig()
 
-    // The first cluster is promoted, so that its timeline is higher than that of the later clusters.
+    // The first cluster is promoted, so that it has a higher timeline than the later clusters.
     live = await createArchivingCluster()
     await writeFile(join(live.dataDir, 'standby.signal'), '')
     await live.start()
@@ -179,7 +179,7 @@ describe.skipIf(!lookUpProgram('postgres-17'))('a WAL archive with several clust
     expect(await readStatus()).toMatchObject({ health: 'failing', codes: expect.arrayContaining(['archiverFailing']) })
     expect(await readFile(live.logFile, 'utf8')).toContain('an older copy of the data directory was put back')
 
-    // A source without a host is asked directly.
+    // The status connects directly to a source without a host.
     const withoutHost = join(root, 'without-host.yaml')
     await writeFile(withoutHost, (await readFile(stack.configFile, 'utf8')).replace(/^ +host: here\n/m, ''))
     expect((await readStatus(withoutHost)).codes).toContain('archiverFailing')

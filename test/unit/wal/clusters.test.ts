@@ -61,7 +61,7 @@ async function pushUnlabeled(systemId: string, name: string): Promise<string> {
   return path
 }
 
-/** Returns true if fetching `name` gives the content of the file `path`, or undefined if the file is not archived. */
+/** Returns true if fetching `name` yields the content of the file `path`, or undefined if the file is not archived. */
 async function fetchesAs(name: string, path: string, from = store): Promise<boolean | undefined> {
   const destination = join(fixture.dir, 'fetched')
   return (await fetchWal(fixture.on(from), name, destination)) && (await readFile(destination)).equals(await readFile(path))

@@ -71,7 +71,7 @@ const withServing = ({ config }: BasebackupSource, archive: Omit<WalArchive, 'se
 /**
  * Returns the WAL and the backups of each cluster in the named archive, beginning with the cluster that was active last.
  *
- * @param manifests - The recovery points of the source. Those of other archives are ignored.
+ * @param manifests - The recovery points of the source. Recovery points that use another archive are ignored.
  */
 export async function listClusterHistories(source: BasebackupSource, name: string, manifests: readonly Manifest[]) {
   return readClusterHistories(await openStoredArchive(source, name), manifests)
