@@ -5,6 +5,7 @@ import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../../src/core/records.ts'
 import { planWalPruning } from '../../../src/drivers/postgres-physical/basebackup/wal-archive.ts'
 import { signRecord } from '../../../src/repository/catalog/signed-records.ts'
+import { readObject } from '../../../src/repository/stores/store.ts'
 import { identifyWalFiles, listIdentifiedWalFiles } from '../../../src/repository/wal/clusters.ts'
 import { fetchWal } from '../../../src/repository/wal/fetch.ts'
 import { parseWalName, readWalRecord, walRecordKey, walRecordSchema } from '../../../src/repository/wal/layout.ts'
@@ -55,9 +56,11 @@ async function pushUnlabeled(systemId: string, name: string): Promise<string> {
   const path = await push(systemId, name)
   const labeled = parseWalName(`${systemId}/${name}`)
   const { signature: _, ...record } = (await readWalRecord(fixture.on(store), labeled)).record
-  const { bytes } = signRecord(fixture.on(store), walRecordSchema, { ...record, systemId: undefined })
+  const artifact = { ...record.artifact, key: record.artifact.key.replace(`${systemId}/`, '') }
+  const { bytes } = signRecord(fixture.on(store), walRecordSchema, { ...record, artifact, systemId: undefined })
+  await store.put(artifact.key, await readObject(store, record.artifact.key), { ifAbsent: true })
   await store.put(walRecordKey('shop', parseWalName(name)), bytes, { ifAbsent: true })
-  await store.delete(walRecordKey('shop', labeled))
+  for (const key of [walRecordKey('shop', labeled), record.artifact.key]) await store.delete(key)
   return path
 }
 

@@ -100,6 +100,9 @@ describe.skipIf(!lookUpProgram('postgres-17'))('a WAL archive with several clust
 
     // The first cluster is promoted, so that it has a higher timeline than the later clusters.
     live = await createArchivingCluster()
+    // A standby starts only if its control file already has the limits of its configuration.
+    await live.start()
+    await live.stop()
     await writeFile(join(live.dataDir, 'standby.signal'), '')
     await live.start()
     await live.query('select pg_promote()')
