@@ -135,7 +135,8 @@ describe.skipIf(!lookUpProgram('postgres-17'))('a WAL archive with several clust
     await live.start()
     await insertAndArchive('c')
     expect.soft((await readStatus()).codes).toContain('clusterWithoutBackup')
-    await expect(recoverTo({ endOfLog: true })).rejects.toMatchObject({ cause: { message: expect.stringContaining('has no backup') } })
+    const refusal = { type: 'TARGET_OUT_OF_RANGE', message: expect.stringContaining('has no backup') }
+    await expect(recoverTo({ endOfLog: true })).rejects.toMatchObject({ cause: { cause: refusal } })
   })
 
   it('restores both sides of pg_upgrade', async () => {
