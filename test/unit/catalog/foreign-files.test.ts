@@ -8,6 +8,7 @@ import { createDoctorRecorder } from '../../../src/doctor/report.ts'
 import { checkRepositories } from '../../../src/doctor/repositories-and-temporal.ts'
 import { createCatalog } from '../../../src/repository/catalog/catalog.ts'
 import { manifestKey, pointPrefix } from '../../../src/repository/catalog/layout.ts'
+import { findForeignFiles } from '../../../src/repository/foreign-files.ts'
 import { createFolderStore } from '../../../src/repository/stores/folder.ts'
 import type { Store } from '../../../src/repository/stores/store.ts'
 import { listWalFiles } from '../../../src/repository/wal/list.ts'
@@ -38,7 +39,7 @@ async function addFile(key: string): Promise<void> {
 async function checkWithDoctor(path: string) {
   const recorder = createDoctorRecorder('repositories')
   await checkRepositories({ repositories: { hot: { type: 'folder', path } } } as unknown as Config, recorder)
-  return recorder.all.filter(({ ok }) => !ok)
+  return recorder.all.filter(({ name }) => name === 'foreign files')
 }
 
 beforeEach(async () => {
@@ -84,11 +85,10 @@ it("still reports a file that has a record's name and no valid signature", async
 
 it('names foreign files in holdfast doctor', async () => {
   const detail = expect.stringMatching(new RegExp(`ignores ${FOREIGN.length} files .*/\\.DS_Store, .* ${FOREIGN.length - 10} more$`))
-  expect(await checkWithDoctor(dir)).toMatchObject([{ name: 'foreign files', detail }])
+  expect(await checkWithDoctor(dir)).toMatchObject([{ ok: false, detail }])
 })
 
 it('takes no file of the frozen repositories for a foreign one', async () => {
-  const { findForeignFiles } = await import('../../../src/repository/foreign-files.ts')
   const frozen = join(import.meta.dirname, '../../frozen')
   for (const version of (await readdir(frozen)).filter((name) => /^\d/.test(name)))
     for (const repository of ['hot', 'wal'])
