@@ -77,7 +77,7 @@ export const promoteWarmStandby = defineWorkflow('promoteWarmStandby', {
       return plan.preview
     }
     await (confirm ? run.step('preview', preview) : awaitConfirmation(run, input, preview))
-    const { target, warnings, sourceNote } = plan as NonNullable<typeof plan>
+    const { target, warnings, sourceNote, maySourceAcceptWrites } = plan as NonNullable<typeof plan>
     run.addWarnings(warnings)
 
     // The lock on the standby's server stops an update or a drill at once. This lock only keeps a second promotion out.
@@ -107,7 +107,10 @@ export const promoteWarmStandby = defineWorkflow('promoteWarmStandby', {
       const direction = { group: source, from: source, to: server, isWarmStandby: true, steps: planned } as const
       await new PlanSteps({ run, operator, steps, plan: direction, mode: 'unplanned' }).run('after')
       run.warn('step-failed', ...steps.guaranteesLost)
-      const measurement = measureRestore(run, objectives, measureRestoreLoss(run, opened.dataTime))
+
+      // Nothing fences the source, so it can receive writes until the steps have moved the applications.
+      const end = maySourceAcceptWrites ? { at: new Date().toISOString(), event: 'the end of the promotion' } : undefined
+      const measurement = measureRestore(run, objectives, measureRestoreLoss(run, opened.dataTime, end))
       measurement.rto.basis = 'from the request until the database was open and the steps had run'
 
       run.addWarnings(await cleanUp)

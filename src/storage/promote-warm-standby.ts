@@ -185,7 +185,7 @@ export async function previewPromotion(services: StandbyServices, source: string
     background: ['Afterwards, Holdfast never writes to this database again. Foreign keys of large tables are validated once it is open.'],
     fingerprint: `${source}/${manifest.id}`,
   }
-  return { preview, target: target as PromotionTarget, warnings, sourceNote }
+  return { preview, target: target as PromotionTarget, warnings, sourceNote, maySourceAcceptWrites: (await answering) !== false }
 }
 
 /** Brings the standby to the chosen recovery point, and completes it. It stays closed. Idempotent. */
