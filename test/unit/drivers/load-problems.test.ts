@@ -36,6 +36,16 @@ function compareTables(expected: DatabaseContent['tables'], actual: DatabaseCont
   return compareContent({ ...rest, tables: expected }, { ...rest, tables: actual }, { sequences: 'equal', repairedTables })
 }
 
+it.each([
+  ['invalid input syntax for type integer: "a "secret""', 'invalid input syntax for type integer: "…"'],
+  ['invalid input value for enum public.mood: "secret', 'invalid input value for enum public.mood: "…"'],
+  ['malformed array literal: "secret"', 'malformed array literal: "…"'],
+  ['value "123456" is out of range for type smallint', 'value "…" is out of range for type smallint'],
+  ['date/time field value out of range: "2020-13-01"', 'date/time field value out of range: "…"'],
+])('removes the value from the error: %s', (message, expected) => {
+  expect(parseServerError(message).message).toBe(expected)
+})
+
 describe.each(NAMES)('an object named %s', (name) => {
   const error = parseServerError('division by zero')
 
@@ -48,6 +58,7 @@ describe.each(NAMES)('an object named %s', (name) => {
     ['undefined-object', `relation "${name}" does not exist`],
     ['undefined-role', `role "${name}" does not exist`],
     ['other', `policy "${name}" for table "${name}" already exists`],
+    ['out-of-memory', `could not resize shared memory segment "${name}" to 1 bytes: No space left on device`],
     ['transient', `could not write to file "${name}": No space left on device`],
   ])('does not change the kind %s of the error: %s', (kind, message) => {
     expect(parseServerError(message)).toEqual({ kind, message })

@@ -16,11 +16,12 @@ import {
 import { unquoteIdentifier } from '../../../postgres/sql.ts'
 import type { RestoreJob } from '../../../driver-kit/job.ts'
 import { findSplitArchive, readTocEntries } from '../dump/split-archive.ts'
+import { rethrowOutOfMemory } from './index-memory.ts'
 import { loadLargeTables } from './large-tables.ts'
-import { loadEnvironment, type LoadJob, type LocalArchive, sandboxLoader, withLoadSession } from './load-job.ts'
+import { loadEnvironment, type LoadJob, type LoadTuning, type LocalArchive, sandboxLoader, withLoadSession } from './load-job.ts'
 import { matchRejectedDefinitions, prepareReload, runPgRestore } from './parse-restore-errors.ts'
 import { hasNoLoadedRows, queryByName, type RejectedDefinition, reloadRows, type ReportMissing, retryDefinitions } from './retry-failed.ts'
-import { formatProblem, hasLostRows, type LoadProblem, toLosses } from './load-problems.ts'
+import { formatProblem, hasLostRows, type LoadProblem, type MissingObject, toLosses } from './load-problems.ts'
 
 interface RestorePass {
   /**
@@ -47,7 +48,8 @@ export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass:
   const restore = (run: RestoreRun) => restoreEntries(load, archive, { creates, withoutTriggers, ...run })
 
   // Without a readable table of contents, nothing can be selected or retried.
-  if (archive.entries.length === 0) return toLosses((await restore({ args: section ? [`--section=${section}`] : [] })).refused)
+  if (archive.entries.length === 0)
+    return toFinalLosses((await restore({ args: section ? [`--section=${section}`] : [], tuning: 'minimal' })).refused)
 
   const selected = (pass.entries ?? archive.entries).filter(
     (entry) => (!section || entry.section === section) && !load.shouldSkip?.(entry) && !isLeftToSuperuser(load, entry),
@@ -56,26 +58,47 @@ export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass:
   // Only the errors of a serial run can be parsed, so it repeats whatever the parallel jobs have not restored.
   const inParallel = async (entries: readonly TocEntry[]) => (await restore({ entries, args: [`--jobs=${load.jobs}`] })).isClean
   const rest = load.jobs > 1 ? await restoreInParallel(load, selected, inParallel) : selected
-  const refused = rest.length > 0 ? (await restore({ entries: rest })).refused : []
+  const refused = rest.length > 0 ? await restoreSerially(rest, restore) : []
 
   // Rejected rows may need their owner's role and search path. They come first, because a rejected definition may need them.
-  const loadRows = async (entry: TocEntry) =>
-    (await restore({ entries: [entry], args: entry.owner === '' || load.login ? [] : [`--role=${entry.owner}`], withoutTriggers: true }))
-      .refused[0]?.error
+  const loadRows = async (entry: TocEntry) => {
+    const args = entry.owner === '' || load.login ? [] : [`--role=${entry.owner}`]
+    const error = (await restore({ entries: [entry], args, withoutTriggers: true, tuning: 'minimal' })).refused[0]?.error
+    rethrowOutOfMemory(error)
+    return error
+  }
   const rows = await prepareReload(load, [...archive.entries.filter(({ kind }) => kind === 'TABLE'), ...rest], refused)
   const reloaded = rows.toRetry.length > 0 ? await withDatabaseSearchPath(archive, () => reloadRows(load, rows.toRetry, loadRows)) : []
 
   // An error that matches no entry of the archive cannot be retried.
   const definitions = matchRejectedDefinitions(rest, refused)
-  const missing = toLosses([...rows.unresolved, ...definitions.unresolved])
+  const missing = toFinalLosses([...rows.unresolved, ...definitions.unresolved])
   return [...reloaded, ...missing, ...(await retryDefinitions(load, definitions.toRetry, pass.reportMissing))]
+}
+
+/** Returns the losses for objects that will not be retried. Throws PROCESS_FAILED if the server only lacked the memory for one. */
+function toFinalLosses(objects: readonly MissingObject[]): LoadProblem[] {
+  for (const { error } of objects) rethrowOutOfMemory(error)
+  return toLosses(objects)
+}
+
+/** Restores entries with one job, and repeats without tuning the definitions that have run out of memory. Returns the rejected objects. */
+async function restoreSerially(entries: readonly TocEntry[], restore: (run: RestoreRun) => Promise<{ refused: MissingObject[] }>) {
+  const { refused } = await restore({ entries })
+  const outOfMemory = refused.filter(({ error }) => error.kind === 'out-of-memory')
+  const repeated = matchRejectedDefinitions(entries, outOfMemory).toRetry.flatMap(({ entry }) => entry ?? [])
+  if (repeated.length === 0) return refused
+
+  const statements = new Set(repeated.map(({ sql }) => sql.trim()))
+  const second = await restore({ entries: repeated, tuning: 'minimal' })
+  return [...second.refused, ...refused.filter(({ statement = '' }) => !statements.has(statement))]
 }
 
 /** Imported event triggers are not left to the superuser, so the server rejects them. */
 const isLeftToSuperuser = ({ login }: LoadJob, { kind }: TocEntry): boolean =>
   login !== undefined && (kind === 'SCHEMA' || kind === 'EXTENSION' || (kind === 'EVENT TRIGGER' && !login.isImported))
 
-type RestoreRun = Pick<RestorePass, 'entries' | 'creates' | 'withoutTriggers'> & { args?: string[] }
+type RestoreRun = Pick<RestorePass, 'entries' | 'creates' | 'withoutTriggers'> & { args?: string[]; tuning?: LoadTuning }
 
 async function restoreEntries(load: LoadJob, { path, download }: LocalArchive, run: RestoreRun) {
   const { binDir, database, dir, isIsolated } = load

@@ -18,6 +18,7 @@ import type { LogicalSourceConfig } from '../config.ts'
 import { readRecordedSource } from '../database-info.ts'
 import type { DownloadEntries } from '../dump/split-archive.ts'
 import type { AdminStatement, AdminStatements } from './admin-statements.ts'
+import { NO_PARALLEL_WORKERS } from './index-memory.ts'
 import type { Loss } from './load-problems.ts'
 import { parseServerError } from './server-errors.ts'
 
@@ -93,10 +94,25 @@ export interface LocalArchive {
 }
 
 /**
+ * The memory settings of pg_restore or psql.
+ * - `fast`: more memory for index builds.
+ * - `none`: the server's own settings.
+ * - `minimal`: no additional memory and no parallel workers, for a statement that has run out of memory.
+ */
+export type LoadTuning = 'fast' | 'none' | 'minimal'
+
+function selectMemorySettings({ indexMemory = '128MB', isIsolated }: LoadJob, tuning: LoadTuning): Record<string, string> {
+  if (tuning === 'fast') return { maintenance_work_mem: indexMemory }
+  if (tuning === 'none') return {}
+  // Holdfast has also tuned the configuration of a scratch instance, so PostgreSQL's defaults must be named.
+  return { ...NO_PARALLEL_WORKERS, ...(isIsolated && { maintenance_work_mem: '64MB', work_mem: '4MB' }) }
+}
+
+/**
  * Returns the environment variables for running pg_restore or psql during a restore. The variables override restored role and database
  * settings that could break the restore, such as a lock timeout or a read-only default.
  */
-export async function loadEnvironment(load: LoadJob, { withoutTriggers = false }) {
+export async function loadEnvironment(load: LoadJob, { withoutTriggers = false, tuning = 'fast' as LoadTuning }) {
   const connection = await prepareConnection(withDatabase((load.login ?? load).connection, load.database))
   // A dump disables the timeouts itself, and the comparison finds the effects of other settings.
   if (isBehindPooler(connection)) return { ...pooledEnvironment(connection), LC_ALL: 'C' }
@@ -107,7 +123,7 @@ export async function loadEnvironment(load: LoadJob, { withoutTriggers = false }
     lock_timeout: '0',
     role: 'none',
     synchronous_commit: 'off',
-    maintenance_work_mem: load.indexMemory ?? '128MB',
+    ...selectMemorySettings(load, tuning),
     // The dump names the method of each of its tables. The source's default may not exist yet when an extension creates tables.
     default_table_access_method: 'heap',
     // Only a superuser may choose these settings. A login has them as its defaults.

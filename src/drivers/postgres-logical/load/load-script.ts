@@ -14,6 +14,7 @@ import { blankAttverOptions, quoteIdentifier } from '../../../postgres/sql.ts'
 import { startChain } from '../../../process/pipeline.ts'
 import { findSectionOffsets, ScriptCursor } from '../dump/parse-sql-script.ts'
 import { hasBeforeLoadStep, runExtensionSteps } from './extension-steps.ts'
+import { rethrowOutOfMemory } from './index-memory.ts'
 import { loadEnvironment, type LoadJob, sandboxLoader } from './load-job.ts'
 import { type LoadProblem, type MissingObject, toLosses } from './load-problems.ts'
 import { parseServerError, type ServerError } from './server-errors.ts'
@@ -84,7 +85,7 @@ async function recordFailure(cursor: ScriptCursor, { line, error }: ScriptFailur
   const sql = Buffer.from(cursor.statement)
   blankAttverOptions(sql)
   const statement = sql.toString('utf8').trim()
-  const fatalError = () => scriptLoadError(`line ${last}: ${error.message}`, false)
+  const fatalError = () => scriptLoadError(`line ${last}: ${error.message}`, error.kind === 'out-of-memory')
   if (!cursor.isBetweenStatements) throw fatalError()
   if (entry && /^COPY [^(]*\..* FROM stdin;$/s.test(statement.replace(/"[^"]*"/g, 'name')))
     rejected.rows.set({ ...entry, copy: statement }, { start, end, settings: acceptedSettings(cursor, rejected) })
@@ -102,7 +103,9 @@ async function retryRejected(load: LoadJob, file: string, rejected: RejectedStat
   const loadRows = async (entry: TocEntry) => {
     const { settings, ...bytes } = rows.get(entry) as ScriptRange
     const asOwner = `reset session authorization; reset search_path; set role ${entry.owner === '' || load.login ? 'none' : quoteIdentifier(entry.owner)};`
-    return (await runPsql(load, file, { ...bytes, settings: [...settings, asOwner] }))?.error
+    const failure = await runPsql(load, file, { ...bytes, settings: [...settings, asOwner] })
+    rethrowOutOfMemory(failure?.error)
+    return failure?.error
   }
   rejected.definitions = rejected.definitions.filter(({ entry }) => !entry || !load.shouldSkip?.(entry))
   const notValid: LoadProblem[] = []

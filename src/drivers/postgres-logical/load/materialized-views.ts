@@ -5,7 +5,7 @@
  */
 import { messageOf } from '../../../core/errors.ts'
 import type { Warning } from '../../../core/warnings.ts'
-import { queryColumn, queryRows, queryValue } from '../../../postgres/client.ts'
+import { type Client, queryColumn, queryRows, queryValue } from '../../../postgres/client.ts'
 import { patchArchiveFile, type TocEntry } from '../../../postgres/dump-toc.ts'
 import { withUserSearchPath } from '../../../postgres/session-settings.ts'
 import { blankAttverOptions, unquoteIdentifier } from '../../../postgres/sql.ts'
@@ -31,6 +31,10 @@ export async function prepareArchive(path: string): Promise<LocalArchive> {
   })
   return { path, entries: entries ?? [], views: [...new Set(views)].filter((statement) => statement !== '') }
 }
+
+/** Removes the rows of a materialized view, given by its SQL name. The server rebuilds the view's indexes, which needs memory. */
+export const emptyView = (client: Client, name: string): Promise<void> =>
+  withRequiredMemory(client, () => client.query(`refresh materialized view ${name} with no data`))
 
 /**
  * Refreshes materialized views after a restore, and returns a problem for each view that could not be refreshed. If `load.isIsolated` is

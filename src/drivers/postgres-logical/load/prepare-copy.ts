@@ -8,7 +8,7 @@ import { listInstalledExtensions } from '../../../postgres/extensions.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 import { run } from '../../../process/run.ts'
 import { loadEnvironment, type LoadJob, type LoadLogin, withLoadSession } from './load-job.ts'
-import { refreshViews } from './materialized-views.ts'
+import { emptyView, refreshViews } from './materialized-views.ts'
 import { toProblemWarning } from './load-problems.ts'
 
 /** @throws CONFIG_INVALID if the file cannot be read. */
@@ -33,7 +33,8 @@ export async function runCopyScript(load: LoadJob & { login: LoadLogin }, path: 
   const args = ['-Xqw', '--set=ON_ERROR_STOP=1', '--set=VERBOSITY=terse', '--output=/dev/null', '--file=-']
   // psql silently rolls back a transaction that the file leaves open. This statement fails inside a transaction.
   args.push('--command=discard all')
-  const env = { ...(await loadEnvironment(load, {})), PGCLIENTENCODING: 'UTF8' }
+  // A failed statement of the file cannot be repeated, so Holdfast's tuning must not be able to cause a failure.
+  const env = { ...(await loadEnvironment(load, { tuning: 'none' })), PGCLIENTENCODING: 'UTF8' }
   const command = { program: join(load.binDir, 'psql'), args, env, stdin: await readCopyScript(path) }
   const { exitCode, stderr } = await run(command, { signal, accept: [0, 1, 3] })
   const error = stderr.trim().split('\n').at(-1) ?? ''
@@ -46,7 +47,7 @@ export async function runCopyScript(load: LoadJob & { login: LoadLogin }, path: 
     })
   const views = await withLoadSession(load, async (client) => {
     const names = await queryColumn(client, `select oid::regclass::text from pg_class where relkind = 'm' and relispopulated order by oid`)
-    for (const name of names) await client.query(`refresh materialized view ${name} with no data`)
+    for (const name of names) await emptyView(client, name)
     return names.map((name) => `REFRESH MATERIALIZED VIEW ${name};`)
   })
   return (await refreshViews(load, views)).map(toProblemWarning)

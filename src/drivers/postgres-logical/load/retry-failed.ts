@@ -11,7 +11,7 @@ import { withUserSearchPath } from '../../../postgres/session-settings.ts'
 import { quoteIdentifier } from '../../../postgres/sql.ts'
 import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../../../postgres/run-as-owner.ts'
 import { isInertDefinition, MAY_LOGIN_EXECUTE_SQL } from './admin-statements.ts'
-import { withRequiredMemory } from './index-memory.ts'
+import { rethrowOutOfMemory, withRequiredMemory } from './index-memory.ts'
 import { type LoadJob, type LoadTarget, withLoadSession } from './load-job.ts'
 import { type LoadProblem, type MissingObject, toLosses } from './load-problems.ts'
 import { withSuperuserOwner } from './restricted-owners.ts'
@@ -63,7 +63,10 @@ async function retryDefinition(
   const statement = (load.login && entry?.sql.trim()) || withOwner
 
   // U+FFFD means that the statement was not UTF-8 and lost characters in decoding, so it must not run.
-  if (statement.includes('\uFFFD')) return { error: first }
+  if (statement.includes('\uFFFD')) {
+    rethrowOutOfMemory(first)
+    return { error: first }
+  }
 
   // `loadDatabase` retries the refreshes of a script at the end.
   if (load.login && statement.startsWith('REFRESH ')) {

@@ -25,14 +25,24 @@ const PATTERNS = [
 
 /** An error message of the server, with its classification. Code decides by `kind`, and people read `message`. */
 export interface ServerError {
-  kind: (typeof PATTERNS)[number][0] | 'transient' | 'other'
+  kind: (typeof PATTERNS)[number][0] | 'out-of-memory' | 'transient' | 'other'
   message: string
 }
 
-/** Classifies an error message, which has no details and no `ERROR:` prefix. */
+/** Matches the messages in which PostgreSQL quotes a value that a data type has rejected. */
+const QUOTES_VALUE =
+  /^(?:invalid input (?:syntax|value) |malformed \w+ literal|syntax error in ts|(?:value )?".*" is out of range|[^"]* out of range: ")/
+
+/**
+ * Classifies an error message, which has no details and no `ERROR:` prefix. Removes a rejected value, because messages are stored
+ * unencrypted.
+ */
 export function parseServerError(message: string): ServerError {
+  if (QUOTES_VALUE.test(message))
+    return { kind: 'other', message: message.replace(/(?<=^|^value |: )"(?:.*"(?= is out of range)|.*)/s, '"…"') }
   const known = PATTERNS.find(([, pattern]) => pattern.test(message))
   if (known) return { kind: known[0], message }
+  if (OUT_OF_MEMORY.test(removeNames(message))) return { kind: 'out-of-memory', message }
   return { kind: isTransientFailure(message) ? 'transient' : 'other', message }
 }
 
@@ -44,6 +54,9 @@ export const isUndefined = ({ kind }: ServerError): boolean => kind === 'undefin
 
 /** The server does not escape the quotes inside a name, so this removes everything from the first quote of a line to its last. */
 const removeNames = (text: string): string => text.replace(/".*"/g, '""')
+
+/** Parallel workers share their memory through /dev/shm, which has only 64 MB in a Docker container. The error then names a full device. */
+const OUT_OF_MEMORY = /out of memory|could not \w+ shared memory segment/
 
 const TRANSIENT_FAILURE =
   /No space left on device|could not extend file|terminating connection|server closed the connection|no connection to the server|out of (?:shared )?memory|is (?:shutting down|in recovery mode)|canceling statement|too many clients/

@@ -16,7 +16,7 @@ import { HAS_ONLY_TRUSTED_CODE_SQL, IS_SAFE_TO_QUERY_SQL, SUPERUSERS_SQL } from 
 import { run } from '../../../process/run.ts'
 import { type AdminStatement, extractAdminStatements, MAY_LOGIN_EXECUTE_SQL } from './admin-statements.ts'
 import { type LoadJob, type LoadLogin, type LocalArchive, runStatements, withLoadSession, STANDBY_SCHEMA } from './load-job.ts'
-import { refreshViews } from './materialized-views.ts'
+import { emptyView, refreshViews } from './materialized-views.ts'
 import { describeRefusedOwner } from './restricted-owners.ts'
 import { type Loss, toLosses } from './load-problems.ts'
 import { isUndefined } from './server-errors.ts'
@@ -135,7 +135,7 @@ async function refreshAsOwners(load: LoadJob, { views, isImported }: LoadLogin) 
     const dumped = rows.filter(({ isFilled, statement }) => isFilled || views.includes(statement))
     // An imported view could call a SECURITY DEFINER function that now belongs to a superuser.
     const groups = Object.groupBy(dumped, ({ isSafe }) => (isSafe && !isImported ? 'safe' : 'unsafe'))
-    for (const { name } of groups.safe ?? []) await client.query(`refresh materialized view ${name} with no data`)
+    for (const { name } of groups.safe ?? []) await emptyView(client, name)
     return groups
   })
   const names = unsafe.flatMap(({ name, isFilled }) => (isFilled ? name : [])).join(', ')
