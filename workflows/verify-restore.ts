@@ -3,7 +3,7 @@ import { workflowInfo } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { VerificationResult } from '../src/contract/results.ts'
 import { isRestoreDepth, type VerificationDepth } from '../src/core/verification-depths.ts'
-import { doubleQuote } from '../src/core/shell.ts'
+import { doubleQuote, formatAcceptHint } from '../src/core/shell.ts'
 import { findRepositoryWorker } from './lib/activity-options.ts'
 import { describeMissingRecord, getStartedBy } from './lib/audit.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
@@ -79,13 +79,17 @@ const findRepositoryDamage = ({ ok, depth, failures }: VerificationResult): stri
  * that were not restored. The failed checks follow, because they may only say that a digest differs.
  */
 function verificationError(source: string, verification: VerificationResult) {
-  const { id, failures, notes = [], connection, instance } = verification
+  const { id, failures, notes = [], connection, instance, changedTables } = verification
   const problems = [...notes.slice(0, 20), ...failures, describeMissingRecord(verification)].filter(Boolean)
+  const advice = [
+    changedTables &&
+      `a new dump is unlikely to help, because these values change when PostgreSQL loads them: add physical backups. To get the rows into a server, name the recovery point ${id} and ${formatAcceptHint(changedTables)}`,
+    connection &&
+      `inspect the restored instance, which still runs at ${doubleQuote(connection)}; then: holdfast instance discard ${source} ${instance}`,
+  ]
   return workflowFailure('VERIFY_FAILED', `The verification of ${source} ${id} failed: ${problems.join('; ')}`, {
     object: id,
     details: { verification },
-    next:
-      connection &&
-      `inspect the restored instance, which still runs at ${doubleQuote(connection)}; then: holdfast instance discard ${source} ${instance}`,
+    next: advice.filter(Boolean).join('; or ') || undefined,
   })
 }

@@ -98,6 +98,7 @@ export function createVerifyActivities(services: Services) {
       // A result for an earlier state of the repository says nothing about the present objects.
       const error = services.config.asOf ? undefined : await record()
       const failures = checks.filter(({ ok }) => !ok).map(formatFailedCheck)
+      const changedTables = checks.flatMap(({ hasOtherValues, object }) => (hasOtherValues && object) || [])
       const advice = failures.length > 0 && (await suggestUndeleteOnce(services.config))
       return {
         ...results,
@@ -110,6 +111,7 @@ export function createVerifyActivities(services: Services) {
         checks: checks.length,
         passed: checks.length - failures.length,
         failures: failures.slice(0, MAX_PROBLEMS_LISTED).concat(advice || []),
+        changedTables: changedTables.length > 0 ? changedTables.slice(0, MAX_PROBLEMS_LISTED) : undefined,
         notRecorded: error && { code: error.code, message: error.message },
       }
     }),

@@ -135,6 +135,11 @@ export const WORKFLOWS = {
             .describe('with server or in place: the role that replaces each role of the source; * stands for all that cannot be kept'),
           createRoles: z.literal(true).optional().describe('with server: create the roles of the source that the server lacks'),
           skipUnrestorable: z.literal(true).optional().describe('with server or in place: go on without objects that PostgreSQL rejects'),
+          acceptDifferences: z
+            .array(z.string().min(1))
+            .min(1)
+            .optional()
+            .describe('with server or in place: keep these tables even if their loaded rows differ from the backup'),
           mode: z.enum(['empty', 'replace', 'upsert']).optional().describe('how to handle existing data'),
           time: time.optional().describe('also replay the WAL up to this time, if the driver supports it'),
           endOfLog: z.literal(true).optional().describe('also replay all archived WAL, if the driver supports it'),

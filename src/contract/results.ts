@@ -75,6 +75,8 @@ export interface VerificationResult {
   checks: number
   passed: number
   failures: string[]
+  /** The tables of a dump whose values have changed in the load, as SQL names. At most 20. */
+  changedTables?: string[]
   /** Known differences between a restore and the source, including harmless differences. */
   notes?: string[]
   /** The connection string of the restored database server. Set only if that server was left running. */

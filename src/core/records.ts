@@ -339,6 +339,8 @@ export const checkResultSchema = z.object({
   isMissing: z.literal(true).optional(),
   /** Set if the item is a table that was restored without any rows. */
   isEmpty: z.literal(true).optional(),
+  /** Set if the item is a table of a dump that has all its rows after a load, but with other values. A new dump would not load better. */
+  hasOtherValues: z.literal(true).optional(),
   /** Set if the item could not be checked. `ok` is then true, and `actual` gives the reason. */
   isSkipped: z.literal(true).optional(),
   /** For a stored object: when it was last read completely in this repository, and its modification time in the store at that moment. */

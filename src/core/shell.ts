@@ -26,6 +26,7 @@ interface InPlaceCommandOptions {
   roles?: Record<string, string>
   createRoles?: boolean
   skipUnrestorable?: boolean
+  acceptDifferences?: readonly string[]
   mode?: string
   time?: string
   sequence?: number
@@ -47,6 +48,7 @@ export function formatInPlaceCommand(request: InPlaceCommandOptions): string {
     part: parts,
     into,
     role,
+    'accept-difference': request.acceptDifferences,
     mode,
     time,
     sequence,
@@ -62,6 +64,15 @@ export function formatInPlaceCommand(request: InPlaceCommandOptions): string {
   if (request.skipUnrestorable) words.push('--skip-unrestorable')
   if (!safetyBackup) words.push('--no-safety-backup')
   return ['holdfast restore', source, recoveryPoint, ...(request.server ? [] : ['--in-place']), ...words].join(' ')
+}
+
+const MAX_ACCEPTED_TABLES = 50
+
+/** Returns the advice for tables, given by their SQL names, whose rows differ from the backup after a load. Names at most 50 tables. */
+export function formatAcceptHint(tables: readonly string[]): string {
+  const flags = tables.slice(0, MAX_ACCEPTED_TABLES).map((name) => `--accept-difference ${quoteShellArg(name)}`)
+  const more = tables.length > flags.length ? `, and likewise for ${tables.length - flags.length} more tables,` : ''
+  return `restore as an admin with ${flags.join(' ')}${more} to keep the rows as the server loads them`
 }
 
 /** Returns the command that copies tables from a restored instance into the live database. */

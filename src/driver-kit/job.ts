@@ -174,6 +174,8 @@ export interface DriverRestoreOptions {
   createRoles?: boolean
   /** If true, a restore into a PostgreSQL server goes on without the objects that the server rejects, and lists them. */
   skipUnrestorable?: boolean
+  /** The tables (`schema.table`) that a restore into a PostgreSQL server keeps even if their loaded rows differ from the backup. */
+  acceptDifferences?: readonly string[]
 }
 
 /** The position at which a point-in-time recovery stops. */

@@ -47,6 +47,8 @@ interface ExtensionSupport {
   managedRelationsSql?: string
   /** True if the rows that the extension keeps out of dumps are only statistics or caches, and so are not an omission. */
   hasDisposableRows?: boolean
+  /** What the extension is known to lose in a dump. With `type`, only the values of that type of the extension are affected. */
+  dumpLoss?: { type?: string; effect: string }
 }
 
 /** Describes the objects of an extension that a restore in place omits. */
@@ -118,6 +120,7 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
     omittedInPlace: { schema: 'cron', objects: /^(?:job|job_run_details|jobid_seq|runid_seq)(?: |$)/, table: 'cron.job' },
     probe: { queries: `select 'the IDs of new jobs', 'select max(jobid) <= (select last_value from cron.jobid_seq) from cron.job'` },
   },
+  pg_ivm: { dumpLoss: { effect: 'its views are restored as plain tables, which are no longer updated' } },
   pg_partman: {
     probe: {
       queries: `select format('partition set %s', parent_table), format(
@@ -125,8 +128,10 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
           parent_table, split_part(parent_table, '.', 1), split_part(parent_table, '.', 2)) from @extschema@.part_config`,
     },
   },
+  pg_sphere: { dumpLoss: { type: 'sellipse', effect: 'pgSphere 1.5.2 can dump an ellipse into the wrong hemisphere' } },
   pg_stat_statements: { preload: 'pg_stat_statements' },
   pgaudit: { preload: 'pgaudit' },
+  pgfaceting: { dumpLoss: { effect: 'it stores the OIDs of tables, which a restore changes, so its facets stop working' } },
   postgis: {
     // Searches each spatial column for one of its own values, through the column's index if it has one. Empty shapes overlap nothing.
     probe: {
@@ -146,6 +151,9 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
           'select (%1$I).topology_id = %2$s from %3$I.%4$I where (%1$I).id is not null limit 1', feature_column, topology_id, schema_name, table_name)
         from topology.layer join pg_class c on c.relname = table_name and c.relnamespace = to_regnamespace(quote_ident(schema_name)) where ${IS_READABLE}`,
     },
+  },
+  rdkit: {
+    dumpLoss: { type: 'reaction', effect: 'a template from reaction_from_smarts loses its query in a dump, and then matches nothing' },
   },
   // See https://docs.timescale.com/self-hosted/latest/backup-and-restore/logical-backup/
   timescaledb: {

@@ -36,13 +36,14 @@ export const roleToStart = (type: WorkflowType): Role => (ADMIN_WORKFLOWS.includ
 
 /** Throws PERMISSION_DENIED if the input has an option that requires the admin role, and the user lacks that role. */
 export function requireRoleForInput(person: Principal, type: WorkflowType, input: Record<string, unknown> = {}): void {
-  const { target, into, server, roles, createRoles, safetyBackup, parameters } = input
+  const { target, into, server, roles, createRoles, acceptDifferences, safetyBackup, parameters } = input
   const isInPlace = type === 'restore' && target === 'in-place'
   // The destination may be any bucket or name that the source's login can write to, and no safety backup covers it.
   if (isInPlace && into !== undefined) requireRole(person, 'admin', `restore in place into ${into}`)
   if ((isInPlace || server) && safetyBackup === false) requireRole(person, 'admin', 'replace live data without a safety backup')
   // Either can give the code of a backup the rights of another role.
   if (roles || createRoles) requireRole(person, 'admin', 'choose or create the roles of a restore')
+  if (acceptDifferences) requireRole(person, 'admin', 'accept rows that differ from the backup')
   // The worker sends them to the application's admin API with its own credentials.
   if (Object.keys(parameters ?? {}).length > 0) requireRole(person, 'admin', 'override the configured parameters of a rebuild')
 }

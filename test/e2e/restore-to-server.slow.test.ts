@@ -8,6 +8,7 @@ import { parse, stringify } from 'yaml'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createAccessibleTempDir, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { answer, holdfast, inTerminal, OWN_PROCESS, refusal } from '../support/cli.ts'
+import { LOSSY_TYPE_SQL } from '../support/lossy-type.ts'
 import { OWNED_ROLES_SQL, OWNED_SCHEMA_SQL } from '../support/owned-schema.ts'
 import { postponeInitSchedules } from '../support/postpone-schedules.ts'
 
@@ -68,6 +69,7 @@ describe('an administrator who is not a superuser', { timeout: 400_000 }, () => 
     config.servers = {
       staging: { connection: connectionOf(staging, 'stage_admin'), ...masked },
       alias: { connection: connectionOf(production, 'admin', production.socketDir), ...masked },
+      superuser: { connection: connectionOf(staging, 'postgres'), roles: masked.roles },
     }
     const checks = [{ name: 'has orders', sql: 'select count(*) = 50 from sales.orders' }]
     config.sources['all-databases'].allDatabases.settings = { orders: { verify: { checks } } }
@@ -157,5 +159,32 @@ describe('an administrator who is not a superuser', { timeout: 400_000 }, () => 
     const server = ['--server', connectionOf(staging, 'stage_admin'), '--sql-file', join(home, 'wrong.sql')]
     const failure = await refusal(withConfig('restore', 'orders', '--offline', ...server, '--into', 'failed'))
     expect([failure.message, await listDatabases()]).toEqual([expect.stringContaining('nowhere'), databases])
+  })
+
+  it('gets rows that change in a load only with --accept-difference, and the backup stays unverified', async () => {
+    await production.query(`${LOSSY_TYPE_SQL}; set role app; create table shapes as select E'\\n\\nprivate'::lossy as outline`, 'billing')
+    await holdfast(withConfig('backup', 'billing'))
+    const listPoints = async () => (await answer(withConfig('point', 'list', 'billing')))['points'] as { id: string }[]
+    const id =
+      (await listPoints())
+        .map((point) => point.id)
+        .sort()
+        .at(-1) ?? ''
+    const flag = '--accept-difference public.shapes'
+    const explained = { message: expect.stringContaining('column outline'), next: expect.stringContaining(flag) }
+    expect(await refusal(withConfig('verify', 'billing', id))).toMatchObject(explained)
+    const before = await listPoints()
+
+    for (const mode of [[], ['--offline']]) {
+      const database = `shapes_${mode.length}`
+      const args = withConfig('restore', 'billing', id, ...mode, '--server', 'superuser', '--into', database)
+      const refused = await refusal(args)
+      expect(refused).toMatchObject(explained)
+      expect(JSON.stringify(refused)).not.toContain('private')
+      const { code, stdout, stderr } = await holdfast([...args, ...flag.split(' ')])
+      expect([code, stdout + stderr]).toEqual([3, expect.stringContaining('accepted a difference in table public.shapes')])
+      expect(await staging.query('select count(*)::int from shapes', database)).toEqual([{ count: 1 }])
+    }
+    expect(await listPoints()).toEqual(before)
   })
 })

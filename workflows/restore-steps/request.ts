@@ -47,10 +47,11 @@ function withoutReplay(request: RestoreRequest): RestoreRequest {
 /** Returns the input that all activities of a restore take. `options` is undefined if the request sets none. */
 export function toActivityInput(request: RestoreRequest, { id, repository }: { id: string; repository?: string }) {
   const { source, destination, credentials, parts, tables, mode, time, sequence, endOfLog, skipDamaged } = request
-  const { roles, createRoles, skipUnrestorable } = request
+  const { roles, createRoles, skipUnrestorable, acceptDifferences } = request
   // With a server, `into` is the name of the database, which the destination has.
   const into = request.server === undefined ? request.into : undefined
-  const options = { parts, tables, into, mode, time, sequence, endOfLog, skipDamaged, roles, createRoles, skipUnrestorable }
+  const serverOptions = { roles, createRoles, skipUnrestorable, acceptDifferences }
+  const options = { parts, tables, into, mode, time, sequence, endOfLog, skipDamaged, ...serverOptions }
   const hasOptions = Object.values(options).some((value) => value !== undefined)
   return { source, id, repository, destination, credentials, options: hasOptions ? options : undefined }
 }

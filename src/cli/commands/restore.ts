@@ -62,6 +62,7 @@ interface RestoreCommandOptions {
   role?: string[]
   createRoles?: true
   skipUnrestorable?: true
+  acceptDifference?: string[]
   sqlFile?: string
   inPlace?: true
   confirm?: string
@@ -99,6 +100,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--part <name>', 'restore only this part, such as a file, a collection or a schema; repeatable', collectRepeated)
     .option('--skip-damaged', 'restore the intact files or objects of a damaged backup; list the rest')
     .option('--skip-unrestorable', 'go on without the objects that a PostgreSQL server rejects; list them')
+    .option('--accept-difference <table>', 'keep this table even if its loaded rows differ; repeatable', collectRepeated)
     .optionsGroup('Point-in-time recovery (choose one target):')
     .option('--time <time>', 'like 2026-01-15T12:00:00Z or "20m ago"; without WAL, the last backup by then', (text) =>
       resolveRelativeTime(text),
@@ -160,6 +162,7 @@ const REQUIRED_FLAGS = {
   '--role': ['--server', '--in-place'],
   '--create-roles': ['--server'],
   '--skip-unrestorable': ['--server', '--in-place'],
+  '--accept-difference': ['--server', '--in-place'],
   '--sql-file': ['--server'],
   '--format': ['--offline'],
   '--identity': ['--offline'],
@@ -234,11 +237,12 @@ function getRecoveryTarget({ time, lsn, xid, restorePoint: name, sequence, endOf
   return given.length > 0 ? (Object.fromEntries(given) as Partial<typeof target>) : undefined
 }
 
-const getServerOptions = ({ server, role, createRoles, skipUnrestorable }: RestoreCommandOptions) => ({
+const getServerOptions = ({ server, role, createRoles, skipUnrestorable, acceptDifference }: RestoreCommandOptions) => ({
   server,
   roles: role && parseNameValuePairs(role, '--role', 'app=staging_app'),
   createRoles,
   skipUnrestorable,
+  acceptDifferences: acceptDifference,
 })
 
 /** Returns the workflow that performs the restore, and its input. */

@@ -9,6 +9,7 @@ import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
+import { hasTable } from '../../drivers/postgres-logical/require-complete.ts'
 import { formatMissingPassword } from '../../drivers/postgres-logical/load/roles-and-database.ts'
 import { identifyDatabase } from '../../drivers/postgres-logical/restore-target.ts'
 import { loadDriver } from '../../drivers/registry.ts'
@@ -36,6 +37,8 @@ interface SourceRecovery extends DriverContext {
   /** The targets of all sources, by name. */
   targets: ReadonlyMap<string, string>
   skipUnrestorable?: boolean
+  /** The tables whose rows may differ from the backup. They may belong to any source. */
+  acceptDifferences?: readonly string[]
   /** A source that must be restored first, and was not. */
   blocker?: string
   config: Config
@@ -163,7 +166,9 @@ async function restoreDatabase(
   if (!existing.isMissing && (await queryValue<boolean>(withDatabase(connection, database), HAS_OBJECTS_SQL)))
     throw existsError(source, location)
   const existingRoles = await queryColumn(connection, 'select rolname::text from pg_roles')
-  const restored = await restore(createServerSteps({ source, connection, server, confirm: existing.fingerprint, skipUnrestorable }))
+  const acceptDifferences = job.acceptDifferences?.filter((table) => hasTable(manifest, table))
+  const request = { source, connection, server, confirm: existing.fingerprint, skipUnrestorable, acceptDifferences }
+  const restored = await restore(createServerSteps(request))
 
   // A role that gets its password from the configuration needs no advice about a missing one.
   const logins = await recoverLogins({ ...job, server: connection, existingRoles, manifest, artifacts })

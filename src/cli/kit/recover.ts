@@ -38,6 +38,7 @@ interface RecoverOptions {
   set?: string
   repository?: string[]
   skipUnrestorable?: boolean
+  acceptDifference?: string[]
   passphraseFile?: string
 }
 
@@ -81,7 +82,8 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
     const table = formatColumns([['source', 'driver', 'recovery point', 'size', 'verified', 'repositories'], ...rows])
     output.note([...formatWarnings(warnings), ...table, ''].join('\n'))
     await askForTargets({ config, folder: dirname(recovered.file), plan, targets, server: options.server }, ask)
-    const shared = { targets, config, services, recovered, skipUnrestorable: options.skipUnrestorable }
+    const { skipUnrestorable, acceptDifference: acceptDifferences } = options
+    const shared = { targets, config, services, recovered, skipUnrestorable, acceptDifferences }
     const sources: SourceOutcome[] = []
     await withInterruptSignal(async (signal) => {
       for (const step of plan) {

@@ -58,7 +58,7 @@ export interface DestinationSteps
 const nameScratchDir = (): string => join(tmpdir(), `holdfast-offline-${randomUUID()}`)
 
 /** A database on a PostgreSQL server, and the options of its restore. */
-export interface ServerRequest extends Pick<DriverRestoreOptions, 'roles' | 'createRoles' | 'skipUnrestorable'> {
+export interface ServerRequest extends Pick<DriverRestoreOptions, 'roles' | 'createRoles' | 'skipUnrestorable' | 'acceptDifferences'> {
   source: string
   /** A libpq connection string to any database of the server, with its password. */
   connection: string

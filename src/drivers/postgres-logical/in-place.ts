@@ -37,7 +37,7 @@ import {
   type TargetJob,
 } from './restore-target.ts'
 import { describeReplicaSessions, endReplicaSessions } from './replica-sessions.ts'
-import { formatNewInstanceHint } from './require-complete.ts'
+import { formatNewInstanceHint, requireAcceptedTablesExist } from './require-complete.ts'
 import { describeOmittedData, LIVE_PROPERTIES, prepareStaging, stageDatabase, stagingReplacedError } from './stage-database.ts'
 import { toProblemWarning } from './load/load-problems.ts'
 import type { LoginRights } from '../../postgres/login-rights.ts'
@@ -51,7 +51,7 @@ type CheckJob = Omit<ConfirmedJob<LogicalSourceConfig>, 'dir'>
  * and the rights of the owners.
  */
 export const databaseInPlace = {
-  restoreOptions: ['server', 'roles', 'createRoles', 'skipUnrestorable'],
+  restoreOptions: ['server', 'roles', 'createRoles', 'skipUnrestorable', 'acceptDifferences'],
   identify: async ({ connection }, options) => identifyDatabase(await connectToServer({ connection, options })),
   async check(job) {
     requireKnownDigestMethod(job.manifest)
@@ -72,6 +72,7 @@ export const databaseInPlace = {
 async function checkTarget(job: CheckJob): Promise<string[]> {
   const { config, manifest } = job
   const { server } = job.options
+  requireAcceptedTablesExist(job)
   if (!(await identifyDatabase(job)).isMissing) requireFullBackup(manifest)
   const { target, rights, plan, exists, ownLoginReason } = await prepareStaging(job)
   const { bytes, name } = readRecordedSource(manifest).database

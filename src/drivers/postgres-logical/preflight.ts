@@ -3,6 +3,7 @@ import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { type Client, queryColumn, queryRow, queryValue, withClient } from '../../postgres/client.ts'
 import { checkCollations, checkExtensions } from '../../postgres/collations-and-extensions.ts'
+import { checkDumpLosses } from '../../postgres/dump-losses.ts'
 import { mergeDumpSettings } from '../../postgres/extensions.ts'
 import { isBehindPooler } from '../../postgres/poolers.ts'
 import { parseMajorVersion, parseMinorVersion, readProgramVersion, resolveDumpPrograms } from '../../postgres/programs.ts'
@@ -46,6 +47,7 @@ export async function preflightDatabase({ config, connection, signal, onProgress
       await checkGrants(client, relations),
       await checkLargeObjects(client, info),
       await checkExtensions(binDir, needed, info.version, signal),
+      await checkDumpLosses(client, tables),
       isBehindPooler(connection) ? await checkPooledDefaults(client, info) : undefined,
       ...(await checkServerSettings(client, binDir)),
       await checkCollations(client),

@@ -1,9 +1,11 @@
 /** Decides whether a staging database is complete enough to take its place, and lists what it lacks. Performs no I/O. */
 import { errors } from '../../core/errors.ts'
 import type { Manifest, VerificationCheck } from '../../core/records.ts'
+import { formatAcceptHint } from '../../core/shell.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { describeEntry, type TocEntry } from '../../postgres/dump-toc.ts'
 import { unquoteIdentifier } from '../../postgres/sql.ts'
+import { unquoteKeywords } from '../../postgres/sql-text.ts'
 import { listOmittedExtensions } from './load/extension-steps.ts'
 import { SKIP_HINT } from './load/load-job.ts'
 import type { LoadPlan } from './load/load-plan.ts'
@@ -21,7 +23,7 @@ interface Completeness {
   /**
    * - `complete`: the database lacks only what the plan allows.
    * - `skippable`: it lacks other objects too, which the option `skipUnrestorable` accepts.
-   * - `different`: its rows or its row security differ from the backup, which no option accepts.
+   * - `different`: its rows or its row security differ from the backup. Only the option `acceptDifferences` accepts other rows.
    */
   verdict: 'complete' | 'skippable' | 'different'
   /** The losses that the plan allows. */
@@ -83,9 +85,54 @@ function describeLosses(plan: ExpectedLosses, losses: readonly Loss[]): string[]
 
 const formatDifference = ({ name, expected, actual }: VerificationCheck): string => `${name}: expected ${expected}, found ${actual}`
 
+/** Returns true if `name`, an SQL name such as `public.orders`, is that of `table` or of a partitioned table that contains it. */
+function coversTable({ content }: Manifest, name: string, table: string): boolean {
+  for (let own: string | undefined = table; own !== undefined; own = content?.partitionParents?.[own])
+    if (unquoteKeywords(own) === unquoteKeywords(name)) return true
+  return false
+}
+
+/** Returns true if the manifest has a digest for the table with this SQL name, or for one of its partitions. */
+export const hasTable = (manifest: Manifest, name: string): boolean =>
+  Object.keys(manifest.content?.tables ?? {}).some((table) => coversTable(manifest, name, table))
+
+/** Throws INPUT_INVALID if the option `acceptDifferences` names an unknown table, so that a typo does not cost a whole load. */
+export function requireAcceptedTablesExist({ manifest, options }: Pick<TargetJob, 'manifest' | 'options'>): void {
+  const unknown = options.acceptDifferences?.find((name) => !hasTable(manifest, name))
+  if (unknown === undefined) return
+  const { source, id } = manifest
+  throw errors.inputInvalid(`Cannot accept a difference in ${unknown}: ${source}/${id} has no digest of a table with this name`, {
+    object: unknown,
+    next: `name the table with its schema, as holdfast point show ${source} ${id} prints it`,
+  })
+}
+
+/** Returns true for the failed check of a table that exists, but whose rows differ from the backup. */
+const isRowDifference = ({ id, ok, isMissing }: VerificationCheck): boolean => id === 'table' && !ok && !isMissing
+
+/** Returns the options that let a refused restore go on, as one piece of advice. Returns undefined if no option would be enough. */
+function suggestOptions(
+  plan: ExpectedLosses,
+  problems: readonly LoadProblem[],
+  failed: readonly VerificationCheck[],
+  { skipUnrestorable }: TargetJob['options'],
+): string | undefined {
+  const needsAcceptance = (check: VerificationCheck) =>
+    isRowDifference(check) && assessCompleteness(plan, problems, [check]).verdict === 'different'
+  const { tables = [], others = [] } = Object.groupBy(failed, (check) => (needsAcceptance(check) ? 'tables' : 'others'))
+  const { verdict } = assessCompleteness(plan, problems, others)
+  if (verdict === 'different') return undefined
+  const hints = [
+    verdict === 'skippable' && !skipUnrestorable && SKIP_HINT,
+    tables.length > 0 && formatAcceptHint(tables.map(({ object = '' }) => object)),
+  ]
+  return hints.filter(Boolean).join(' and ')
+}
+
 /**
- * Returns the warnings about the missing objects and failed checks that the plan or the option `skipUnrestorable` allows, and about
- * the failed steps of extensions. NOT VALID constraints and empty views are left to the commit, which compares them with the live database.
+ * Returns the warnings about the missing objects and failed checks that the plan or the options `skipUnrestorable` and `acceptDifferences`
+ * allow, and about the failed steps of extensions.
+ * NOT VALID constraints and empty views are left to the commit, which compares them with the live database.
  *
  * @throws VERIFY_FAILED for any other missing object or failed check.
  */
@@ -96,13 +143,19 @@ export function requireComplete(
   checks: readonly VerificationCheck[],
 ): Warning[] {
   const omitted = listOmittedExtensions(manifest)
-  const relevant = checks.filter((check) => !omitted.some(({ hasCheck }) => hasCheck(check)))
+  const isAccepted = (check: VerificationCheck) =>
+    isRowDifference(check) && options.acceptDifferences?.some((name) => coversTable(manifest, name, check.object ?? ''))
+  const { accepted = [], relevant = [] } = Object.groupBy(
+    checks.filter((check) => !omitted.some(({ hasCheck }) => hasCheck(check))),
+    (check) => (isAccepted(check) ? 'accepted' : 'relevant'),
+  )
   const { verdict, allowed, excused, failed } = assessCompleteness(plan, problems, relevant)
 
   const warnings = toWarnings('not-restored', ...describeLosses(plan, problems.filter(isLoss)))
   if (excused.length > 0)
     warnings.push({ id: 'not-restored', message: `left out with their extension: ${excused.map(({ name }) => name).join(', ')}` })
   warnings.push(...problems.filter(({ kind }) => kind === 'extension-step-failed').map(toProblemWarning))
+  warnings.push(...toWarnings('restored-differently', ...accepted.map((check) => `accepted a difference in ${formatDifference(check)}`)))
   if (verdict === 'complete') return warnings
 
   if (verdict === 'skippable' && options.skipUnrestorable) {
@@ -115,9 +168,10 @@ export function requireComplete(
   const harmless = new Set<LoadProblem>(failed.length > 0 ? [] : allowed)
   const reasons = [...problems.filter((problem) => !harmless.has(problem)).map(formatProblem), ...failed.map(formatDifference)]
   const object = `${manifest.source}/${manifest.id}`
+  const hint = suggestOptions(plan, problems, failed, options)
   throw errors.verifyFailed(`Cannot restore ${object}: it is incomplete on this server: ${reasons.slice(0, 5).join('; ')}`, {
     object,
     details: { reasons: reasons.slice(0, 5).join('; ') },
-    next: `fix these problems, ${verdict === 'skippable' ? `${SKIP_HINT}, ` : ''}or ${formatNewInstanceHint(manifest)}`,
+    next: `fix these problems, ${hint ? `${hint}, ` : ''}or ${formatNewInstanceHint(manifest)}`,
   })
 }

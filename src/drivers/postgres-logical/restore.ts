@@ -5,6 +5,7 @@ import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { omissionLines } from '../../core/omissions.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { formatConnection, queryRows, queryValue, withClient } from '../../postgres/client.ts'
+import { warnAboutDumpLosses } from '../../postgres/dump-losses.ts'
 import { describeEntry } from '../../postgres/dump-toc.ts'
 import { initScratchCluster, makeScratchFolder, scratchSocketDir, startInstance } from '../../postgres/isolated-instance.ts'
 import { configureScratchInstance, type ScratchSetup } from '../../postgres/scratch-settings.ts'
@@ -100,6 +101,7 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   if (contents) await writeFile(join(dir, CONTENTS_FILE), contents, { flag: 'wx', mode: 0o600 })
 
   const target: RestoredInstance = { kind: 'scratch', dir, connection: formatConnection({ ...server, dbname: database }), database }
+  warnings.push(...(await warnAboutDumpLosses(target.connection, job.signal)))
   // A sample of 3,000 rows per table is enough for checks, and takes a tenth of the time of the default.
   if (!tables) warnings.push(...toWarnings('statistics', ...(await analyzeTables(load, 'set default_statistics_target = 10'))))
   const bytes = await queryValue<number>(target.connection, 'select pg_database_size(current_database())::float8')

@@ -8,6 +8,7 @@ import type { Manifest } from '../../core/records.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { queryColumn, queryValue } from '../../postgres/client.ts'
 import { formatConnection, parseConnection, withDatabase } from '../../postgres/conninfo.ts'
+import { warnAboutDumpLosses } from '../../postgres/dump-losses.ts'
 import type { TocEntry } from '../../postgres/dump-toc.ts'
 import { type LoginRights, readLoginRights } from '../../postgres/login-rights.ts'
 import { isBehindPooler } from '../../postgres/poolers.ts'
@@ -277,6 +278,7 @@ export async function handOverAndCheck({ job, load, plan, owner, problems, conte
   const handedOver = await handOver(load, owner, { allowsDropped: script !== undefined || (hasLosses && job.options.skipUnrestorable) })
   await load.login.drop()
   const warnings = [...requireComplete(job, plan, handedOver.problems, []), ...handedOver.warnings]
+  warnings.push(...(await warnAboutDumpLosses(withDatabase(load.connection, load.database), load.signal)))
 
   // The server merges and orders privileges by role, and each major version has its own, so only an unchanged set can be compared.
   const { roles, dropped } = plan.mapping
@@ -294,8 +296,9 @@ export async function handOverAndCheck({ job, load, plan, owner, problems, conte
 async function compareWithBackup({ job, load, plan, problems, contents }: LoadedDatabase) {
   // The probes run restored code, so they use the login of the load.
   const connection = withDatabase(load.connection, load.database)
-  const probed = await checkExtensionsWork({ ...job, connection: withDatabase(load.login.connection, load.database) })
-  const { checks, entries } = await checkContent({ ...job, binDir: load.binDir, connection, depth: 'full' })
+  const loginConnection = withDatabase(load.login.connection, load.database)
+  const probed = await checkExtensionsWork({ ...job, connection: loginConnection })
+  const { checks, entries } = await checkContent({ ...job, binDir: load.binDir, connection, loginConnection, depth: 'full' })
   const warnings = requireComplete(job, plan, problems, [...checks, ...probed])
 
   // The result of a restore to a server says what was compared.

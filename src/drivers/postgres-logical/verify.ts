@@ -23,14 +23,19 @@ import type { LogicalSourceConfig } from './config.ts'
 import { findRestoreBinDir, readDatabaseInfo, readRecordedSource } from './database-info.ts'
 import { diffDefinitions, hashDefinitions, listDefinitions, toDefinitionsCheck } from './definitions/list-definitions.ts'
 import { removePrintingDifferences } from './definitions/reprint.ts'
+import { explainRowDifferences } from './dump/explain-differences.ts'
 import { matchNames, measureRestored } from './dump/measure-restored.ts'
 import type { LoadJob } from './load/load-job.ts'
 import { CONTENTS_FILE, startScratchInstance } from './restore.ts'
 import { selectDigestMethod } from '../../core/digest-methods.ts'
 
 /** A restored database to compare with its manifest. */
-interface ContentCheck extends Pick<VerifyJob<LogicalSourceConfig>, 'config' | 'connection' | 'manifest' | 'depth'>, DriverContext {
+interface ContentCheck
+  extends Pick<VerifyJob<LogicalSourceConfig>, 'config' | 'connection' | 'manifest' | 'depth' | 'artifacts'>,
+    DriverContext {
   binDir: string
+  /** The connection for queries that can run restored code. Required on a live server, where it must have the login of the load. */
+  loginConnection?: string
   snapshot?: string
 }
 
@@ -142,7 +147,9 @@ async function compareDumps(check: ContentCheck, expected: DatabaseContent) {
   const { content, entries } = await measureRestored(options, source, expected)
   const actual = omitUnlistedEmptyTables(expected, { ...content, schema: '' })
   const repairedTables = listRecordedExtensions(manifest).flatMap((extension) => extension.repairedTables ?? [])
-  const checks = compareContent(expected, actual, { sequences: 'equal', repairedTables })
+  const compared = compareContent(expected, actual, { sequences: 'equal', repairedTables })
+  const restoredDatabase = { ...options, connection: check.loginConnection ?? check.connection }
+  const checks = await explainRowDifferences(restoredDatabase, compared, { expected, actual })
   if (source.columns) {
     const restored = await withReaders(check.connection, { signal }, ({ clients: [client] }) => readColumns(client))
     checks.push(compareColumns(source.columns, restored, isSameMajorVersion(manifest.versions['postgresql'], options.info.version)))

@@ -102,7 +102,8 @@ function requireConfiguredNames(config: Config, type: WorkflowType, request: Run
 
 /** Throws INPUT_INVALID if the driver of the source does not support a restore. `time` is left to the run, which may select a dump by it. */
 async function requireFittingOptions(source: string, config: SourceConfig, request: RunRequest): Promise<void> {
-  const { server, target, tables, parts, mode, sequence, endOfLog, skipDamaged, roles, createRoles, skipUnrestorable } = request
+  const { server, target, tables, parts, mode, sequence, endOfLog, skipDamaged, roles, createRoles } = request
+  const { skipUnrestorable, acceptDifferences } = request
   const driver = await loadDriver(config)
   const refuse = (problem: string, next = `restore to a new instance: holdfast restore ${source}`) =>
     errors.inputInvalid(problem, { object: source, next })
@@ -116,7 +117,7 @@ async function requireFittingOptions(source: string, config: SourceConfig, reque
 
   // With a server, `into` is the name of the database.
   const into = server === undefined ? request.into : undefined
-  const options = { parts, into, mode, sequence, endOfLog, skipDamaged, roles, createRoles, skipUnrestorable }
+  const options = { parts, into, mode, sequence, endOfLog, skipDamaged, roles, createRoles, skipUnrestorable, acceptDifferences }
   refuseUnsupportedOptions({ source, config }, driver, options, server !== undefined || target === 'in-place')
 }
 

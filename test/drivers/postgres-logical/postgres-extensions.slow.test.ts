@@ -61,7 +61,8 @@ async function compareRestores(
   const { checks, answer } = await withRestored(driver, manifest, async (target, warnings) => {
     const verify = (depth: 'restore' | 'full') => driver.verify(contextFor(), manifest, target, { depth, checks: [] })
     const checks = [...(await verify('restore')), ...(await verify('full'))]
-    expect([warnings, failures(checks)]).toEqual([[], []])
+    const known = isLostByDump ? [expect.stringMatching(`${name}.*add physical backups`)] : []
+    expect([warnings.map(({ message }) => message), failures(checks)]).toEqual([known, []])
     return { checks, answer: await answerOf(target.connection, use) }
   })
   if (isRestoredInPlace) {

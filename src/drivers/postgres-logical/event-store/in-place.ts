@@ -85,11 +85,13 @@ export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
 const readLoginName = async ({ connection }: { connection: string }): Promise<string> =>
   formatLoginName(await queryValue(connection, 'select current_database()::text'))
 
-function requireValidOptions({ parts, mode, sequence, server, roles }: DriverRestoreOptions): void {
+function requireValidOptions({ parts, mode, sequence, server, roles, acceptDifferences }: DriverRestoreOptions): void {
   const refuse = (object: string, message: string, next: string): never => {
     throw errors.inputInvalid(message, { object, next })
   }
   if (parts && (server || roles)) refuse('parts', 'Cannot restore single lenses to a server or with other roles', 'omit --part')
+  if (parts && acceptDifferences)
+    refuse('parts', 'Cannot accept a difference in single lenses', 'omit --part to restore the whole database')
   if (mode && !parts) refuse('mode', '--mode needs --part: it applies to single lenses', 'choose lenses with --part, or omit --mode')
   if (parts && !mode) {
     const message = `Cannot restore ${parts.join(', ')} into the live database without --mode: the mode decides what happens to existing rows`

@@ -184,6 +184,7 @@ export async function compareStandby(opened: StandbyLoad, problems: LoadProblem[
     manifest: { ...job.manifest, consistency },
     binDir: load.binDir,
     connection,
+    loginConnection: withDatabase(load.login.connection, load.database),
     depth: 'full',
   })
 
