@@ -10,7 +10,7 @@ import type { Artifact, Manifest } from '../../src/core/records.ts'
 import { isArchiveClass, type Transition, type TransitionPlan } from '../../src/core/storage-classes.ts'
 import { readAgeHeader } from '../../src/repository/stream/key-rotation.ts'
 import { requireStoredObject } from '../../src/repository/stream/download.ts'
-import { type Store } from '../../src/repository/stores/store.ts'
+import type { Store } from '../../src/repository/stores/store.ts'
 import { withProgress, type AttemptContext } from '../runtime/heartbeat-context.ts'
 import { openSourceRepository, requireSameRepository, type Services } from '../runtime/services.ts'
 

@@ -1,4 +1,5 @@
 /** Formats the state of sources, replicas and repositories for the terminal. */
+import { getWindowStart } from '../core/pitr-plan.ts'
 import { formatBytes, formatConfigSize, formatDuration, formatShortList, formatTimeSpan } from '../core/format.ts'
 import type { RepositoryUsage } from '../core/quota.ts'
 import type { CatalogListing } from '../repository/catalog/list.ts'
@@ -89,7 +90,9 @@ export function formatRecoveryWindows({ source, window, windowProblem }: SourceS
   for (const { from } of windows.filter(({ isBackupOnly }) => isBackupOnly))
     lines.push(`only the moment ${from.time} (${from.lsn}) of ${source}, from ${from.label}: the WAL after it has expired`)
   for (const { timeline, from, to } of windows.filter(({ isBackupOnly }) => !isBackupOnly))
-    lines.push(`window of ${source}: ${from.time} (${from.lsn}) to ${to.time} (${to.lsn}), timeline ${timeline}, from ${from.label}`)
+    lines.push(
+      `window of ${source}: ${getWindowStart({ from, to })} (${from.lsn}) to ${to.time} (${to.lsn}), timeline ${timeline}, from ${from.label}`,
+    )
   for (const { timeline, missing, counts = 'WAL segments', afterWal, beforeWal } of gaps.filter(({ expired }) => !expired)) {
     const gap = `${missing} ${counts} between ${afterWal} and ${beforeWal}`
     lines.push(`  GAP on timeline ${timeline}: ${gap} are missing: nothing in between can be recovered`)

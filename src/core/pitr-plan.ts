@@ -338,6 +338,15 @@ function filterBySystemId(all: readonly PitrBase[], systemId: string | undefined
 /** Returns the earliest time target that certainly follows a backup with the recorded end time `stoppedAt`. */
 const firstTimeAfter = (stoppedAt: string): string => new Date(Date.parse(stoppedAt) + WHOLE_SECOND_MS).toISOString()
 
+/**
+ * Returns the first whole second of a window that a restore accepts as its target (ISO 8601). Returns the end of the backup if the window
+ * is too short to have one.
+ */
+export function getWindowStart({ from, to }: Pick<RecoveryWindow, 'from' | 'to'>): string {
+  const start = Math.ceil(Date.parse(firstTimeAfter(from.time)) / WHOLE_SECOND_MS) * WHOLE_SECOND_MS
+  return start > Date.parse(to.time) ? from.time : new Date(start).toISOString().replace('.000Z', 'Z')
+}
+
 function outOfRangeError(target: RecoveryTargetSpec, bases: PitrBase[], archive: WalArchiveListing, timelines: number[]): HoldfastError {
   const { windows, gaps } = computePitrWindows(archive, bases)
   const shown = windows.filter((window) => timelines.includes(window.timeline) && !window.isBackupOnly)

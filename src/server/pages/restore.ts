@@ -5,7 +5,7 @@ import { getConfigEntry } from '../../config/lookup.ts'
 import { isPostgres, isDump } from '../../config/schema.ts'
 import { errors } from '../../core/errors.ts'
 import { formatBytes, formatLocalTime, formatTimeSpan, getLocalTimeZone, plural } from '../../core/format.ts'
-import type { RecoveryWindows } from '../../core/pitr-plan.ts'
+import { getWindowStart, type RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { PointSummary } from '../../core/records.ts'
 import { chooseNamedPoint, findVerifiedAlternative, newestFirst, type PointSelection } from '../../core/select-point.ts'
 import { chooseForRestore } from '../../core/shrink.ts'
@@ -147,7 +147,7 @@ function renderWindows(data: RestorePageData, now: number): string {
   const isForked = new Set(windows.map(({ timeline }) => timeline)).size > 1
   const lines = windows.map(
     ({ from, to, timeline }) =>
-      html`<li>${formatLocalTime(from.time, 'seconds')} to ${formatLocalTime(to.time, 'seconds')}${isForked ? `, on timeline ${timeline}` : ''}</li>`,
+      html`<li>${formatLocalTime(getWindowStart({ from, to }), 'seconds')} to ${formatLocalTime(to.time, 'seconds')}${isForked ? `, on timeline ${timeline}` : ''}</li>`,
   )
   const gaps = data.windows?.gaps.filter(({ expired }) => !expired).length ?? 0
   return panel('Recovery windows', [

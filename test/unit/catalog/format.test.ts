@@ -195,7 +195,8 @@ describe('docs/format.md', () => {
     }
     for (const kind of ['manifest', 'data', 'verification', 'hold', 'keys', 'reservation']) {
       const keys = [...text.matchAll(/^holdfast\/v1\/<source>\/<id>\/(\S+)/gm)].map(
-        ([, rest = '']) => parsePointKey(`holdfast/v1/orders/${ID}/${rest.replace('<time>', '20251018T214530000Z').replace(/<[^>]+>/g, 'x')}`)?.kind,
+        ([, rest = '']) =>
+          parsePointKey(`holdfast/v1/orders/${ID}/${rest.replace('<time>', '20251018T214530000Z').replace(/<[^>]+>/g, 'x')}`)?.kind,
       )
       expect(keys).toContain(kind)
     }

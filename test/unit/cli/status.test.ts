@@ -51,7 +51,7 @@ describe('the recoverable window', () => {
   it('is shown with its start, end and gaps', () => {
     const gaps = [{ timeline: 2, missing: 3, afterWal: '000000020000000000000004', beforeWal: '000000020000000000000008' }]
     expect(formatRecoveryWindows({ source: 'orders', points: 1, window: { windows: [stretch], gaps } })).toEqual([
-      'window of orders: 2026-01-14T02:00:00Z (0/2000) to 2026-01-15T11:59:00Z (0/9000), timeline 2, from 20260114-020000F',
+      'window of orders: 2026-01-14T02:00:01Z (0/2000) to 2026-01-15T11:59:00Z (0/9000), timeline 2, from 20260114-020000F',
       '  GAP on timeline 2: 3 WAL segments between 000000020000000000000004 and 000000020000000000000008 are missing: nothing in between can be recovered',
     ])
   })
@@ -62,7 +62,7 @@ describe('the recoverable window', () => {
     const gaps = [{ timeline: 2, missing: 900, afterWal: 'a', beforeWal: 'b', expired: true as const }]
     expect(formatRecoveryWindows({ source: 'orders', points: 2, window: { windows: [old, stretch], gaps } })).toEqual([
       'only the moment 2025-01-14T02:00:00Z (0/1000) of orders, from 20250114-020000F: the WAL after it has expired',
-      expect.stringMatching(/^window of orders: 2026-01-14T02:00:00Z/),
+      expect.stringMatching(/^window of orders: 2026-01-14T02:00:01Z/),
     ])
   })
 

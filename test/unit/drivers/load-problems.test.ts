@@ -3,7 +3,7 @@ import { describe, expect, it } from 'vitest'
 import type { DatabaseContent, Manifest } from '../../../src/core/records.ts'
 import { formatWarning } from '../../../src/core/warnings.ts'
 import { hasLostRows, type LoadProblem, toLosses } from '../../../src/drivers/postgres-logical/load/load-problems.ts'
-import { parseServerError } from '../../../src/drivers/postgres-logical/load/server-errors.ts'
+import { hideRowValues, parseServerError } from '../../../src/drivers/postgres-logical/load/server-errors.ts'
 import { assessCompleteness, requireComplete } from '../../../src/drivers/postgres-logical/require-complete.ts'
 import type { TocEntry } from '../../../src/postgres/dump-toc.ts'
 import { compareContent } from '../../../src/postgres/verification-checks.ts'
@@ -44,6 +44,14 @@ it.each([
   ['date/time field value out of range: "2020-13-01"', 'date/time field value out of range: "…"'],
 ])('removes the value from the error: %s', (message, expected) => {
   expect(parseServerError(message).message).toBe(expected)
+})
+
+it.each([
+  [`could not create molecule from SMILES 'secret'`, 'could not create molecule from SMILES "…"'],
+  ['invalid check digit for ISBN number: "secret", should be 5', 'invalid check digit for ISBN number: "…"'],
+  ['null value in column "a" of relation "b" violates not-null constraint', undefined],
+])('removes a value, but no name, from the error of a row: %s', (message, expected = message) => {
+  expect(hideRowValues(parseServerError(message)).message).toBe(expected)
 })
 
 describe.each(NAMES)('an object named %s', (name) => {

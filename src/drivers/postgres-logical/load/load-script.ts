@@ -17,7 +17,7 @@ import { hasBeforeLoadStep, runExtensionSteps } from './extension-steps.ts'
 import { rethrowOutOfMemory } from './index-memory.ts'
 import { loadEnvironment, type LoadJob, sandboxLoader } from './load-job.ts'
 import { type LoadProblem, type MissingObject, toLosses } from './load-problems.ts'
-import { parseServerError, type ServerError } from './server-errors.ts'
+import { hideRowValues, parseServerError, type ServerError } from './server-errors.ts'
 import { type RejectedDefinition, reloadRows, retryDefinitions } from './retry-failed.ts'
 
 /** A byte range of the script, and the session settings to apply first. */
@@ -105,7 +105,7 @@ async function retryRejected(load: LoadJob, file: string, rejected: RejectedStat
     const asOwner = `reset session authorization; reset search_path; set role ${entry.owner === '' || load.login ? 'none' : quoteIdentifier(entry.owner)};`
     const failure = await runPsql(load, file, { ...bytes, settings: [...settings, asOwner] })
     rethrowOutOfMemory(failure?.error)
-    return failure?.error
+    return failure && hideRowValues(failure.error)
   }
   rejected.definitions = rejected.definitions.filter(({ entry }) => !entry || !load.shouldSkip?.(entry))
   const notValid: LoadProblem[] = []

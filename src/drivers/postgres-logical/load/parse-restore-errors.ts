@@ -14,7 +14,7 @@ import { type LoadTarget, withLoadSession } from './load-job.ts'
 import { rebuildOwnerStatement } from './restricted-owners.ts'
 import { deleteLoadedRows, hasNoLoadedRows, queryByName, type RejectedDefinition } from './retry-failed.ts'
 import type { MissingObject } from './load-problems.ts'
-import { isTransientFailure, parseServerError, type ServerError } from './server-errors.ts'
+import { hideRowValues, isTransientFailure, parseServerError, type ServerError } from './server-errors.ts'
 
 const MESSAGE = /^pg_restore: (?!detail: )/m
 const ERROR = /^error: (?:(?:could not execute query|COPY failed for table "(?<table>[\s\S]*?)"): [^:\n]+: +)?(?<reason>.*)/
@@ -55,7 +55,7 @@ function parseRejections(message: string): MissingObject[] {
   const { reason: serverText = 'the server refused it', table } = ERROR.exec(message)?.groups ?? {}
   const error = parseServerError(serverText)
   const statement = COMMAND.exec(message)?.[1]?.trim()
-  const rowErrors = table === undefined ? [] : [{ error, table }]
+  const rowErrors = table === undefined ? [] : [{ error: hideRowValues(error), table }]
   if (statement === undefined) return table === undefined && ERROR.test(message) ? [{ error }] : rowErrors
   // Ignore a rejected setting from a newer version. The server's default is sufficient.
   if (/^SET \w+ = /.test(statement)) return rowErrors
@@ -63,7 +63,7 @@ function parseRejections(message: string): MissingObject[] {
   if (/^schema .* already exists$/.test(serverText)) return rowErrors
   const { quoted, plain } = LOAD_STATEMENT.exec(statement)?.groups ?? {}
   const failedTable = quoted?.replaceAll('""', '"') ?? plain
-  return [...rowErrors, failedTable === undefined ? { error, statement } : { error, table: failedTable }]
+  return [...rowErrors, failedTable === undefined ? { error, statement } : { error: hideRowValues(error), table: failedTable }]
 }
 
 /**

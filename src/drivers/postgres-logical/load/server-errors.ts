@@ -46,6 +46,19 @@ export function parseServerError(message: string): ServerError {
   return { kind: isTransientFailure(message) ? 'transient' : 'other', message }
 }
 
+/** Matches the name of an object, with the noun before it, or else the rest of a message from its first quoted text. */
+const NAME_OR_VALUE =
+  /(\b(?:column|relation|table|constraint|index|type|function|schema|parameter|extension|policy|role) "[^"]*")|(?:"|(?<!\w)').*/gs
+
+/**
+ * Removes quoted values from an error that occurred while rows were loaded. The input function of an extension's type can quote a value in
+ * any wording.
+ */
+export function hideRowValues(error: ServerError): ServerError {
+  if (error.kind !== 'other' || QUOTES_VALUE.test(error.message)) return error
+  return { ...error, message: error.message.replace(NAME_OR_VALUE, (_, name?: string) => name ?? '"…"') }
+}
+
 /** Returns true if the role may not run the statement. */
 export const isDenied = ({ kind }: ServerError): boolean => ['denied', 'owner-denied', 'parameter-denied', 'function-denied'].includes(kind)
 
