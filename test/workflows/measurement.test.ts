@@ -46,7 +46,7 @@ test('the loss of a restore in place includes the writes up to the replacement o
       stageRestore: async ({ source, id }) => ({ source, id, bytes: 1, dataTime }),
       commitRestore,
     })
-    const request = { source: 'orders', recoveryPoint: 'latest', target: 'in-place', confirm: 'any', ...input }
+    const request = { source: 'orders', recoveryPoint: 'latest', target: 'in-place', confirm: 'shop@127.0.0.2:5432/7301', ...input }
     return stage.play(fakes, async () => (await start('restore', request)).result())
   }
   const commitLate = async () => ({ database: 'shop', replacedAt: new Date(Date.parse(dataTime) + 900_000).toISOString() })
