@@ -191,7 +191,7 @@ it('names the databases without a backup if they are listed one by one, unless t
   const listPartial = async () => (await readStatus()).reasons.filter(({ code }) => code === 'databasesPartial')
   await editConfig(({ sources }) => Object.assign(sources.shop, { schemas: ['public'] }))
   expect(await listPartial()).toMatchObject([{ subject: 'shop', text: expect.stringContaining('Only selected schemas or tables of shop') }])
-  expect((await holdfast(cli('doctor', '--only', 'sources'))).stdout).toContain('only selected schemas or tables of shop')
+  expect((await holdfast(cli('doctor', '--only', 'servers'))).stdout).toContain('only selected schemas or tables of shop')
   await editConfig(({ sources }) => Object.assign(sources.shop, { ignoreDatabases: ['shop'] }))
   expect(await listPartial()).toEqual([])
 

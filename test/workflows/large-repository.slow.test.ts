@@ -85,29 +85,25 @@ test('plans a month of hourly incremental backups with a weekly full backup', as
   expect(report.keep[2]).toMatchObject({ id: ids.at(-3), reasons: ['within 30d', `needed by ${ids.at(-1)} and 1 more`] })
 })
 
-test('prunes a repository of 20,000 recovery points in one run, and records each deletion', { timeout: 900_000 }, async () => {
-  const source = await openSource('retention: { keepWithin: 100d }')
-  const ids = await addPoints(source, 20_000, 8)
-
-  const [planned] = (await runWorkflow(source, 'retention', { dryRun: true })).result
-  const lines = formatRetentionReport(planned, true)
-  expect([lines[0], lines.at(-1)]).toEqual(['orders: 2400 kept, 17600 would be deleted', '  delete and 17500 older ones'])
-
-  const { result, audited } = await runWorkflow(source, 'retention')
-  expect(formatRetentionReport(result[0], false)[0]).toBe('orders: 2400 kept, 17600 deleted')
-  expect(await source.idsIn('hot')).toEqual(ids.slice(-2400))
-  expect(audited).toEqual(ids.slice(0, -2400).reverse())
-})
-
-test('replicates a repository of 20,000 recovery points, and prunes the replica', { timeout: 900_000 }, async () => {
-  const source = await openSource('replicas: [dr, offsite]', 'retention: { keepWithin: 1000d, repositories: { dr: { keepWithin: 700d } } }')
+test('replicates and prunes 20,000 recovery points, and records each deletion', { timeout: 1_200_000 }, async () => {
+  const source = await openSource('replicas: [dr, offsite]', 'retention: { keepWithin: 700d, repositories: { dr: { keepWithin: 780d } } }')
   const ids = await addPoints(source, 20_000, 8, (age) => (age < 2 ? ['hot'] : ['hot', 'dr']))
 
-  const { result } = await runWorkflow(source, 'replicate', { to: 'dr' })
-  expect(result).toMatchObject({ outcome: 'success', replicas: [{ replicated: ids.slice(-2), verified: 2, pruned: [{ unlisted: 3100 }] }] })
-  expect(await source.idsIn('dr')).toEqual(ids.slice(-700 * 24))
+  const replication = (await runWorkflow(source, 'replicate', { to: 'dr' })).result
+  const replica = { replicated: ids.slice(-2), verified: 2, pruned: [{ recoveryPoints: { length: 100 }, unlisted: 1180 }] }
+  expect(replication).toMatchObject({ outcome: 'success', replicas: [replica] })
+  expect(await source.idsIn('dr')).toEqual(ids.slice(1280))
 
   // An empty replica is filled by several runs.
   const plan = await inActivity(() => source.fakes['planReplication']?.({ source: 'orders', to: 'offsite' }) as Promise<object>)
-  expect(plan).toMatchObject({ points: { length: 500 }, remaining: 19_500 })
+  expect(plan).toMatchObject({ points: { length: 500 }, remaining: 16_300 })
+
+  const [planned] = (await runWorkflow(source, 'retention', { dryRun: true })).result
+  const lines = formatRetentionReport(planned, true)
+  expect([lines[0], lines.at(-1)]).toEqual(['orders: 16800 kept, 3200 would be deleted', '  delete and 3100 older ones'])
+
+  const { result, audited } = await runWorkflow(source, 'retention')
+  expect(formatRetentionReport(result[0], false)[0]).toBe('orders: 16800 kept, 3200 deleted')
+  expect(await source.idsIn('hot')).toEqual(ids.slice(3200))
+  expect(audited).toEqual(ids.slice(0, 3200).reverse())
 })
