@@ -42,7 +42,7 @@ interface Installation {
   configNotice: string
 }
 
-/** What remains to be done when `up` ends. */
+/** The tasks for the end of `up`. */
 interface Shutdown {
   cleanups: (() => Promise<void>)[]
   /** Returns the configuration whose channels learn of a failure. Absent until a configuration is loaded. */

@@ -25,7 +25,7 @@ export const coversServer = (settings: PostgresSourceConfig): boolean =>
   isCluster(settings) ||
   (settings.allDatabases !== undefined && ![settings, ...Object.values(settings.allDatabases.settings)].some(isSelective))
 
-/** Returns the gaps that the sources of one server leave in `databases`. A database that the configuration excludes or ignores is no gap. */
+/** Returns the gaps that the sources of one server leave in `databases`. A database that the configuration excludes or ignores is not a gap. */
 export function findCoverageGaps(sources: readonly ConnectedSource[], databases: readonly string[]): CoverageGaps {
   const gaps: CoverageGaps = { unlisted: [], partial: [] }
   for (const database of databases) {

@@ -47,7 +47,7 @@ interface ExtensionSupport {
   managedRelationsSql?: string
   /** True if the rows that the extension keeps out of dumps are only statistics or caches, and so are not an omission. */
   hasDisposableRows?: boolean
-  /** What the extension is known to lose in a dump. With `type`, only the values of that type of the extension are affected. */
+  /** The known loss of the extension in a dump. With `type`, only the values of that type of the extension are affected. */
   dumpLoss?: { type?: string; effect: string }
 }
 

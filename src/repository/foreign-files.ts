@@ -6,7 +6,7 @@ import { isWalKey } from './wal/layout.ts'
 /** The prefix of all objects of a repository, apart from its ID. Other programs may use the rest of the store. */
 export const REPOSITORY_ROOT = 'holdfast/'
 
-/** Returns true if a key is below {@link REPOSITORY_ROOT}, and Holdfast gives no object such a name. */
+/** Returns true if a key is below {@link REPOSITORY_ROOT}, and has none of Holdfast's forms. */
 export const isForeignKey = (key: string): boolean => key.startsWith(REPOSITORY_ROOT) && !isCatalogKey(key) && !isWalKey(key)
 
 /** Lists the whole repository. Returns the number of foreign files, and the keys of the first `limit` of them. */

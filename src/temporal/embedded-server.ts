@@ -45,7 +45,7 @@ interface EmbeddedServerOptions extends TemporalEndpoint {
   /** The port of the Temporal UI. If absent, the UI is disabled. */
   uiPort?: number
   signal: AbortSignal
-  /** Called if a start has set a damaged state file aside. `damage` continues a sentence that begins with the file's path. */
+  /** Called if a start has moved a damaged state file away. `damage` continues a sentence that begins with the file's path. */
   onDamage(damage: string): void
 }
 

@@ -8,7 +8,7 @@ import { run } from '../process/run.ts'
 
 const SUFFIXES = ['', '-wal', '-shm']
 
-/** The result codes of SQLite that prove damage: SQLITE_CORRUPT and SQLITE_NOTADB. See https://sqlite.org/rescode.html. */
+/** The result codes of SQLite that mean damage: SQLITE_CORRUPT and SQLITE_NOTADB. See https://sqlite.org/rescode.html. */
 const DAMAGE_CODES = [11, 26]
 
 /** Returns the path of a file that exists while Temporal creates its schema. Temporal cannot start on a partly created schema. */
@@ -20,7 +20,7 @@ const incompleteMarker = (file: string): string => `${file}.incomplete`
  *
  * @returns The description of the damage and of the move, if the file was moved.
  * @throws SPACE_SHORT if the check failed on a full disk.
- * @throws TEMPORAL_UNREACHABLE if the check failed without proving damage, as for a locked file or an I/O error.
+ * @throws TEMPORAL_UNREACHABLE if the check failed without finding damage, as for a locked file or an I/O error.
  */
 export async function prepareStateFile(file: string): Promise<string | undefined> {
   const exists = (await pathExists(file)) && !(await pathExists(incompleteMarker(file)))

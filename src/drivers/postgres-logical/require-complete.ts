@@ -110,7 +110,7 @@ export function requireAcceptedTablesExist({ manifest, options }: Pick<TargetJob
 /** Returns true for the failed check of a table that exists, but whose rows differ from the backup. */
 const isRowDifference = ({ id, ok, isMissing }: VerificationCheck): boolean => id === 'table' && !ok && !isMissing
 
-/** Returns the options that let a refused restore go on, as one piece of advice. Returns undefined if no option would be enough. */
+/** Returns the options that let a refused restore continue, as one piece of advice. Returns undefined if no option would be enough. */
 function suggestOptions(
   plan: ExpectedLosses,
   problems: readonly LoadProblem[],

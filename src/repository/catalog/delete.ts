@@ -62,7 +62,7 @@ export async function deletePoint(context: CachingContext, source: string, id: s
  * lock, nothing of its recovery point is deleted. The checks use new listings, never cached ones. Each deletion is signed first, so that no
  * check takes it for a loss.
  *
- * @param ids - The recovery points, each before those that it depends on.
+ * @param ids - The recovery points, each before its parents.
  * @returns The outcome of each ID, in the same order.
  * @throws UPGRADE_REQUIRED if a record of the source needs a newer version.
  * @throws NOT_FOUND if a backup was started but never published. Use `discardUnpublished` in that case.
@@ -171,7 +171,7 @@ async function deleteManifest(
  * Puts back the manifests that a concurrently published recovery point depends on, and removes them from `unpublished`. The publisher checks
  * the objects after writing its manifest, and this function checks for such a manifest before the objects are deleted.
  *
- * @returns The dependents of each recovery point that stays.
+ * @returns The dependents of each recovery point that is kept.
  */
 async function restoreNeededManifests(context: CachingContext, source: string, unpublished: Map<string, UnpublishedPoint>) {
   const restore = async (id: string) => {

@@ -110,7 +110,7 @@ export interface PointKey {
 
 /**
  * Returns the recovery point that a key belongs to and the kind of object. Returns undefined if the key is outside all recovery points, or
- * if Holdfast gives no object such a name.
+ * if it is a foreign file.
  */
 export function parsePointKey(key: string): PointKey | undefined {
   if (!key.startsWith(CATALOG_ROOT)) return undefined
@@ -152,7 +152,7 @@ const OTHER_KEYS: [prefix: string, pattern: RegExp][] = [
 ]
 
 /**
- * Returns true if Holdfast gives an object outside the WAL archives such a key. Other files, such as `.DS_Store`, are foreign: they are
+ * Returns true if a key has one of Holdfast's forms, outside the WAL archives. Other files, such as `.DS_Store`, are foreign: they are
  * never read or deleted.
  */
 export const isCatalogKey = (key: string): boolean =>

@@ -32,7 +32,7 @@ interface LoadedDump extends DriverContext {
 const MAX_TABLES_EXPLAINED = 10
 
 /**
- * Returns `checks`, after a second look at each table that has the expected number of rows but another digest. Its check passes if the rows
+ * Returns `checks`, after examining each table that has the expected number of rows but another digest. Its check passes if the rows
  * have the backup's digest with their XML as stored. Otherwise it gets `hasOtherValues`, and names the differing columns if they are known.
  * No value is part of a check.
  *
