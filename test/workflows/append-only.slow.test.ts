@@ -83,7 +83,7 @@ test.skipIf(isSkipped)(
   'a backup succeeds without a worker that prunes, and that worker removes a failed backup but not a running one',
   async () => {
     const { backUp, store, config, restart, cli } = await install('backups-alone', false, {})
-    const [failed, running] = ['20200101_000000_manual', '20990101_000000_manual'].map((id) => `${dataPrefix('documents', id)}part`)
+    const [failed, running] = ['20200101_000000_manual', '20990101_000000_manual'].map((id) => `${dataPrefix('documents', id)}part.zst.age`)
     for (const key of [failed, running]) await store.put(key ?? '', Buffer.from('x'), { ifAbsent: true })
     expect(await backUp()).toMatchObject({ outcome: 'success', verification: { ok: true } })
     expect((await cli('doctor', '--all', '--only', 'repositories')).stdout).toContain('pruneHost')
@@ -91,7 +91,7 @@ test.skipIf(isSkipped)(
     const hot = { ...config.repositories['hot'], accessKeyId: 'pruner' } as Config['repositories'][string]
     const catalog = await restart({ ...config, repositories: { hot } }).catalog('hot')
     await catalog.removeLeftovers('documents', new Date(Date.now() + 60_000))
-    expect((await keysIn(store, sourcePrefix('documents'))).filter((key) => /part$|reserved/.test(key))).toEqual([running])
+    expect((await keysIn(store, sourcePrefix('documents'))).filter((key) => /part\.zst\.age$|reserved/.test(key))).toEqual([running])
   },
 )
 

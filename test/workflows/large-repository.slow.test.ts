@@ -89,7 +89,13 @@ test('replicates and prunes 20,000 recovery points, and records each deletion', 
   const source = await openSource('replicas: [dr, offsite]', 'retention: { keepWithin: 700d, repositories: { dr: { keepWithin: 780d } } }')
   const ids = await addPoints(source, 20_000, 8, (age) => (age < 2 ? ['hot'] : ['hot', 'dr']))
 
-  const replication = (await runWorkflow(source, 'replicate', { to: 'dr' })).result
+  // The replicas were written without verifications. A run catches up on 500 of those, which would take most of this test's time.
+  const planReplication = async (request: unknown) => {
+    const plan = (await source.fakes['planReplication']?.(request)) as object
+    expect(plan).toMatchObject({ unverified: { length: 500 } })
+    return { ...plan, unverified: [] }
+  }
+  const replication = (await runWorkflow({ ...source, fakes: { ...source.fakes, planReplication } }, 'replicate', { to: 'dr' })).result
   const replica = { replicated: ids.slice(-2), verified: 2, pruned: [{ recoveryPoints: { length: 100 }, unlisted: 1180 }] }
   expect(replication).toMatchObject({ outcome: 'success', replicas: [replica] })
   expect(await source.idsIn('dr')).toEqual(ids.slice(1280))

@@ -129,7 +129,7 @@ const TIMESTAMPED_NAME = String.raw`\d{8}T\d{9}Z(-\d+)?\.json`
 
 /** The names of the objects of a recovery point. */
 const POINT_ENTRIES: [PointKey['kind'], RegExp][] = [
-  ['data', /^data\/(.+\.(age|zst)|chunk-index(\.\d+)?)$/],
+  ['data', /^data\/(.+\.(age|zst)|(.+-)?chunk-index(\.\d+)?)$/],
   ['manifest', /^manifest\.json$/],
   ['verification', new RegExp(`^verifications/${TIMESTAMPED_NAME}$`)],
   ['hold', new RegExp(`^holds/${TIMESTAMPED_NAME}$`)],

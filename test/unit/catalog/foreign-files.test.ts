@@ -8,7 +8,7 @@ import { createDoctorRecorder } from '../../../src/doctor/report.ts'
 import { checkRepositories } from '../../../src/doctor/repositories-and-temporal.ts'
 import { createCatalog } from '../../../src/repository/catalog/catalog.ts'
 import { manifestKey, pointPrefix } from '../../../src/repository/catalog/layout.ts'
-import { findForeignFiles } from '../../../src/repository/foreign-files.ts'
+import { findForeignFiles, isForeignKey } from '../../../src/repository/foreign-files.ts'
 import { createFolderStore } from '../../../src/repository/stores/folder.ts'
 import type { Store } from '../../../src/repository/stores/store.ts'
 import { listWalFiles } from '../../../src/repository/wal/list.ts'
@@ -86,6 +86,10 @@ it("still reports a file that has a record's name and no valid signature", async
 it('names foreign files in holdfast doctor', async () => {
   const detail = expect.stringMatching(new RegExp(`ignores ${FOREIGN.length} files .*/\\.DS_Store, .* ${FOREIGN.length - 10} more$`))
   expect(await checkWithDoctor(dir)).toMatchObject([{ ok: false, detail }])
+})
+
+it.each(['progress.2.json', 'data/chunk-index.2', 'data/index/000001-chunk-index'])('takes %s of a running backup for its own', (name) => {
+  expect(isForeignKey(POINT + name)).toBe(false)
 })
 
 it('takes no file of the frozen repositories for a foreign one', async () => {
