@@ -1,8 +1,8 @@
 /** Sends single messages to the notification channels without Temporal. */
 import { hash } from 'node:crypto'
-import { constants, lstat, open } from 'node:fs/promises'
+import { constants, lstat, mkdir, open } from 'node:fs/promises'
 import { hostname, tmpdir } from 'node:os'
-import { join } from 'node:path'
+import { dirname, join } from 'node:path'
 import type { Config } from '../src/config/schema.ts'
 import type { NotificationMessage } from '../src/contract/notify.ts'
 import { messageOf } from '../src/core/errors.ts'
@@ -35,7 +35,7 @@ export async function announceFailure(config: Config, stateDir: string, error: u
 
   const { message, next } = toFailure(error)
   const title = `holdfast up cannot run on ${hostname()}`
-  const text = { summary: redact(`${title}. ${message}`), impact: redact(`No backups are taken. Next: ${next}`) }
+  const text = { summary: redact(`${title}. ${message}`), impact: redact(`It takes no backups until it runs again. Next: ${next}`) }
   let isDelivered = false
   const deliveries = listAnnouncements(config, { id: 'up/start', title, text }).map(async (announcement) => {
     try {
@@ -58,6 +58,7 @@ async function isRecentMarker(path: string): Promise<boolean> {
 /** Sets the modification time of an empty file, which needs no space on a full disk. Returns false if that fails. */
 async function touchMarker(path: string): Promise<boolean> {
   try {
+    await mkdir(dirname(path), { recursive: true, mode: 0o700 })
     const file = await open(path, constants.O_WRONLY | constants.O_CREAT | constants.O_NOFOLLOW | constants.O_NONBLOCK, 0o600)
     await file.utimes(new Date(), new Date()).finally(() => file.close())
     return true

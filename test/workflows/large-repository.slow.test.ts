@@ -82,7 +82,10 @@ test('plans a month of hourly incremental backups with a weekly full backup', as
   const ids = await addPoints(source, 704, 168)
   const [report] = (await runWorkflow(source, 'retention')).result
   expect(report).toMatchObject({ delete: [], unlisted: { keep: 604 } })
-  expect(report.keep[2]).toMatchObject({ id: ids.at(-3), reasons: ['within 30d', `needed by ${ids.at(-1)} and 1 more`] })
+  expect(report.keep[2]).toMatchObject({
+    id: ids.at(-3),
+    reasons: ['within 30d', 'last 7 by default', `needed by ${ids.at(-1)} and 1 more`],
+  })
 })
 
 test('replicates and prunes 20,000 recovery points, and records each deletion', { timeout: 1_200_000 }, async () => {
