@@ -10,7 +10,7 @@ import {
   openPromotion,
   preparePromotion,
   previewPromotion,
-} from '../../src/storage/promote-warm-standby.ts'
+} from '../../src/restore/promote-warm-standby.ts'
 import { updateWarmStandby } from '../../src/storage/update-warm-standby.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'

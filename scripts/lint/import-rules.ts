@@ -23,6 +23,7 @@ export const LAYERS = [
   ...['schema', 'applications', 'repository', 'driver-kit', 'postgres', 'patroni', 'drivers'],
   ...['config', 'storage', 'table-restore', 'failover'],
   ...['temporal', 'download', 'status', 'notify', 'reports', 'doctor'],
+  'restore',
   ...['server', 'service', 'cli'],
 ].map((name) => `src/${name}`)
 

@@ -1,5 +1,6 @@
 /** Adds what the repositories know to the error of a command: hidden objects, or the recovery points of a retired source. */
 import type { HoldfastError } from '../core/errors.ts'
+import { parseRepository } from '../schema/repository-url.ts'
 import { findRetiredSource, retiredSourceError } from '../storage/retired-sources.ts'
 import { explainHiddenObjects, suggestUndelete } from '../storage/undelete.ts'
 import { type CommandContext, loadCommandConfig, withServices } from './context.ts'
@@ -14,7 +15,7 @@ export async function explainError(error: HoldfastError, context: CommandContext
   return explainHiddenObjects(error, async () =>
     suggestUndelete(
       repository?.startsWith('s3:')
-        ? { [repository]: { ...(await import('./offline/restore.ts')).parseRepository(repository), asOf: context.options.asOf } }
+        ? { [repository]: { ...parseRepository(repository), asOf: context.options.asOf } }
         : (await loadCommandConfig(context)).repositories,
     ),
   )

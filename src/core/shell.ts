@@ -1,4 +1,5 @@
 /** Quotes shell arguments, and builds the `holdfast` commands that messages suggest. */
+import { errors } from './errors.ts'
 
 /** Wraps text in double quotes, and escapes the characters that a shell would still interpret inside them. */
 export const doubleQuote = (text: string): string => `"${text.replace(/[\\"$`]/g, '\\$&')}"`
@@ -104,4 +105,15 @@ export function formatOfflineAdvice({ target, time }: { target?: string; time?: 
   const stop = time ? ` --time ${time}` : target ? '' : ' <the same target option>'
   const selection = point === 'latest' ? stop : ` ${quoteShellArg(point)}`
   return `If that host is lost, restore into a folder on any machine: holdfast restore ${source}${selection} --offline --into <folder>`
+}
+
+/** Parses the values of a repeatable option. Throws INPUT_INVALID unless each is `name=value`. */
+export function parseNameValuePairs(pairs: string[], option: string, example: string): Record<string, string> {
+  return Object.fromEntries(
+    pairs.map((pair) => {
+      const at = pair.indexOf('=')
+      if (at < 1) throw errors.inputInvalid(`"${pair}" is not name=value`, { object: pair, next: `write it like ${option} ${example}` })
+      return [pair.slice(0, at), pair.slice(at + 1)]
+    }),
+  )
 }

@@ -6,11 +6,11 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { listRecipients, openSigner } from '../repository/key-files.ts'
 import { type Config, configSchema } from '../config/schema.ts'
 import { listWrittenSources } from '../config/server-sources.ts'
+import { formatRepositoryLocation } from '../schema/repository-url.ts'
 import { hasCommandReference, listCommandReferences, resolveSecret } from '../schema/secrets.ts'
 import { formatList } from '../core/format.ts'
 import type { KitFingerprint } from '../repository/catalog/kit-records.ts'
 import type { CatalogProvider } from './list-points.ts'
-import { formatRepositoryLocation } from './storage-locations.ts'
 import { isCredential, listSettings } from '../schema/setting-kinds.ts'
 
 /** The command that ends the reminder. */

@@ -10,15 +10,6 @@ import { isThisMachine } from '../network/local-address.ts'
 import { listConfiguredServers } from '../postgres/conninfo.ts'
 import { getTraits } from '../drivers/registry.ts'
 
-/** Returns the location of a repository without credentials, such as `/var/backups` or `s3://bucket/prefix at minio:9000`. */
-export function formatRepositoryLocation(repository: RepositoryConfig): string {
-  if (repository.type === 'folder') return repository.path
-  if (repository.type === 'ssh') return `ssh://${repository.host}${repository.port ? `:${repository.port}` : ''}${repository.path}`
-  const { prefix, endpoint } = repository
-  const root = repository.type === 's3' ? `s3://${repository.bucket}` : `azure://${repository.account}/${repository.container}`
-  return `${root}${prefix && `/${prefix}`}${endpoint ? ` at ${new URL(endpoint).host}` : ''}`
-}
-
 /**
  * Returns the names of the sources whose data and repositories, including all replicas, are on this machine. Never throws: a source or
  * repository with an unknown location counts as remote. Reads no repository.

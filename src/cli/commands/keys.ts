@@ -4,12 +4,11 @@ import { loadConfig } from '../../config/load.ts'
 import type { DecryptionCheck, WorkflowResult } from '../../contract/results.ts'
 import { abbreviateRecipient } from '../../core/format.ts'
 import { errors } from '../../core/errors.ts'
+import { writeNewFile } from '../../filesystem/new-file.ts'
 import { generateSigningKey } from '../../repository/catalog/signing.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { type CommandContext, DETACH_OPTION, RETRIEVE_OPTION } from '../context.ts'
-import { writeNewFile } from '../init/create-installation.ts'
-import { exportKit } from '../kit/export.ts'
-import { PASSPHRASE_OPTION } from '../kit/kit-file.ts'
+import { PASSPHRASE_OPTION, runKitExport } from '../recovery-kit.ts'
 
 /** Registers `keys export`, `keys check`, `keys rotate` and `keys generate`. */
 export function addKeyCommands(program: CliCommand): void {
@@ -18,7 +17,7 @@ export function addKeyCommands(program: CliCommand): void {
     .command('export [file]')
     .description('write a recovery kit: the keys and the configuration, with a passphrase')
     .option(...PASSPHRASE_OPTION)
-    .handle(exportKit)
+    .handle(runKitExport)
   keys
     .command('check [source]')
     .description('check that the oldest recovery points can still be decrypted')

@@ -16,14 +16,14 @@ import { quoteShellArg } from '../../core/shell.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { findLockHolder, resolveStateDir } from '../../process/state-lock.ts'
 import { becomesTrue } from '../../concurrency/wait.ts'
+import { formatRepositoryLocation } from '../../schema/repository-url.ts'
 import { moveRepository, type MoveSteps, openDestination } from '../../storage/move.ts'
 import { initRepository, openStore, replaceRepositoryMarker } from '../../repository/stores/open.ts'
 import { CHECK_MAX_AGE_MS, readRepositoryMarker, REPOSITORY_ID_KEY } from '../../repository/stores/repository-id.ts'
 import { STORE_INDEPENDENT_SETTINGS } from '../../schema/repositories.ts'
-import { formatRepositoryLocation } from '../../status/storage-locations.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import { type CommandContext, withClientOf, withInterruptSignal } from '../context.ts'
-import { type NewLocation, parseNewLocation, storeCredentials } from '../init/new-location.ts'
+import { type NewLocation, parseNewLocation, storeCredentials } from '../../storage/new-location.ts'
 
 interface MoveRequest {
   name: string

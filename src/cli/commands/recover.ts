@@ -1,8 +1,8 @@
 /** Registers `recover`, which src/cli/kit implements. */
 import { AS_OF_OPTION, collectRepeated } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { PASSPHRASE_OPTION } from '../kit/kit-file.ts'
 import { recoverFromKit } from '../kit/recover.ts'
+import { PASSPHRASE_OPTION } from '../recovery-kit.ts'
 
 /** Registers `recover`. */
 export function addRecoverCommand(program: CliCommand): void {

@@ -21,8 +21,9 @@ import { registerSearchAttributes } from '../../temporal/search-attributes.ts'
 import { countWorkers } from '../../temporal/task-queues.ts'
 import { byOption, type CommandContext, withClientOf } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { openKit, PASSPHRASE_OPTION, readPassphrase } from '../kit/kit-file.ts'
-import { unpackKit } from '../kit/unpack.ts'
+import { openKit } from '../../restore/kit/kit-file.ts'
+import { unpackKit } from '../../restore/kit/unpack.ts'
+import { PASSPHRASE_OPTION, readPassphrase } from '../recovery-kit.ts'
 
 interface TakeOverOptions {
   kit?: string

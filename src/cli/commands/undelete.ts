@@ -8,9 +8,9 @@ import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { createVerifier } from '../../repository/catalog/signing.ts'
 import { openStore } from '../../repository/stores/open.ts'
 import { requireVersions } from '../../repository/stores/versions.ts'
+import { parseRepository } from '../../schema/repository-url.ts'
 import { findHiddenObjects, listOwnHistories, planUndelete } from '../../storage/undelete.ts'
 import type { CommandContext } from '../context.ts'
-import { parseRepository } from '../offline/restore.ts'
 
 /** The number of keys that the text output lists. `--json` lists all. */
 const MAX_LISTED = 20

@@ -1,25 +1,26 @@
 /** Writes the files of a new installation: the configuration, the encryption identity and the signing key. */
-import { mkdir, rm, writeFile } from 'node:fs/promises'
+import { mkdir, rm } from 'node:fs/promises'
 import { basename, dirname, join, resolve } from 'node:path'
 import { loadConfig } from '../../config/load.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { assignSourceNames } from '../../config/server-sources.ts'
+import { fileExistsError, writeNewFile } from '../../filesystem/new-file.ts'
 import { appendDatabase } from '../../postgres/conninfo.ts'
 import { createCatalog } from '../../repository/catalog/catalog.ts'
 import { openSigner } from '../../repository/key-files.ts'
 import { createVerifier, generateSigningKey } from '../../repository/catalog/signing.ts'
 import { DEFAULT_CONFIG_FILE } from '../../config/read-file.ts'
 import { formatBytes } from '../../core/format.ts'
-import { errors, type HoldfastError } from '../../core/errors.ts'
+import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { type ConnectionParams, formatConnection } from '../../postgres/client.ts'
 import { checkAgeKeys } from '../../repository/stream/artifact-sink.ts'
 import { run } from '../../process/run.ts'
 import { isAccessiblePath } from '../../filesystem/missing-files.ts'
-import { formatRepositoryLocation } from '../../status/storage-locations.ts'
+import { formatRepositoryLocation } from '../../schema/repository-url.ts'
 import { formatColumns } from '../output.ts'
 import type { DiscoveredDatabase, DiscoveredServer } from '../../doctor/find-server-and-databases.ts'
-import { initNewLocation, type NewLocation, parseNewLocation, storeCredentials } from './new-location.ts'
+import { initNewLocation, type NewLocation, parseNewLocation, storeCredentials } from '../../storage/new-location.ts'
 import { initRepository, openStore } from '../../repository/stores/open.ts'
 
 type InitPaths = Awaited<ReturnType<typeof planInitPaths>>
@@ -124,25 +125,6 @@ async function storePassword(login: ConnectionParams | undefined, file: string):
   if (!login?.['password']) return undefined
   await writeNewFile(file, login['password'].replace(/[\\']/g, '\\$&'), 0o600)
   return file
-}
-
-/**
- * Writes a file that must not exist yet. `next` is the advice if it does.
- *
- * @throws INPUT_INVALID if the file exists or cannot be written.
- */
-export async function writeNewFile(file: string, text: string, mode: number, next?: string): Promise<void> {
-  await writeFile(file, text, { mode, flag: 'wx' }).catch((error: NodeJS.ErrnoException) => {
-    if (error.code === 'EEXIST') throw fileExistsError(file, next)
-    throw errors.inputInvalid(`Cannot write ${file}: ${error.message}`, { object: file, cause: error })
-  })
-}
-
-function fileExistsError(file: string, next?: string): HoldfastError {
-  return errors.inputInvalid(`Cannot write ${file}: it already exists`, {
-    object: file,
-    next: next ?? 'choose other names: holdfast init --config <file> --keys <folder>',
-  })
 }
 
 interface NamedDatabase extends DiscoveredDatabase {

@@ -14,7 +14,7 @@ import {
   openPromotion,
   preparePromotion,
   previewPromotion,
-} from '../../storage/promote-warm-standby.ts'
+} from '../../restore/promote-warm-standby.ts'
 import { formatProgress } from '../../temporal/runs/describe.ts'
 import { formatWorkflowResult } from '../../temporal/runs/format.ts'
 import { prompt } from '../confirm.ts'

@@ -8,7 +8,7 @@ import { type Config, isFolder } from '../../config/schema.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import { renameDurably, writeSynced } from '../../filesystem/durable-files.ts'
 import { CONNECTION_FILE } from '../../doctor/recovery-prerequisites.ts'
-import { writeNewFile } from '../init/create-installation.ts'
+import { writeNewFile } from '../../filesystem/new-file.ts'
 import type { RecoveryKit } from './kit-file.ts'
 import { getTraits } from '../../drivers/registry.ts'
 

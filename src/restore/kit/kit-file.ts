@@ -9,7 +9,6 @@ import { errors, messageOf } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { findProgram } from '../../process/command.ts'
 import { ensureBackupPrograms } from '../../programs/required-programs.ts'
-import { prompt } from '../confirm.ts'
 
 const isInnerPath = (path: string) => path.split('/').every((part) => !['', '.', '..'].includes(part))
 
@@ -28,37 +27,6 @@ const kitSchema = z.object({
 })
 /** The decrypted contents of a recovery kit. */
 export type RecoveryKit = z.infer<typeof kitSchema>
-
-/** The `--passphrase-file` option. */
-export const PASSPHRASE_OPTION = [
-  '--passphrase-file <file>',
-  'file with the passphrase (default: HOLDFAST_KIT_PASSPHRASE, or ask)',
-] as const
-const MIN_PASSPHRASE_LENGTH = 12
-
-/**
- * Reads the passphrase from `file`, the environment or the terminal. A new passphrase must be long enough, and is asked for twice.
- *
- * @throws INPUT_INVALID if the passphrase is missing or unusable.
- */
-export async function readPassphrase(file: string | undefined, { isNew = false } = {}): Promise<string> {
-  const next = 'type it in a terminal, pass --passphrase-file, or set HOLDFAST_KIT_PASSPHRASE'
-  const refuse = (reason: string) => errors.inputInvalid(`Cannot use the passphrase: ${reason}`, { object: 'passphrase', next })
-  let passphrase = process.env['HOLDFAST_KIT_PASSPHRASE']
-  // Child processes must not inherit it.
-  delete process.env['HOLDFAST_KIT_PASSPHRASE']
-  if (file !== undefined)
-    passphrase = (await readFile(file, 'utf8').catch((error: unknown) => Promise.reject(refuse(messageOf(error))))).replace(/\r?\n$/, '')
-  else if (passphrase === undefined && process.stdin.isTTY) {
-    passphrase = await prompt('Passphrase of the kit: ', { isHidden: true })
-    if (isNew && passphrase && passphrase !== (await prompt('Repeat it: ', { isHidden: true }))) throw refuse('the two entries differ')
-  }
-  if (!passphrase) throw refuse('none was given')
-  // A terminal interprets control characters, and limits the length of a line.
-  if (!/^\P{Cc}{1,1000}$/u.test(passphrase)) throw refuse('it must be one line of at most 1,000 printable characters')
-  if (isNew && passphrase.length < MIN_PASSPHRASE_LENGTH) throw refuse(`it has fewer than ${MIN_PASSPHRASE_LENGTH} characters`)
-  return passphrase
-}
 
 /** Encrypts a kit. The result is ASCII text that `age --decrypt` opens. Throws PROCESS_FAILED. */
 export async function encryptKit(kit: RecoveryKit, passphrase: string): Promise<string> {

@@ -1,5 +1,5 @@
 /** Implements `restore --offline`, which needs only a repository and keys: no Temporal, configuration or worker. */
-import { resolve } from 'node:path'
+import { parseNameValuePairs } from '../../core/shell.ts'
 import { type Catalog, createCatalog } from '../../repository/catalog/catalog.ts'
 import { describeMissingRecords } from '../../contract/expected-records.ts'
 import { runRestoreSequence } from '../../contract/restore-sequence.ts'
@@ -20,6 +20,7 @@ import { createArtifactSource } from '../../repository/stream/artifact-source.ts
 import { openStore } from '../../repository/stores/open.ts'
 import { describeFork } from '../../core/forked-history.ts'
 import { toWarnings } from '../../core/warnings.ts'
+import { parseRepository } from '../../schema/repository-url.ts'
 import type { DestinationSteps, OpenedPoint } from './destinations.ts'
 import { checkNewerPoints } from '../../repository/catalog/newer-records.ts'
 import { needsUpgrade } from '../../repository/catalog/signed-records.ts'
@@ -131,38 +132,6 @@ async function withRollback<T>(undo: () => Promise<unknown>, body: () => Promise
 }
 
 /**
- * Parses a repository URL: `folder:/path`, `ssh://user@host:port/path` or `s3://bucket/prefix`. For S3, reads AWS_ENDPOINT_URL, AWS_REGION
- * and AWS_CA_BUNDLE from the environment.
- */
-export function parseRepository(url: string): RepositoryConfig {
-  if (url.startsWith('folder:')) return { type: 'folder', path: resolve(url.slice('folder:'.length)) }
-  const [, user, host, port, path] = /^ssh:\/\/(?:([^@/]+)@)?([^@/:]+)(?::(\d+))?(\/.+)$/.exec(url) ?? []
-  if (host && path) return { type: 'ssh', host, path, ...(user && { user }), ...(port && { port: Number(port) }) }
-  const [, account, container, prefix = ''] = /^azure:\/\/([a-z0-9]+)\/([a-z0-9-]+)(?:\/([^?]*))?$/.exec(url) ?? []
-  if (account && container) return { type: 'azure', account, container, prefix, ...readAzureEnvironment() }
-  const found = /^s3:\/\/([^/]+)\/?(.*)$/.exec(url)
-  if (!found?.[1])
-    throw errors.inputInvalid(`"${url}" is not the address of a repository`, {
-      object: url,
-      next: 'use folder:/path, s3://bucket/prefix, azure://account/container/prefix or ssh://user@host/path',
-    })
-  const { env } = process
-  const endpoint = env['AWS_ENDPOINT_URL_S3'] || env['AWS_ENDPOINT_URL']
-  const region = env['AWS_REGION'] || env['AWS_DEFAULT_REGION'] || undefined
-  const caFile = env['AWS_CA_BUNDLE'] && resolve(env['AWS_CA_BUNDLE'])
-  const location = { bucket: found[1], prefix: found[2] ?? '', region: region ?? 'us-east-1', endpoint: endpoint || undefined }
-  return { type: 's3', ...location, caFile: caFile || undefined, checksums: true, conditionalWrites: 'auto' }
-}
-
-/** Returns the settings for `azure://account/container/prefix`, from the environment variables of the Azure CLI. */
-function readAzureEnvironment() {
-  const refer = (variable: string) => (process.env[variable] ? `\${env:${variable}}` : undefined)
-  const sasToken = refer('AZURE_STORAGE_SAS_TOKEN')
-  const endpoint = process.env['AZURE_STORAGE_SERVICE_ENDPOINT'] || undefined
-  return { endpoint, ...(sasToken ? { sasToken } : { accountKey: refer('AZURE_STORAGE_KEY') }) }
-}
-
-/**
  * Parses the `--public-key id=base64` arguments.
  *
  * @throws INPUT_INVALID if an ID is missing. The message omits the argument, in case the user passed a private key by mistake.
@@ -175,17 +144,6 @@ function parsePublicKeys(pairs: string[]): Record<string, string> {
       next: 'copy the id and the key from signing.publicKeys of the worker that signs, like --public-key key-2026=mQ9x…=',
     })
   return parseNameValuePairs(pairs, '--public-key', 'key-2026=mQ9x…=')
-}
-
-/** Parses the values of a repeatable option. Throws INPUT_INVALID unless each is `name=value`. */
-export function parseNameValuePairs(pairs: string[], option: string, example: string): Record<string, string> {
-  return Object.fromEntries(
-    pairs.map((pair) => {
-      const at = pair.indexOf('=')
-      if (at < 1) throw errors.inputInvalid(`"${pair}" is not name=value`, { object: pair, next: `write it like ${option} ${example}` })
-      return [pair.slice(0, at), pair.slice(at + 1)]
-    }),
-  )
 }
 
 const CHECK_ADDRESS_HINT = 'check the address: the repository must have a folder holdfast/v1/'

@@ -40,8 +40,8 @@ import {
   openPoint,
   openStandbyContext,
   requireUnpromoted,
-} from './update-warm-standby.ts'
-import { withRepositoryTimeout } from './select-readable-replica.ts'
+} from '../storage/update-warm-standby.ts'
+import { withRepositoryTimeout } from '../storage/select-readable-replica.ts'
 import type { Config } from '../config/schema.ts'
 
 /** How long a promotion waits for a source or a repository, which may have been lost. */

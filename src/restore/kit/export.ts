@@ -1,67 +1,64 @@
-/** Implements `keys export`, which writes the recovery kit. */
+/** Collects the configuration and the keys, and writes them to a recovery kit. */
 import { readFile, rm } from 'node:fs/promises'
 import { basename, dirname, relative, resolve } from 'node:path'
 import { isDeepStrictEqual } from 'node:util'
+import { writeNewFile } from '../../filesystem/new-file.ts'
 import { listRecipients, openSigner, readKeyFile } from '../../repository/key-files.ts'
 import { readConfigFile } from '../../config/read-file.ts'
 import { type Config, repositorySchema } from '../../config/schema.ts'
-import { errors, EXIT, hasErrorCode, messageOf } from '../../core/errors.ts'
+import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { checkAgeKeys } from '../../repository/stream/artifact-sink.ts'
 import { ensureBackupPrograms } from '../../programs/required-programs.ts'
+import type { OpenedServices } from '../../status/opened-services.ts'
 import { fingerprintInstallation } from '../../status/recovery-kit.ts'
-import { formatWarnings } from '../../temporal/runs/format.ts'
-import { type CommandContext, withServices } from '../context.ts'
 import { listSecretsAndFiles } from '../../doctor/recovery-prerequisites.ts'
-import { writeNewFile } from '../init/create-installation.ts'
-import { encryptKit, openKit, type RecoveryKit, readPassphrase } from './kit-file.ts'
+import { encryptKit, openKit, type RecoveryKit } from './kit-file.ts'
 import { isInFolder } from './unpack.ts'
 import { isCredential, listSettings } from '../../schema/setting-kinds.ts'
 
 /** Matches the settings without which the backups cannot be read or continued. */
 const ESSENTIAL_SETTING = /^(encryption|signing|repositories)\./
 
-/** Writes a kit, opens it again, and records its fingerprint in each repository. Returns the exit code. */
-export const exportKit = (context: CommandContext, options: { file?: string; passphraseFile?: string }): Promise<number> =>
-  withServices(context, async (services, config) => {
-    await requireMatchingKeys(config)
-    const { kit, warnings } = await collectKit(config, resolve(context.options.config))
-    const file = resolve(options.file ?? `holdfast-kit-${kit.createdAt.slice(0, 19).replaceAll(/[-:]/g, '')}.age`)
-    const passphrase = await readPassphrase(options.passphraseFile, { isNew: true })
-    await writeNewFile(file, await encryptKit(kit, passphrase), 0o600, 'choose another name: holdfast keys export <file>')
-    try {
-      if (!isDeepStrictEqual(await openKit(file, passphrase), kit)) throw errors.integrity(`${file} changed on disk`, { object: file })
-    } catch (error) {
-      await rm(file)
-      throw error
-    }
-    const fingerprint = await fingerprintInstallation(config)
-    // An incomplete kit does not end the reminder.
-    for (const name of warnings.length > 0 ? [] : Object.keys(config.repositories)) {
-      try {
-        await (await services.catalog(name)).recordKit({ createdAt: kit.createdAt, ...fingerprint })
-      } catch (error) {
-        warnings.push({
-          id: 'not-recorded',
-          message: `the status may still ask for a kit, because ${name} did not record this one: ${messageOf(error)}`,
-        })
-      }
-    }
-    const held = [kit.configFile, ...kit.files.map(({ origin }) => origin)]
-    context.output.result({ file, held, notHeld: kit.notHeld, warnings }, [
-      `Wrote ${file}, and opened it again with the passphrase. It holds:`,
-      ...held.map((origin) => `  ${origin}`),
-      ...formatNotHeld(kit),
-      ...formatWarnings(warnings),
-      'The kit has no backups. Keep it and its passphrase away from this machine, and away from the repository.',
-      `To recover on a new machine: holdfast recover ${basename(file)}`,
-    ])
-    return warnings.length > 0 ? EXIT.degraded : EXIT.ok
-  })
+/** `askPassphrase` is called only after the keys have passed their checks. `file` defaults to a dated name in the current folder. */
+interface KitExport {
+  configFile: string
+  file?: string
+  askPassphrase(): Promise<string>
+}
 
-/** Formats the list of what a kit lacks. Empty if it lacks nothing. */
-export const formatNotHeld = ({ notHeld }: RecoveryKit): string[] =>
-  notHeld.length > 0 ? ['The kit does NOT hold:', ...notHeld.map((item) => `  ${item}`)] : []
+/**
+ * Writes a kit, opens it again, and records its fingerprint in each repository.
+ *
+ * @throws KEY_MISSING if the configured identity does not decrypt the backups.
+ * @throws INPUT_INVALID if the file exists.
+ */
+export async function exportKit(services: OpenedServices, config: Config, options: KitExport) {
+  await requireMatchingKeys(config)
+  const { kit, warnings } = await collectKit(config, resolve(options.configFile))
+  const file = resolve(options.file ?? `holdfast-kit-${kit.createdAt.slice(0, 19).replaceAll(/[-:]/g, '')}.age`)
+  const passphrase = await options.askPassphrase()
+  await writeNewFile(file, await encryptKit(kit, passphrase), 0o600, 'choose another name: holdfast keys export <file>')
+  try {
+    if (!isDeepStrictEqual(await openKit(file, passphrase), kit)) throw errors.integrity(`${file} changed on disk`, { object: file })
+  } catch (error) {
+    await rm(file)
+    throw error
+  }
+  const fingerprint = await fingerprintInstallation(config)
+  // An incomplete kit does not end the reminder.
+  for (const name of warnings.length > 0 ? [] : Object.keys(config.repositories)) {
+    try {
+      await (await services.catalog(name)).recordKit({ createdAt: kit.createdAt, ...fingerprint })
+    } catch (error) {
+      warnings.push({
+        id: 'not-recorded',
+        message: `the status may still ask for a kit, because ${name} did not record this one: ${messageOf(error)}`,
+      })
+    }
+  }
+  return { file, kit, warnings }
+}
 
 async function requireMatchingKeys({ encryption, signing }: Config): Promise<void> {
   const { identityFile } = encryption
