@@ -1,22 +1,19 @@
 /** Activities that plan, record and find recovery sets, which are groups of sources that are backed up together. */
 import { createHash } from 'node:crypto'
 import { formatSetId } from '../../src/repository/catalog/set-records.ts'
-import { getConfigEntry, listPostgresSources, listSourceRepositories } from '../../src/config/lookup.ts'
+import { getConfigEntry } from '../../src/config/lookup.ts'
 import { type Config, isCluster } from '../../src/config/schema.ts'
-import { errors, messageOf } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { NEW_INSTANCE_FINGERPRINT } from '../../src/core/ids.ts'
-import { sortByDependencies, evaluateSetCheck, type SetMember, type SetRecord } from '../../src/core/sets.ts'
+import { evaluateSetCheck, type SetMember, type SetRecord } from '../../src/core/sets.ts'
+import { chooseRecoverySet, listSetMembers } from '../../src/restore/choose-set.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { resolveLiveHost, resolveRestoreHost } from './source-host.ts'
-import { openSourceRepository, type Services, getSourceConfig } from '../runtime/services.ts'
+import { openSourceRepository, type Services, getSourceConfig, getSourceRepositories } from '../runtime/services.ts'
 import type { BackupResult } from '../../src/contract/results.ts'
-import { withRepositoryTimeout } from '../../src/storage/select-readable-replica.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
 import type { RecoveryObjectives } from '../../src/core/measurement.ts'
-import { describeFork, isAbandonedPoint, markForks } from '../../src/core/forked-history.ts'
 import type { Warning } from '../../src/core/warnings.ts'
-import { createPointLister } from '../restore/rank-repositories.ts'
 
 /** A source in a recovery set. `after` names the members that must be restored before it. */
 export interface PlannedSetMember {
@@ -149,79 +146,13 @@ export function createSetActivities(services: Services) {
      *
      * @throws NOT_FOUND if no repository has the set.
      */
-    async findSet({ set, recoverySet }: { set: string; recoverySet?: string }): Promise<SetLookupResult> {
-      const bySource = listSetMembers(config, set).map(({ name }) => listSourceRepositories(getSourceConfig(config, name)))
-      // The sources' own repositories come first, so their records take precedence over replicas.
-      const repositories = [...new Set([...bySource.flatMap(([own]) => own ?? []), ...bySource.flat()])]
-      const failures: unknown[] = []
-      const warnings: Warning[] = []
-      const list = async (repository: string) =>
-        (await services.catalog(repository)).listSets(set, (error) => {
-          failures.push(error)
-          warnings.push({
-            id: 'repository-unreadable',
-            message: `Skipped an invalid record in ${repository}, which may be a newer recovery set: ${error.message}`,
-          })
-        })
-      const answers = await Promise.allSettled(repositories.map((repository) => withRepositoryTimeout(list(repository), repository)))
-      const records = answers.flatMap((answer, index) => {
-        if (answer.status === 'fulfilled') return answer.value
-        failures.push(answer.reason)
-        warnings.push({
-          id: 'repository-unreadable',
-          message: `Cannot read the repository ${repositories[index]}, which may have a newer recovery set: ${messageOf(answer.reason)}`,
-        })
-        return []
-      })
-      const named = records.find(({ id }) => id === recoverySet)
-      if (named) return named
-      const complete = records.filter(({ complete }) => complete).sort((a, b) => Date.parse(b.createdAt) - Date.parse(a.createdAt))
-      const readable = repositories.filter((_, index) => answers[index]?.status === 'fulfilled')
-      const newest = recoverySet === undefined ? await findCurrentSet(services, complete, readable, warnings) : undefined
-      if (newest) return warnings.length > 0 ? { ...newest, warnings } : newest
-      if (failures.length > 0) throw failures[0]
-      throw errors.notFound(
-        recoverySet === undefined ? `${set} has no complete recovery set` : `${set} has no recovery set ${recoverySet}`,
-        { object: recoverySet ?? set, next: `holdfast set list ${set}${config.asOf ? ` --as-of ${config.asOf}` : ''}` },
-      )
+    async findSet(query: { set: string; recoverySet?: string }): Promise<SetLookupResult> {
+      return chooseRecoverySet(services, (source) => getSourceRepositories(services, source), query)
     },
   }
 }
 /** The activities that back up and recover sets. */
 export type SetActivities = ReturnType<typeof createSetActivities>
-
-/**
- * Returns the first of `records` that has no recovery point on an abandoned timeline, and adds a warning if that skips a record.
- *
- * @throws NOT_FOUND if every record has such a recovery point.
- */
-async function findCurrentSet(services: Services, records: SetRecord[], repositories: string[], warnings: Warning[]) {
-  const [newest] = records
-  if (!newest) return undefined
-  const postgresSources = new Map(listPostgresSources(services.config))
-  const listings = newest.members.flatMap(({ source }) => {
-    const settings = postgresSources.get(source)
-    if (!settings) return []
-    const { listPoints } = createPointLister(services, source)
-    // The restore of the source reports a repository that cannot be listed.
-    return listSourceRepositories(settings).flatMap((name) => (repositories.includes(name) ? listPoints(name).catch(() => []) : []))
-  })
-  const abandoned = markForks((await Promise.all(listings)).flat()).filter(isAbandonedPoint)
-  const findAbandoned = ({ members }: SetRecord) =>
-    abandoned.find((point) => members.some(({ source, id }) => source === point.source && id === point.id))
-  const skipped = findAbandoned(newest)
-  if (!skipped) return newest
-
-  const reason = `in ${skipped.source}, ${describeFork(skipped)}`
-  const current = records.find((record) => !findAbandoned(record))
-  if (!current)
-    throw errors.notFound(`${newest.set} has no recovery set in the current history: ${reason}`, {
-      object: newest.set,
-      next: `holdfast set backup ${newest.set}. To use the abandoned data, name its recovery set: ${newest.id}`,
-    })
-  warnings.push({ id: 'point-choice', message: `The recovery set ${newest.id} is newer, but was not used: ${reason}` })
-  return current
-}
 
 const getSetConfig = (config: Config, set: string) => getConfigEntry('set', config.sets, set)
 
@@ -231,12 +162,4 @@ export function resolveSetObjectives(config: Config, members: readonly { name: s
     ({ name }) => resolveObjectives(config, getSourceConfig(config, name).objectives, scenario).rtoSeconds ?? [],
   )
   return { ...resolveObjectives(config, undefined, scenario), rtoSeconds: limits.length > 0 ? Math.max(...limits) : undefined }
-}
-
-/** Returns the members of a set in restore order. */
-export function listSetMembers(config: Config, set: string): { name: string; required: boolean; after: string[] }[] {
-  const { sources, order } = getSetConfig(config, set)
-  const members = sources.map((entry) => (typeof entry === 'string' ? { name: entry, required: true, after: [] as string[] } : entry))
-  if (order === 'dependency') return sortByDependencies(members)
-  return members.map((member, index) => ({ ...member, after: members.slice(Math.max(0, index - 1), index).map(({ name }) => name) }))
 }

@@ -1,4 +1,5 @@
 /** Chooses the recovery points or the moment that a restore drill restores. The workflow history records the random choices. */
+import { mapConcurrently } from '../../src/concurrency/parallel.ts'
 import { getDrillTarget } from '../../src/config/drill-plan.ts'
 import { getSourceConfig } from '../../src/config/lookup.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
@@ -7,13 +8,13 @@ import { amendError, errors, hasErrorCode } from '../../src/core/errors.ts'
 import type { RecoveryObjectives } from '../../src/core/measurement.ts'
 import type { RecoveryWindow } from '../../src/core/pitr-plan.ts'
 import type { PointSummary } from '../../src/core/records.ts'
-import { findNewestPoint } from '../../src/core/select-point.ts'
 import type { SetRecord } from '../../src/core/sets.ts'
 import { findArchiveClass } from '../../src/core/storage-classes.ts'
 import { intersectRanges, pickRandomTime, type TimeRange } from '../../src/core/time-ranges.ts'
-import { createSetActivities, listSetMembers, resolveSetObjectives } from '../backup/sets.ts'
-import { createPointSelectionActivities } from '../restore/resolve-point.ts'
-import type { Services } from '../runtime/services.ts'
+import { chooseRecoveryPoint, listChoiceWarnings } from '../../src/restore/choose-point.ts'
+import { listSetMembers } from '../../src/restore/choose-set.ts'
+import { createSetActivities, resolveSetObjectives } from '../backup/sets.ts'
+import { type Services, getSourceRepositories } from '../runtime/services.ts'
 import { isAbandonedPoint } from '../../src/core/forked-history.ts'
 import type { Warning } from '../../src/core/warnings.ts'
 
@@ -64,15 +65,23 @@ export function createRestoreDrillActivities(services: Services) {
     async planRestoreDrill(input: { drill: RestoreDrillConfig; sources: string[]; windows: WindowsBySource }): Promise<RestoreDrillPlan> {
       const { drill, sources, windows } = input
       if (drill.from === 'random-time') return chooseMoment(services, drill, sources, windows)
-      const plan = await (drill.set === undefined ? choosePoint(services, drill) : chooseSet(services, drill.set, drill.from, sources))
+      const plan = await (drill.set === undefined
+        ? choosePoint(services, drill, windows)
+        : chooseSet(services, drill.set, drill.from, sources))
       return { ...plan, choices: plan.choices.map((choice) => ({ ...choice, replaysWal: Object.hasOwn(windows, choice.source) })) }
     },
   }
 }
 
-async function choosePoint(services: Services, { source = '', from }: RestoreDrillConfig): Promise<RestoreDrillPlan> {
-  const query = { source, recoveryPoint: from === 'newest' ? 'latest' : 'random', usable: true, readable: true }
-  const { id, warnings } = await createPointSelectionActivities(services).resolvePoint(query)
+async function choosePoint(
+  services: Services,
+  { source = '', from }: RestoreDrillConfig,
+  windows: WindowsBySource,
+): Promise<RestoreDrillPlan> {
+  const criteria = { recoveryPoint: from === 'newest' ? 'latest' : 'random', readable: true, replaysWal: Object.hasOwn(windows, source) }
+  const choice = await chooseRecoveryPoint(getSourceRepositories(services, source), criteria)
+  const { id } = choice
+  const warnings = listChoiceWarnings(choice)
   return { description: `${from === 'newest' ? 'the newest' : 'a random'} recovery point, ${id}`, choices: [{ source, id }], warnings }
 }
 
@@ -129,7 +138,7 @@ async function chooseMoment(
       const points = await listReadablePoints(services, source)
       if (points.length === 0)
         throw errors.notFound(`${source} has no recovery point`, { object: source, next: `holdfast backup ${source}` })
-      return { source, points, ranges: listRestorableRanges(points, windows[source]) }
+      return { source, ranges: listRestorableRanges(points, windows[source]) }
     }),
   )
   const target = getDrillTarget(drill)
@@ -141,10 +150,11 @@ async function chooseMoment(
       next: `test a random recovery point: holdfast drill run --scope restore --from random ${target}; or check the WAL archiving: holdfast doctor`,
     })
   const time = new Date(at).toISOString()
-  const choices = members.map(({ source, points, ranges }): DrillChoice => {
+  const choices = await mapConcurrently(members, async ({ source, ranges }): Promise<DrillChoice> => {
     const { timeline } = ranges.findLast(({ from, to }) => from <= at && at <= to) ?? {}
     if (timeline !== undefined) return { source, moment: { time, timeline } }
-    return { source, id: findNewestPoint(points.filter(({ completedAt }) => Date.parse(completedAt) <= at))?.id }
+    const { id } = await chooseRecoveryPoint(getSourceRepositories(services, source), { notAfter: time, readable: true })
+    return { source, id }
   })
   return { description: `a random moment, ${time}`, choices }
 }

@@ -7,7 +7,7 @@ import { removeSite } from '../../src/config/without-site.ts'
 import { NO_SITE, type SiteOutage } from '../../src/contract/drills.ts'
 import { errors } from '../../src/core/errors.ts'
 import { formatShortList } from '../../src/core/format.ts'
-import { listSetMembers } from '../backup/sets.ts'
+import { listSetMembers } from '../../src/restore/choose-set.ts'
 
 /** How much of its scenario a drill tests. */
 export interface ScenarioCoverage {

@@ -1,7 +1,7 @@
 /** Marks a recovery point as failed if a restore finds it damaged. */
 import { amendError, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { listStoredObjects, type Manifest, type PointSummary, type VerificationDepth } from '../../src/core/records.ts'
-import { findNewestPoint } from '../../src/core/select-point.ts'
+import { chooseForRestore } from '../../src/core/shrink.ts'
 import { describeVerificationFailure } from '../../src/core/verification-failures.ts'
 import type { AttemptContext } from '../runtime/heartbeat-context.ts'
 import { openSourceRepository, type Services } from '../runtime/services.ts'
@@ -42,7 +42,10 @@ export async function markPointIfDamaged(services: Services, context: AttemptCon
 }
 
 function adviseAlternative({ manifest: { source }, repository }: FailedRestore, points: PointSummary[]): string {
-  const alternative = findNewestPoint(points.filter((point) => describeVerificationFailure(point, points) === undefined))
+  const alternative = chooseForRestore(
+    points.filter((point) => !describeVerificationFailure(point, points)),
+    Date.now(),
+  )
   if (!alternative)
     return `No intact recovery point of ${source} is left in this repository. Put back a copy of the damaged data, or take a new backup: holdfast backup ${source} --verify full`
   return `Restore the newest one without a known failure: holdfast restore ${source} ${alternative.id}${repository ? ` --repository ${repository}` : ''}`

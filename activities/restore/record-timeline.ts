@@ -6,9 +6,9 @@ import type { PointSummary, TimelineSighting } from '../../src/core/records.ts'
 import { findNewestPoint } from '../../src/core/select-point.ts'
 import { queryValue, withClient } from '../../src/postgres/client.ts'
 import { readTimelinePosition } from '../../src/postgres/timeline-position.ts'
+import { createPointLister } from '../../src/restore/source-repositories.ts'
 import { withRepositoryTimeout } from '../../src/storage/select-readable-replica.ts'
-import { getSourceConfig, type Services } from '../runtime/services.ts'
-import { createPointLister } from './rank-repositories.ts'
+import { getSourceConfig, type Services, getSourceRepositories } from '../runtime/services.ts'
 
 const START_TIME_SQL = 'select extract(epoch from pg_postmaster_start_time())::text'
 
@@ -42,10 +42,10 @@ export async function recordTimeline(services: Services, source: string, signal:
 
 /** Adds the record to the repositories of a source. A restore compares all of them, so this throws only if every repository fails. */
 async function storeSighting(services: Services, source: string, sighting: TimelineSighting, isSameServer: () => Promise<boolean>) {
-  const { listPoints } = createPointLister(services, source)
+  const { scan } = createPointLister(getSourceRepositories(services, source))
   const isRecorded = ({ sightings = [] }: PointSummary) => sightings.some((known) => getBranchKey(known) === getBranchKey(sighting))
   const store = async (repository: string) => {
-    const points = (await listPoints(repository)).filter(({ position }) => position?.systemId === sighting.systemId)
+    const points = (await scan(repository)).points.filter(({ position }) => position?.systemId === sighting.systemId)
     const last = points.at(-1)
     if (!last || points.some(isRecorded) || !(await isSameServer())) return
     // Retention keeps the newest recovery point of the current history until a backup on the new timeline has replaced it.

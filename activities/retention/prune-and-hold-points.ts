@@ -15,6 +15,8 @@ import { findUnclearedFailures } from '../../src/core/verification-failures.ts'
 import type { Hold, PointSummary } from '../../src/core/records.ts'
 import { isFallbackPoint } from '../../src/core/replication-policy.ts'
 import { tryRepositories } from '../../src/repository/try-repositories.ts'
+import { createPointLister } from '../../src/restore/source-repositories.ts'
+import { hasSeparateArchives } from '../../src/status/archived-timelines.ts'
 import { requireOwnership, requireOwnPoints } from '../../src/temporal/repository-ownership.ts'
 import { listPointsToReturn } from '../replicas/replicate.ts'
 import { planRetention } from '../../src/core/retention-policy.ts'
@@ -32,7 +34,14 @@ import { getTraits } from '../../src/drivers/registry.ts'
 import { createWalPruneActivities, readPointInventory } from './prune-wal.ts'
 import { withProgress } from '../runtime/heartbeat-context.ts'
 import { createStorageClassActivities, getTransitions } from './move-storage-class.ts'
-import { getSourceConfig, type RepositoryDriver, requireSameRepository, resolveRepositoryName, type Services } from '../runtime/services.ts'
+import {
+  getSourceConfig,
+  type RepositoryDriver,
+  requireSameRepository,
+  resolveRepositoryName,
+  type Services,
+  getSourceRepositories,
+} from '../runtime/services.ts'
 import type { Preview } from '../../src/contract/decisions.ts'
 import { formatBytes, formatTimeSpan, plural, printable } from '../../src/core/format.ts'
 import { type DeletionOutcome, pointHeldError, pointNeededError } from '../../src/repository/catalog/delete.ts'
@@ -317,8 +326,10 @@ async function buildRetentionPlan(services: Services, source: string, replica: s
   const repository = resolveRepositoryName(services.config, source, replica)
   const catalog = await services.catalog(repository)
   await catalog.checkRepositoryId()
-  const points = await catalog.listPoints(source)
+  const listed = await catalog.listPoints(source)
   await catalog.requireComplete(source)
+  const isSeparate = hasSeparateArchives(services.config.sources[source])
+  const points = isSeparate ? await createPointLister(getSourceRepositories(services, source)).markAcrossRepositories(listed) : listed
   await requireOwnPoints(services, points)
   const isReplica = repository !== resolveRepositoryName(services.config, source)
   const fallbackIds = isReplica ? points.flatMap((point) => (isFallbackPoint(point) && !point.label ? point.id : [])) : []

@@ -11,6 +11,7 @@ import type { BandwidthLimiter } from '../../src/repository/stream/multipart-upl
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import type { Semaphore } from '../../src/concurrency/semaphore.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
+import { type RepositoryScope, type SourceRepositories, openSourceRepositories } from '../../src/restore/source-repositories.ts'
 import { measureTransfer } from './estimate-completion.ts'
 
 /** The operations of a driver that work without the live source. */
@@ -61,6 +62,10 @@ export async function openSourceRepository(services: Services, source: string, r
   const repository = resolveRepositoryName(services.config, source, replica)
   return { store: await services.store(repository), catalog: await services.catalog(repository) }
 }
+
+/** Returns the repositories among which a recovery point of a source is chosen. */
+export const getSourceRepositories = (services: Services, source: string, scope?: RepositoryScope): SourceRepositories =>
+  openSourceRepositories({ config: services.config, services, client: async () => services.client }, source, scope)
 
 /** Identifies a recovery point. */
 export interface RecoveryPointRef {

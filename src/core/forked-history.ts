@@ -61,6 +61,22 @@ export function markForks<Point extends PointSummary>(points: readonly Point[], 
   return points.map((point) => (marks.get(point) || point.fork ? { ...point, fork: marks.get(point) } : point))
 }
 
+/**
+ * Like {@link markForks} for one source, with the timelines in its WAL archives as further evidence. A promoted standby archives WAL long
+ * before its first backup, and the backups of an old primary that was cut off cannot know of it.
+ *
+ * @param copies - The recovery points of the source in all its repositories.
+ */
+export function markArchivedForks<Point extends PointSummary>(
+  points: readonly Point[],
+  copies: readonly PointSummary[],
+  archives: readonly ({ newestTimeline?: TimelineSighting } | undefined)[],
+): Point[] {
+  const sightings = archives.flatMap((archive) => archive?.newestTimeline ?? [])
+  const carriers = sightings.flatMap(({ systemId }) => copies.find(({ position }) => position?.systemId === systemId) ?? [])
+  return markForks(points, [...copies, ...carriers.map((point) => ({ ...point, sightings }))])
+}
+
 const oldestFirst = (a: PointSummary, b: PointSummary): number => Date.parse(a.createdAt) - Date.parse(b.createdAt)
 
 /** Returns a function that compares a recovery point with the highest timelines of its system. `points` must be sorted oldest first. */

@@ -1,5 +1,6 @@
 /** Plans PostgreSQL point-in-time recovery: computes the recovery windows, and selects the base backup and timeline for a target. */
 import { errors, type HoldfastError } from './errors.ts'
+import type { TimelineSighting } from './records.ts'
 import {
   type WalArchiveListing,
   listBranchTimelines,
@@ -76,6 +77,8 @@ export interface RecoveryWindows {
   gaps: RecoveryGap[]
   /** The system identifier of the cluster that archives now, if all recovery points belong to earlier clusters. */
   clusterWithoutBackup?: string
+  /** The highest timeline of the newest cluster that has archived WAL, unless that is its first timeline. */
+  newestTimeline?: TimelineSighting
 }
 
 /** The base backup and timeline that were selected for a target. */

@@ -20,6 +20,11 @@ export function listRepairs(points: readonly PointSummary[]): Repair[] {
   return repairs
 }
 
+/** Adds the repairs of `copies` to the recovery points of the same source. A repository that was unreachable has missed their records. */
+export function addRepairs<Point extends PointSummary>([first, ...others]: readonly Point[], copies: readonly PointSummary[]): Point[] {
+  return first ? [{ ...first, repairs: [first, ...copies].flatMap(({ repairs = [] }) => repairs) }, ...others] : []
+}
+
 const isReplacedBy = ({ createdAt }: PointSummary, { replacesAfter, at }: Repair): boolean =>
   replacesAfter !== undefined && Date.parse(createdAt) > Date.parse(replacesAfter) && Date.parse(createdAt) < Date.parse(at)
 

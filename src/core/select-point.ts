@@ -44,6 +44,9 @@ export const findNewestVerifiedOrApplied = (points: readonly PointSummary[]): Po
     ),
   )
 
+/** Returns true if a request leaves the choice of the recovery point to Holdfast. */
+export const isPointAlias = (requested: string): boolean => requested === 'latest' || requested === 'random'
+
 /** A selected recovery point. */
 export interface PointSelection {
   id: string
@@ -189,7 +192,7 @@ export function listPointWarnings(point: PointSummary, points: readonly PointSum
  */
 export function choosePoint(points: PointSummary[], source: string, requested: string): PointSelection {
   const sorted = points.toSorted(newestFirst)
-  if (requested === 'latest' || requested === 'random') refuseOnlyAbandoned(points)
+  if (isPointAlias(requested)) refuseOnlyAbandoned(points)
   const current = sorted.filter((point) => !isAbandonedPoint(point))
   const id = requested === 'random' ? current[Math.floor(Math.random() * current.length)]?.id : requested
   const chosen = requested === 'latest' ? findNewestPoint(points) : sorted.find((point) => point.id === id)

@@ -212,7 +212,7 @@ export function chooseForRestore(points: readonly PointSummary[], now: number): 
 }
 
 /** Returns one warning if the backup was taken after the source shrank, or after a table shrank for the first time. */
-function warnIfAfterShrink({ source, id, createdAt }: PointSummary, points: readonly PointSummary[]): Warning[] {
+export function warnIfAfterShrink({ source, id, createdAt }: PointSummary, points: readonly PointSummary[]): Warning[] {
   const alarm = findUnacceptedShrink(points)
   const tables = listTableShrinks(points)
   const isFirst = ({ table }: TableShrink) => !tables.some((other) => other.table === table && other.verdict === 'repeated')

@@ -3,7 +3,7 @@ import type { ArchiveExpiry, SnapshotExpiry, WalCatchUp } from '../contract/resu
 import type { PointKind } from '../core/ids.ts'
 import type { RecoveryWindows } from '../core/pitr-plan.ts'
 import type { DriverContext } from '../core/progress.ts'
-import type { Manifest, VerificationCheck, TimelineSighting } from '../core/records.ts'
+import type { Manifest, VerificationCheck } from '../core/records.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArchivedWalFile } from '../repository/wal/list.ts'
 import type { BackupRequest, Job, ReplayStopTarget, SnapshotHandle, SourceContext } from './job.ts'
@@ -49,8 +49,6 @@ export interface PointInTime<C> {
   window?(source: SourceContext<C>, listPoints?: StoredPointLister): Promise<RecoveryWindows>
   /** Asks the live server whether it archives its WAL. Returns the reason if it does not. Throws if the server cannot be reached. */
   findArchiverFailure?(source: SourceContext<C>, signal: AbortSignal): Promise<string | undefined>
-  /** Returns the highest timeline of a cluster that has archived WAL, unless that is its first timeline. */
-  findNewestTimeline?(source: SourceContext<C>, systemId: string): Promise<TimelineSighting | undefined>
   /** Ends the current WAL segment, waits until the segment is archived, and returns its name. */
   switchWal?(source: SourceContext<C>): Promise<string>
   /** Copies missed WAL, up to the segment `last`, between the repositories that the server archives to. */

@@ -8,8 +8,9 @@ import type { WarmStandbyPromotion } from '../contract/warm-standby.ts'
 import { HoldfastError, amendError, errors, hasErrorCode, ignoreErrorCodes } from '../core/errors.ts'
 import { formatDuration, formatLocalTime, formatShortList, formatTimeSpan } from '../core/format.ts'
 import type { DriverContext } from '../core/progress.ts'
-import { choosePoint, findNewestPoint, listPointWarnings } from '../core/select-point.ts'
+import { choosePoint, findNewestPoint, chooseNamedPoint } from '../core/select-point.ts'
 import { quoteShellArg } from '../core/shell.ts'
+import { chooseForRestore } from '../core/shrink.ts'
 import { createDamageTest, listApplicablePoints, selectStandbyPoint } from '../core/warm-standby.ts'
 import { type Warning, dedupeWarnings, formatWarning } from '../core/warnings.ts'
 import { describeForeignSessions, findDatabaseOid } from '../drivers/postgres-logical/restore-target.ts'
@@ -124,7 +125,10 @@ async function chooseTarget(services: StandbyServices, context: StandbyContext, 
   const id = named === undefined ? selectStandbyPoint(points, current, Date.now())?.id : choosePoint(points, source, named).id
   const point = points.find((listed) => listed.id === (id ?? current.id))
   // The standby does not need the stored objects of the recovery point that it has.
-  if (point && !(point.id === current.id && createDamageTest(points)(point))) warnings.push(...listPointWarnings(point, points))
+  if (point && !(point.id === current.id && createDamageTest(points)(point))) {
+    const usual = named === undefined && !shrink ? chooseForRestore(points, Date.now()) : undefined
+    warnings.push(...(usual?.id === point.id ? usual : chooseNamedPoint(points, source, point.id)).warnings)
+  }
   if (shrink && point && Date.parse(point.createdAt) >= Date.parse(shrink.at))
     warnings.push({ id: 'source-shrank', message: `${point.id} was taken after the source shrank` })
   else if (shrink) {

@@ -4,6 +4,7 @@ import type { Client } from '@temporalio/client'
 import type { FastifyInstance, FastifyReply } from 'fastify'
 import type { ZodTypeProvider } from 'fastify-type-provider-zod'
 import { z } from 'zod'
+import { listPointsWithForks } from '../status/archived-timelines.ts'
 import { nameSchema } from './pages/lists.ts'
 import { requireRoleToConfirm, roleToStart, roleToUpdate, toActor, type UpdateName } from './roles.ts'
 import { getConfigEntry, getSourceConfig } from '../config/lookup.ts'
@@ -19,7 +20,7 @@ import { newestFirst } from '../core/select-point.ts'
 import { listInstances } from '../temporal/list-instances.ts'
 import { describeRun, describeRunNow, type RunListing } from '../temporal/runs/describe.ts'
 import { cancelRun, confirmRun } from '../temporal/runs/control.ts'
-import { openPoint, listRecoveryPoints } from '../status/list-points.ts'
+import { openPoint } from '../status/list-points.ts'
 import { addFreedBytes } from '../status/storage-costs.ts'
 import { listRuns, VISIBLE_RUNS_QUERY } from '../status/read-temporal.ts'
 import { runApiPath, toKebabCase } from '../contract/urls.ts'
@@ -80,7 +81,8 @@ const pointFilterSchema = z.object({
   limit: z.coerce.number().int().min(1).max(1000).default(100),
 })
 
-function addBackupRoutes(server: FastifyInstance, { state, services, config }: Omit<WebContext, 'client'>): void {
+function addBackupRoutes(server: FastifyInstance, context: WebContext): void {
+  const { state, services, config } = context
   const api = server.withTypeProvider<ZodTypeProvider>()
 
   const overview = {
@@ -115,7 +117,7 @@ function addBackupRoutes(server: FastifyInstance, { state, services, config }: O
   api.get('/api/v1/admin/backups', { schema: list }, async ({ query }) => {
     const { source, kind, tag, verified, after, limit } = query
     if (source !== undefined) getSourceConfig(await includeIfRetired(services, config, source), source)
-    const { points, byRepository, problems } = await listRecoveryPoints(services, config, source)
+    const { points, byRepository, problems } = await listPointsWithForks(context, source)
     const matching = points
       .filter((point) => kind === undefined || point.kind === kind)
       .filter((point) => tag === undefined || point.tags.includes(tag))

@@ -9,6 +9,7 @@ import { hasErrorCode, messageOf, HoldfastError } from '../core/errors.ts'
 import { findNewestVerified, newestFirst } from '../core/select-point.ts'
 import { listRetiredSources } from '../storage/retired-sources.ts'
 import type { RunListing } from '../temporal/runs/describe.ts'
+import { markListedPoints } from './archived-timelines.ts'
 import { readCertificateExpiries } from './certificates.ts'
 import { inspectDisks } from './disks.ts'
 import { createDrillInspector } from './drills.ts'
@@ -78,15 +79,14 @@ export function createOverviewCollector({ config, services, client }: CollectorO
     const missingRecords = hasTemporal && (await mapConcurrently(Object.keys(config.repositories), checkRecords)).flat()
     const mismatched = sortIdFailures(failedIds, unreachable)
     const unusable = [...unreachable.keys(), ...mismatched.flatMap(({ repository, needsUpgrade }) => (needsUpgrade ? [] : repository))]
-    const bySource = Map.groupBy(listing.points, ({ source }) => source)
     // The list of the latest runs is limited, so an older failure may be missing from it.
     const runs = [...temporalState.runs, ...temporalState.failures]
     const sources = await mapConcurrently(Object.entries(config.sources), async ([source, settings]): Promise<SourceFacts> => {
       const { driver, objectives, repository } = settings
       const freshness = getMaxBackupAge(settings)
-      const points = omitSecondBackups(bySource.get(source) ?? [], repository).toSorted(newestFirst)
       const group = findCurrentTimeline(config, source, temporalState)
       const inspections = await inspectWal(source, { now, unusable, group, isOffline: temporalState.temporal !== undefined })
+      const points = omitSecondBackups(markListedPoints(listing, source, inspections), repository).toSorted(newestFirst)
       const { wal, problem, archiverFailure } = combineInspections(inspections)
       const verified = findNewestVerified(points)
       const cacheKey = `${verified?.id}/${verified?.verification?.at}`

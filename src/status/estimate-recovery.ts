@@ -1,6 +1,6 @@
 /** Estimates the data loss and duration of a restore to a given time. Performs no I/O. */
 import type { RecoveryWindows } from '../core/pitr-plan.ts'
-import { newestFirst } from '../core/select-point.ts'
+import { newestFirst, choosePointAt } from '../core/select-point.ts'
 import { getDataTime, type PointSummary } from '../core/records.ts'
 import { isAbandonedPoint } from '../core/forked-history.ts'
 
@@ -23,8 +23,8 @@ interface RecoveryPlanInput {
 }
 
 /**
- * Plans a restore to `moment` (ISO 8601). Uses point-in-time recovery if the WAL covers that time. Otherwise uses the newest earlier
- * recovery point, and prefers a verified one. Returns undefined if neither exists.
+ * Plans a restore to `moment` (ISO 8601). Uses point-in-time recovery if the WAL covers that time. Otherwise uses the recovery point
+ * that a restore to that time would choose. Returns undefined if neither exists.
  */
 export function planRecoveryToTime(
   { source, points, windows, restoreSeconds }: RecoveryPlanInput,
@@ -38,7 +38,8 @@ export function planRecoveryToTime(
     const verified = before[0]?.verified === true
     return { restores_to: exact, lost_seconds: 0, ...time, verified, command: `holdfast restore ${source} --time ${exact}` }
   }
-  const point = before.find(({ verified }) => verified) ?? before[0]
+  const choice = before.length > 0 ? choosePointAt(points, new Date(Math.min(at, Date.now())).toISOString()) : undefined
+  const point = points.find(({ id }) => id === choice?.id)
   if (!point) return undefined
   const lost_seconds = (at - Date.parse(getDataTime(point))) / 1000
   return {

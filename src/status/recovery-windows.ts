@@ -39,7 +39,7 @@ export interface WalDrivers {
     repository?: string,
     walRepository?: string,
   ): Promise<
-    { pointInTime?: { window?(listPoints: StoredPointLister): Promise<RecoveryWindows> } } & Partial<
+    { pointInTime?: Partial<Pick<NonNullable<Source['pointInTime']>, 'plan' | 'window'>> } & Partial<
       Pick<Source, 'restoreOptions' | 'partsHint' | 'externalRepository'>
     >
   >

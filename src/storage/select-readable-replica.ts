@@ -5,16 +5,12 @@
  */
 import { getConfigEntry, getSourceConfig, listArchiveRepositories, selectRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
-import { amendError, errors, FALLBACK_ERROR_CODES, type HoldfastError } from '../core/errors.ts'
-import type { PointSummary } from '../core/records.ts'
-import { findArchiveClass } from '../core/storage-classes.ts'
+import { errors, FALLBACK_ERROR_CODES } from '../core/errors.ts'
 import { toWarnings, type Warning } from '../core/warnings.ts'
 import type { Catalog } from '../repository/catalog/catalog.ts'
-import type { CatalogListing } from '../repository/catalog/list.ts'
 import { createVerifier } from '../repository/catalog/signing.ts'
-import { createUnionReader, type RepositoryFailure, tryRepositories } from '../repository/try-repositories.ts'
+import { createUnionReader, tryRepositories } from '../repository/try-repositories.ts'
 import { openStore } from '../repository/stores/open.ts'
-import { compareKeys } from '../repository/stores/store.ts'
 import { hasWalObjects } from '../repository/wal/fetch.ts'
 import type { FetchableWalArchive } from '../repository/wal/layout.ts'
 
@@ -57,93 +53,6 @@ export async function readWithReplicaFallback<T>(
   if (!result) throw failures[0]?.error
   const messages = failures.map(({ repository, error }) => `${repository}: ${error.message}; the replica in ${result.repository} is used`)
   return { ...result, warnings: toWarnings('replica-used', ...messages) }
-}
-
-/** Describes the repository and the storage class in which a recovery point was found. */
-export interface PointOrigin {
-  /** The name of the replica repository that has the recovery point. Absent if the source's own repository is used. */
-  repository?: string
-  /** A warning that explains why the source's own repository was not used. */
-  fallbackWarning?: string
-  /** The archive storage class, if the recovery point must be retrieved before it can be read. */
-  archived?: string
-}
-
-/** The recovery points of a source in one repository. */
-export interface RepositoryListing extends CatalogListing {
-  repository: string
-  /**
-   * If set, the ID of the only recovery point that may be selected. It is set after that recovery point was found in cold storage in
-   * another repository, to search for a copy that can be read immediately.
-   */
-  onlyId?: string
-}
-
-interface RepositorySearch<T> {
-  source: string
-  /** The only repository to search. If set, no fallback to a replica happens. */
-  repository?: string
-  /** Selects a recovery point in one repository, or throws. */
-  select(listing: RepositoryListing): Promise<T> | T
-  /**
-   * Rates all repositories at once, before the search. The greatest text is searched first, and ties keep the configured order. A
-   * repository for which this function throws counts as failed.
-   */
-  rank?(repository: string): Promise<string>
-  /** Decides whether to try the next repository after an error. By default, only a cancellation stops the search. */
-  canFallBack?(error: HoldfastError): boolean
-  /**
-   * Returns a warning that a backup is read from the repository `replica`, because the source's main repository `own` failed with
-   * `failure`. Returns undefined if no warning is needed.
-   */
-  describeFallback(own: string, replica: string, failure: HoldfastError): string | undefined
-}
-
-/**
- * Selects a recovery point from the repositories of a source.
- *
- * @returns The first match that is readable at once, or else a match in an archive storage class.
- * @throws The error of the first repository if nothing matches, with the messages of the others appended.
- */
-export async function searchRepositories<T extends { id: string }>(
-  services: CatalogOpener & { config: Config },
-  search: RepositorySearch<T>,
-): Promise<T & PointOrigin> {
-  const configured = getSourceConfig(services.config, search.source)
-  const own = configured.repository
-  const repositories = selectRepositories(configured, search.source, search.repository)
-  const ranks = new Map(repositories.map((repository) => [repository, repositories.length > 1 ? search.rank?.(repository) : undefined]))
-  let archived: (T & PointOrigin) | undefined
-  const searchOne = async (repository: string, [first]: readonly RepositoryFailure[]): Promise<(T & PointOrigin) | undefined> => {
-    await ranks.get(repository)
-    const request = services.catalog(repository).then((catalog) => catalog.scan(search.source))
-    const listing = await (repositories.length > 1 ? withRepositoryTimeout(request, repository) : request)
-    const selected = await search.select({ ...listing, repository, onlyId: archived?.id })
-    const fallbackWarning = first?.repository === own ? search.describeFallback(own, repository, first.error) : undefined
-    const match = { ...selected, ...(repository !== own && { repository }), ...(fallbackWarning !== undefined && { fallbackWarning }) }
-    const archiveClass = findArchiveClass(listing.points.find(({ id }) => id === selected.id) as PointSummary, listing.points)
-    if (archiveClass === undefined) return match
-    // Continues, because another repository may have the same recovery point in a readable storage class.
-    archived ??= { ...match, archived: archiveClass }
-    return undefined
-  }
-  const { found = archived, failures } = await tryRepositories(await sortByRank(ranks, own), searchOne, search.canFallBack)
-  if (found) return found
-  const [first, ...others] = failures
-  // The source may well have the recovery point in another repository.
-  if (first && first.repository !== own && others.length === 0 && first.error.code === 'NOT_FOUND')
-    throw amendError(first.error, { message: `In ${first.repository}, ${first.error.message}` })
-  if (!first || others.length === 0) throw first?.error
-  const messages = [first.error.message, ...others.map(({ repository, error }) => `${repository}: ${error.message}`)]
-  throw amendError(first.error, { message: messages.join('; in ') })
-}
-
-/** Sorts repositories by descending rank. Failed repositories come last, except for `own`, whose failure the search must report. */
-async function sortByRank(ranks: ReadonlyMap<string, Promise<string> | undefined>, own: string): Promise<string[]> {
-  const ranked = await Promise.all(
-    [...ranks].map(async ([name, rank]) => ({ name, rank: (await rank?.catch(() => (name === own ? '~' : ''))) ?? '' })),
-  )
-  return ranked.sort((a, b) => compareKeys(b.rank, a.rank)).map(({ name }) => name)
 }
 
 /**

@@ -7,9 +7,11 @@ import type { Config } from '../config/schema.ts'
 import { resolveServerConnection } from '../config/server-destination.ts'
 import type { WarmStandbyState, WarmStandbyUpdate } from '../contract/warm-standby.ts'
 import { type HoldfastError, errors, messageOf } from '../core/errors.ts'
+import { markForks } from '../core/forked-history.ts'
 import { plural, secondsSince } from '../core/format.ts'
 import type { DriverContext } from '../core/progress.ts'
 import { type Manifest, type PointSummary, type Shrink, type VerificationRecord, listStoredObjects } from '../core/records.ts'
+import { addRepairs } from '../core/repairs.ts'
 import { newestFirst } from '../core/select-point.ts'
 import { acceptShrinkCommand } from '../core/shrink.ts'
 import { describeVerificationFailure } from '../core/verification-failures.ts'
@@ -76,7 +78,8 @@ export async function listReachablePoints(services: StandbyServices, source: str
     })
   }
   const listings = await Promise.all(listSourceRepositories(getSourceConfig(services.config, source)).map(list))
-  return { points: mergeListings(listings), warnings }
+  const copies = listings.flat()
+  return { points: markForks(addRepairs(mergeListings(listings), copies), copies), warnings }
 }
 
 /**

@@ -253,4 +253,12 @@ it('does not restore the old primary by default if it was cut off from a new pri
   expect(await readAndDiscard(restored)).not.toContain('discarded')
   expect(restored.id).not.toBe(abandoned.id)
   expect(warningsOf(restored)).toContainEqual(expect.stringContaining(`${abandoned.id} is newer, but was not used`))
+
+  const offline = await answer<{ id: string }>(cli('restore', 'shop', '--offline', '--into', join(root, 'after-cut')), 3)
+  expect(offline).toMatchObject({ id: (await listIds('west')).at(-1), warnings: [{ message: expect.stringContaining(abandoned.id) }] })
+  const { points } = await answer<{ points: { id: string }[] }>(cli('point', 'list', 'shop'))
+  expect(points.find(({ id }) => id === abandoned.id)).toMatchObject({ fork: { state: 'abandoned' } })
+  expect(JSON.parse((await holdfast(cli('--json', 'status'))).stdout).sources[0]).toMatchObject({ newest: restored.id })
+  const [plan] = await stack.run('retention', { source: 'shop', dryRun: true })
+  expect(JSON.stringify(plan?.keep.find(({ id }) => id === restored.id))).toContain('in its history')
 })

@@ -3,6 +3,7 @@ import { isCancellation } from '@temporalio/workflow'
 import type { ResolvedSource } from '../../activities/backup/backup.ts'
 import type { PointQuery } from '../../activities/restore/resolve-point.ts'
 import { FALLBACK_ERROR_CODES } from '../../src/core/errors.ts'
+import { isPointAlias } from '../../src/core/select-point.ts'
 import { control, dataWorker } from './activity-options.ts'
 import { rootFailure, workflowFailure } from './failure.ts'
 import type { Run } from './run-state.ts'
@@ -28,7 +29,7 @@ export function resolvePoint({ host, isBackedUpSeparately }: ResolvedSource, que
 
 /** Throws NOT_FOUND if a request names a recovery point that does not exist. Other failures are left to the selection under the lock. */
 export async function requireNamedPoint({ source, recoveryPoint, repository }: PointQuery): Promise<void> {
-  if (recoveryPoint === 'latest' || recoveryPoint === 'random') return
+  if (isPointAlias(recoveryPoint)) return
   await control.resolvePoint({ source, recoveryPoint, repository }).catch((error: unknown) => {
     if (isCancellation(error) || rootFailure(error).code === 'NOT_FOUND') throw error
   })

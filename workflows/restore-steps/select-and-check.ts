@@ -1,7 +1,7 @@
 /** The first steps of a restore, which change no data: they select the recovery point, and check it and the request. */
 import { workflowInfo } from '@temporalio/workflow'
-import type { ResolvedPoint } from '../../activities/restore/resolve-point.ts'
 import type { RestorePreconditions } from '../../activities/restore/restore.ts'
+import type { ResolvedPoint } from '../../src/restore/choose-point.ts'
 import { dataWorker } from '../lib/activity-options.ts'
 import { describeMissingRecord } from '../lib/audit.ts'
 import { requireReadable } from '../lib/await-retrieval.ts'

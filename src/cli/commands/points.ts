@@ -19,6 +19,7 @@ import {
 import { choosePoint } from '../../core/select-point.ts'
 import { describeTableShrinks, findShrinkHold, findUnacceptedShrink, listOtherTableShrinks, shrinkWarning } from '../../core/shrink.ts'
 import { listOwnerIds } from '../../repository/catalog/layout.ts'
+import { hasSeparateArchives, listPointsWithForks } from '../../status/archived-timelines.ts'
 import { listRetiredSources } from '../../storage/retired-sources.ts'
 import { suggestUndelete } from '../../storage/undelete.ts'
 import { listRecoveryPoints, openPoint, type PointListing } from '../../status/list-points.ts'
@@ -186,7 +187,10 @@ async function showStats(context: CommandContext, { source }: OptionValues): Pro
  */
 async function loadPointListing(context: CommandContext, source?: string): Promise<PointListing & { retired: string[]; config: Config }> {
   return withServices(context, async (services, config) => {
-    const found = await listRecoveryPoints(services, config, source)
+    // Only the archives of some sources need Temporal, whose client takes long to load.
+    const needsTemporal = Object.values(config.sources).some(hasSeparateArchives)
+    const connection = needsTemporal ? (await import('../../network/temporal-connection.ts')).createConnection(config.temporal) : undefined
+    const found = await listPointsWithForks({ config, services, client: connection?.connected }, source).finally(() => connection?.close())
     if (source !== undefined && !config.sources[source] && found.points.length === 0) {
       const next = `use one of ${Object.keys(config.sources).join(', ') || 'none'}`
       throw errors.notFound(`There is no source "${source}", neither in the configuration nor in a repository`, {

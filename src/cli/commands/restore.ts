@@ -13,6 +13,9 @@ import { toOtherDatabase } from '../../drivers/postgres-logical/restore-target.t
 import { isAccessiblePath } from '../../filesystem/missing-files.ts'
 import { parseConnection } from '../../postgres/conninfo.ts'
 import { formatAddress } from '../../postgres/login-rights.ts'
+import { readKeyFile } from '../../repository/key-files.ts'
+import { isRepositoryUrl, openOfflineRepositories } from '../../restore/offline/repositories.ts'
+import { chooseOfflinePoint, restoreDirectly, restoreFromAnyCopy } from '../../restore/offline/restore.ts'
 import { resolveArgumentSecret } from '../../schema/secrets.ts'
 import { recordRepair, toRepair } from '../../storage/record-repair.ts'
 import { includeIfRetired } from '../../storage/retired-sources.ts'
@@ -33,7 +36,6 @@ import {
 } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 import { createServerSteps, createUnpackSteps, type ServerRequest } from '../../restore/offline/destinations.ts'
-import { readOfflineDefaults, restoreOffline } from '../../restore/offline/restore.ts'
 import { addInstanceCommands, CREDENTIALS_OPTION } from './instances.ts'
 import { selectServer } from '../../postgres/client.ts'
 
@@ -296,7 +298,7 @@ async function runOfflineRestore(context: CommandContext, options: RestoreComman
   const { source, recoveryPoint: point = 'latest', asOf } = options
 
   // The configuration is read only for what the options leave open, because it may be lost or broken.
-  const isUrl = /[:/]/.test(options.repository ?? '')
+  const isUrl = isRepositoryUrl(options.repository)
   const isName = options.repository !== undefined && !isUrl
   const isComplete = isUrl && options.identity && options.publicKey
   const usesConfig = source && (isName || (!isComplete && (await isAccessiblePath(context.options.config))))
@@ -305,45 +307,49 @@ async function runOfflineRestore(context: CommandContext, options: RestoreComman
     : undefined
   const live = source && options.inPlace ? await resolveOfflineInPlace(context, { ...options, source }) : undefined
   const into = live?.server.database ?? options.into
-  const configured = source && config ? await readOfflineDefaults(config, source, isUrl ? null : options.repository) : undefined
-  const repository = options.repository ?? configured?.repository
-  const { identity: identityFile = configured?.identityFile, publicKey: publicKeys = configured?.publicKeys } = options
-  if (!source || !repository || !identityFile || !publicKeys || !into) {
-    if (source && repository && identityFile && publicKeys)
-      throw errors.inputInvalid('--offline needs --into', {
-        object: '--offline',
-        next: 'add --into with a new folder, or with the database for --server',
-      })
-    const next = `holdfast restore --offline --repository ${configured ? repository : 'folder:/backups'} --identity identity.txt --public-key <id=base64> --into /srv/restored ${source ?? 'orders'}`
+  const repository = options.repository ?? (source && config && getSourceConfig(config, source).repository)
+  const { identity: identityFile = config?.encryption.identityFile } = options
+  const publicKeys = options.publicKey ? parsePublicKeys(options.publicKey) : config?.signing.publicKeys
+  if (!source || !repository || !identityFile || !publicKeys) {
+    const next = `holdfast restore --offline --repository ${config ? repository : 'folder:/backups'} --identity identity.txt --public-key <id=base64> --into /srv/restored ${source ?? 'orders'}`
     throw errors.inputInvalid('--offline needs a source, --repository, --identity, --public-key and --into', { object: '--offline', next })
   }
+  if (!into)
+    throw errors.inputInvalid('--offline needs --into', {
+      object: '--offline',
+      next: 'add --into with a new folder, or with the database for --server',
+    })
 
   const target = getRecoveryTarget(options)
   if (target) validateWorkflowInput('pointInTimeRecovery', { source, target })
-  const settings = {
-    ...configured?.engineSettings,
-    ...parseNameValuePairs(options.engineSetting ?? [], '--engine-setting', 'repo1-path=/mnt/backups'),
-  }
+  const engineSettings = options.engineSetting && parseNameValuePairs(options.engineSetting, '--engine-setting', 'repo1-path=/mnt/backups')
   const { server, format } = options
   const database = server === undefined ? live : await resolveOfflineServer(context, { ...options, source, into, server })
-  const steps = database ? createServerSteps(database) : createUnpackSteps({ into: resolve(into), format, target, settings, asOf })
-  const request = {
+  await readKeyFile('identity', identityFile)
+  const repositories = openOfflineRepositories({
     source,
-    point,
-    target,
-    repository,
-    location: configured?.location,
+    config,
+    repository: options.repository,
+    asOf,
     identityFile,
     publicKeys,
-    asOf,
-  }
+    engineSettings,
+  })
   const onProgress = (progress: Progress) => output.progress(output.live ? formatProgress(progress) : progress.phase)
-  const { createdAt, ...result } = await withInterruptSignal((signal) => restoreOffline({ ...request, signal, onProgress }, steps))
-  if (steps.destination.kind === 'in-place') {
-    const repair = toRepair({ id: result.id, createdAt }, {})
-    result.warnings.push(...(await withServices(context, ({ catalog }, config) => recordRepair({ config, catalog }, source, repair))))
-    result.next.push(`holdfast backup ${source}`)
-  }
+  const { repository: _, ...result } = await withInterruptSignal(async (signal) => {
+    const choice = await chooseOfflinePoint(repositories, { recoveryPoint: point, target })
+    return restoreFromAnyCopy(repositories, choice, { signal, onProgress }, async (opened) => {
+      const steps = database ? createServerSteps(database) : createUnpackSteps({ into: resolve(into), format, target: choice.target })
+      const restored = await restoreDirectly(opened, steps)
+      if (choice.note) restored.notes.unshift(choice.note)
+      if (steps.destination.kind === 'in-place') {
+        const repair = toRepair(opened.manifest, {})
+        restored.warnings.push(...(await withServices(context, ({ catalog }, config) => recordRepair({ config, catalog }, source, repair))))
+        restored.next.push(`holdfast backup ${source}`)
+      }
+      return { id: choice.id, ...restored }
+    })
+  }).finally(repositories.close)
 
   output.result(result, [
     `restored ${result.id}`,
@@ -353,6 +359,21 @@ async function runOfflineRestore(context: CommandContext, options: RestoreComman
     ...result.next.map((line) => `  ${line}`),
   ])
   return result.warnings.length > 0 ? EXIT.degraded : EXIT.ok
+}
+
+/**
+ * Parses the `--public-key id=base64` arguments.
+ *
+ * @throws INPUT_INVALID if an ID is missing. The message omits the argument, in case the user passed a private key by mistake.
+ */
+function parsePublicKeys(pairs: string[]): Record<string, string> {
+  // In a key without an ID, the base64 padding must not be mistaken for the separator.
+  if (!pairs.every((pair) => /^[^=]+=[^=]/.test(pair)))
+    throw errors.inputInvalid('a --public-key has no id: write id=base64', {
+      object: '--public-key',
+      next: 'copy the id and the key from signing.publicKeys of the worker that signs, like --public-key key-2026=mQ9x…=',
+    })
+  return parseNameValuePairs(pairs, '--public-key', 'key-2026=mQ9x…=')
 }
 
 /** Resolves `--offline --in-place` to the source's own database, which is reached with the login for restores. */

@@ -1,29 +1,25 @@
-/** Implements `recover`, which rebuilds an installation from a recovery kit and restores its sources, without Temporal. */
+/** Asks the questions of `recover`, and prints its plan and its result. The work is in src/restore/kit. */
 import { basename, dirname, join, resolve } from 'node:path'
 import { viewConfigAsOf } from '../../config/as-of.ts'
 import { parseConfig } from '../../config/load.ts'
-import { getConfigEntry, getSourceConfig, listSourceRepositories } from '../../config/lookup.ts'
+import { getConfigEntry, getSourceConfig } from '../../config/lookup.ts'
 import { DEFAULT_CONFIG_FILE } from '../../config/read-file.ts'
+import type { Progress } from '../../core/progress.ts'
+import { openRecovery } from '../../restore/kit/recover.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import { type Config, isDump, isFolder } from '../../config/schema.ts'
-import { listWrittenSources, separateServerSources } from '../../config/server-sources.ts'
-import { errors, EXIT, HoldfastError, messageOf } from '../../core/errors.ts'
+import { separateServerSources } from '../../config/server-sources.ts'
+import { EXIT, HoldfastError, messageOf } from '../../core/errors.ts'
 import { formatBytes } from '../../core/format.ts'
-import { sortByDependencies } from '../../core/sets.ts'
 import { quoteShellArg, parseNameValuePairs } from '../../core/shell.ts'
-import { markForks } from '../../core/forked-history.ts'
-import { chooseForRestore } from '../../core/shrink.ts'
-import type { Warning } from '../../core/warnings.ts'
 import { describeConnection, formatConnection, parseConnection, queryValue } from '../../postgres/client.ts'
 import { resolveArgumentSecret } from '../../schema/secrets.ts'
 import { prompt } from '../confirm.ts'
 import { type CommandContext, EarlyExit, withInterruptSignal } from '../context.ts'
-import type { OpenedServices } from '../../status/opened-services.ts'
 import { formatColumns } from '../output.ts'
 import { openKit } from '../../restore/kit/kit-file.ts'
 import { locateRepositories, requireUnmovedRepositories } from '../../restore/kit/locate-repositories.ts'
-import { loadWithDatabases, prepareDatabases } from '../../restore/kit/recover-databases.ts'
-import { recoverSource, type SourceOutcome } from '../../restore/kit/recover-source.ts'
+import { prepareDatabases } from '../../restore/kit/recover-databases.ts'
 import { unpackKit } from '../../restore/kit/unpack.ts'
 import { formatNotHeld, readPassphrase } from '../recovery-kit.ts'
 
@@ -69,32 +65,24 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
   const prepared = await prepareDatabases(recovered, context.options.asOf)
   const config = viewConfigAsOf(prepared.config, context.options.asOf)
   const services = await context.wiring.openServices(config)
+  const recovery = openRecovery({ config, services, recovered })
   try {
     await requireUnmovedRepositories(services, config, recovered.file)
     for (const name of named) getSourceConfig(config, name)
-    const { plan, warnings } = await planRecovery(services, config, points, options.set)
+    const { plan, warnings } = await recovery.plan(new Map(Object.entries(points)), options.set)
     warnings.push(...prepared.warnings)
-    const rows = plan.map(({ name, point, repositories }) => [
+    const rows = plan.map(({ name, point, holders }) => [
       ...[name, getSourceConfig(config, name).driver, point?.id ?? 'NONE', point ? formatBytes(point.sizeBytes) : '-'],
-      ...[point?.verified ? 'yes' : 'NO', repositories.join(', ')],
+      ...[point?.verified ? 'yes' : 'NO', holders.join(', ')],
     ])
     const table = formatColumns([['source', 'driver', 'recovery point', 'size', 'verified', 'repositories'], ...rows])
     output.note([...formatWarnings(warnings), ...table, ''].join('\n'))
     await askForTargets({ config, folder: dirname(recovered.file), plan, targets, server: options.server }, ask)
+
     const { skipUnrestorable, acceptDifference: acceptDifferences } = options
-    const shared = { targets, config, services, recovered, skipUnrestorable, acceptDifferences }
-    const sources: SourceOutcome[] = []
-    await withInterruptSignal(async (signal) => {
-      for (const step of plan) {
-        signal.throwIfAborted()
-        const blocker = sources.find(({ source, isBlocking }) => isBlocking && step.after.includes(source))?.source
-        const onProgress = ({ phase }: { phase: string }) => output.progress(`${step.name}: ${phase}`)
-        sources.push(await recoverSource({ ...step, ...shared, blocker, target: targets.get(step.name), signal, onProgress }))
-      }
-    })
-    const after = await loadWithDatabases(recovered, config)
-    const waiting = Object.entries({ ...after.sources, ...listWrittenSources(after) }).flatMap(([name, source]) =>
-      source.awaitingRecovery ? name : [],
+    const onProgress = ({ phase }: Progress) => output.progress(phase)
+    const { sources, waiting } = await withInterruptSignal((signal) =>
+      recovery.restore(plan, { targets, skipUnrestorable, acceptDifferences, signal, onProgress }),
     )
     output.result({ config: recovered.file, sources, waiting, warnings, notHeld: kit.notHeld }, [
       ...sources.flatMap(({ source, summary, warnings, notes }) => [
@@ -108,78 +96,9 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
     if (sources.some(({ state }) => state === 'failed')) return EXIT.failed
     return [warnings, waiting, ...sources.map((source) => source.warnings)].flat().length > 0 ? EXIT.degraded : EXIT.ok
   } finally {
+    recovery.close()
     await services.close()
   }
-}
-
-/** Reads all repositories, and selects a recovery point for each waiting source, in the order of restore. */
-async function planRecovery(services: OpenedServices, config: Config, requested: Record<string, string>, set: string | undefined) {
-  const warnings: Warning[] = []
-  const warn = (message: string) => warnings.push({ id: 'repository-unreadable', message })
-  const read = async (repository: string) => {
-    try {
-      const catalog = await services.catalog(repository)
-      const { points, problems } = await catalog.scan()
-      for (const { message } of problems) warn(`${repository}: ${message}`)
-      await catalog.checkRepositoryId().catch((error: unknown) => {
-        if (points.length === 0) throw error
-        warn(messageOf(error))
-      })
-      return [{ repository, points, sets: set === undefined ? [] : await catalog.listSets(set, ({ message }) => warn(message)) }]
-    } catch (error) {
-      if (!(error instanceof HoldfastError)) throw error
-      const moved = `If it has moved, or you have a copy, add --repository ${repository}=FOLDER. `
-      warn(`cannot read the repository ${repository}: ${error.message}. ${moved}If it is lost, see docs/total-loss.md`)
-      return []
-    }
-  }
-  const listings = (await Promise.all(Object.keys(config.repositories).map(read))).flat()
-  const completeSets = listings.flatMap(({ sets }) => sets.filter(({ complete }) => complete))
-  const [record] = completeSets.sort((a, b) => b.id.localeCompare(a.id))
-  if (set !== undefined && !record)
-    throw errors.notFound(`Cannot recover the set ${set}: no readable repository has a complete backup of it`, {
-      object: set,
-      next: 'leave --set out, to restore the newest recovery point of each source',
-    })
-  const plan = listInRestoreOrder(config).flatMap(({ name, after }) => {
-    const source = getSourceConfig(config, name)
-    if (!source.awaitingRecovery) return []
-    const stored = listSourceRepositories(source).flatMap((repository) =>
-      (listings.find((listing) => listing.repository === repository)?.points ?? [])
-        .filter((point) => point.source === name)
-        .map((point) => ({ repository, point })),
-    )
-    // Only one of the repositories may have the record of a repair. A cluster replays its WAL, which has every repair.
-    const points = markForks(
-      [...Map.groupBy(stored, ({ point }) => point.id).values()].flatMap(([first, ...others]) =>
-        first ? { ...first.point, repairs: first.point.label ? [] : [first, ...others].flatMap(({ point }) => point.repairs ?? []) } : [],
-      ),
-    )
-    const id = new Map(Object.entries(requested)).get(name) ?? record?.members.find((member) => member.source === name)?.id
-    const choice = id === undefined ? chooseForRestore(points, Date.now()) : { id, warnings: [] }
-    const copies = stored.filter(({ point }) => point.id === choice?.id)
-    const repositories = copies.map(({ repository }) => repository)
-    return [{ name, after, id, point: copies[0]?.point, repositories, warnings: choice?.warnings ?? [] }]
-  })
-  return { plan, warnings }
-}
-
-/** Orders the sources by the dependencies of all sets. If two sets contradict each other, the first one wins. */
-function listInRestoreOrder({ sources, sets }: Config) {
-  let ordered = Object.keys(sources).map((name) => ({ name, after: [] as string[] }))
-  for (const set of Object.values(sets)) {
-    const members = set.sources.map((member) => (typeof member === 'string' ? { name: member, after: [] } : member))
-    const listEarlier = (name: string) => {
-      const at = members.findIndex((member) => member.name === name)
-      return [...(members[at]?.after ?? []), ...(set.order === 'listed' && at > 0 ? members.slice(at - 1, at).map(({ name }) => name) : [])]
-    }
-    try {
-      ordered = sortByDependencies(ordered.map(({ name, after }) => ({ name, after: [...after, ...listEarlier(name)] })))
-    } catch (error) {
-      if (!(error instanceof HoldfastError)) throw error
-    }
-  }
-  return ordered
 }
 
 interface TargetRequest {

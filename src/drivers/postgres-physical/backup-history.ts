@@ -3,10 +3,10 @@ import type { BackupOutput } from '../../core/driver-results.ts'
 import { messageOf } from '../../core/errors.ts'
 import { isInHistory } from '../../core/forked-history.ts'
 import type { TimelinePosition, TimelineSighting } from '../../core/records.ts'
-import { parseSegmentTimeline, type WalArchiveListing } from '../../core/wal-lsns.ts'
+import type { WalArchiveListing } from '../../core/wal-lsns.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import type { WalArchive } from './engine.ts'
-import type { PhysicalBackup } from './pitr-bases.ts'
+import { type PhysicalBackup, findNewestTimeline } from './pitr-bases.ts'
 
 /**
  * Returns the manifest's `position` and `rival` for a finished backup, and a warning if the archive cannot be listed.
@@ -30,15 +30,4 @@ export async function describeHistory(archive: WalArchive, { reference, consiste
 function findRivalTimeline(listing: WalArchiveListing, position: TimelinePosition): TimelineSighting | undefined {
   const newest = findNewestTimeline(listing, position.systemId)
   return newest && newest.timeline >= position.timeline && !isInHistory(position, newest) ? newest : undefined
-}
-
-/** Returns the highest timeline with archived WAL. Returns undefined if it has no history file, like timeline 1. */
-export function findNewestTimeline({ histories, segments }: WalArchiveListing, systemId: string): TimelineSighting | undefined {
-  const timeline = segments.reduce((highest, { wal }) => Math.max(highest, parseSegmentTimeline(wal)), 0)
-  const forks = histories[timeline]
-  const start = forks?.at(-1)
-  if (!start) return undefined
-  const times = segments.flatMap(({ wal, storedAt }) => (parseSegmentTimeline(wal) === timeline ? Date.parse(storedAt) : []))
-  const at = new Date(times.reduce((a, b) => Math.max(a, b))).toISOString()
-  return { systemId, timeline, lsn: start.lsn, forks, at, isArchived: true }
 }

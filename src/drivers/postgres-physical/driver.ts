@@ -20,7 +20,7 @@ import { checkpointAfterPromotion } from './backup-end-barrier.ts'
 import { restore } from './restore.ts'
 import { verify } from './verify.ts'
 import { readTimelinePosition } from '../../postgres/timeline-position.ts'
-import { describeHistory, findNewestTimeline } from './backup-history.ts'
+import { describeHistory } from './backup-history.ts'
 
 const SERVER_PROGRAMS = ['postgres', 'pg_ctl', 'pg_amcheck', 'pg_controldata', 'pg_checksums', 'pg_waldump']
 
@@ -69,8 +69,6 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
         return switchWalAndAwaitArchive({ ...source, ...createSilentContext() }, archive)
       },
       findArchiverFailure: ({ connection }, signal) => findArchiverFailure(connection, engine.describeArchiver(config), signal),
-      findNewestTimeline: async (source, systemId) =>
-        findNewestTimeline(await engine.openArchive(source, systemId).archive(systemId), systemId),
       ...engine.pointInTime,
     },
   }

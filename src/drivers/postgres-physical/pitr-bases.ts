@@ -3,7 +3,7 @@
  */
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { choosePitrBase, computePitrWindows, type PitrBase, type PitrChoice, type RecoveryWindows } from '../../core/pitr-plan.ts'
-import type { Manifest } from '../../core/records.ts'
+import type { Manifest, TimelineSighting } from '../../core/records.ts'
 import { parseSegmentTimeline, type WalArchiveListing } from '../../core/wal-lsns.ts'
 import type { ReplayStopTarget } from '../../driver-kit/job.ts'
 
@@ -85,6 +85,7 @@ export function computeWindowsAcrossSystems(systems: readonly ClusterHistory[]):
     windows: all.flatMap(({ windows }) => windows),
     gaps: all.flatMap(({ gaps }) => gaps),
     clusterWithoutBackup: findClusterWithoutBackup(systems),
+    newestTimeline: systems[0]?.systemId ? findNewestTimeline(systems[0].archive, systems[0].systemId) : undefined,
   }
 }
 
@@ -131,4 +132,15 @@ export function rejectSequenceTarget(target: ReplayStopTarget): void {
       object: 'sequence',
       next: 'specify a time, or use a postgres-logical source with an "events" section',
     })
+}
+
+/** Returns the highest timeline with archived WAL. Returns undefined if it has no history file, like timeline 1. */
+export function findNewestTimeline({ histories, segments }: WalArchiveListing, systemId: string): TimelineSighting | undefined {
+  const timeline = segments.reduce((highest, { wal }) => Math.max(highest, parseSegmentTimeline(wal)), 0)
+  const forks = histories[timeline]
+  const start = forks?.at(-1)
+  if (!start) return undefined
+  const times = segments.flatMap(({ wal, storedAt }) => (parseSegmentTimeline(wal) === timeline ? Date.parse(storedAt) : []))
+  const at = new Date(times.reduce((a, b) => Math.max(a, b))).toISOString()
+  return { systemId, timeline, lsn: start.lsn, forks, at, isArchived: true }
 }

@@ -3,11 +3,11 @@ import { mkdir, readdir } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
 import { getSourceConfig } from '../../config/lookup.ts'
 import { type Config, type SourceConfig, isDump, isFolder } from '../../config/schema.ts'
+import type { PointSummary } from '../../core/records.ts'
 import { resolveArgumentSecret } from '../../schema/secrets.ts'
-import { errors, FALLBACK_ERROR_CODES, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
-import type { Manifest } from '../../core/records.ts'
-import { toWarnings, type Warning } from '../../core/warnings.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
 import { hasTable } from '../../drivers/postgres-logical/require-complete.ts'
 import { formatMissingPassword } from '../../drivers/postgres-logical/load/roles-and-database.ts'
@@ -15,35 +15,51 @@ import { identifyDatabase } from '../../drivers/postgres-logical/restore-target.
 import { loadDriver } from '../../drivers/registry.ts'
 import { formatConnection, parseConnection, queryColumn, queryValue, selectServer, withDatabase } from '../../postgres/client.ts'
 import { formatAddress } from '../../postgres/login-rights.ts'
-import { type ArtifactSource, createArtifactSource } from '../../repository/stream/artifact-source.ts'
-import { tryRepositories } from '../../repository/try-repositories.ts'
 import type { OpenedServices } from '../../status/opened-services.ts'
-import { readOfflineDefaults, restoreDirectly } from '../offline/restore.ts'
-import { createDriverFolderSteps, createServerSteps, createUnpackSteps, type DestinationSteps } from '../offline/destinations.ts'
+import type { OfflineRepositories } from '../offline/repositories.ts'
+import { restoreDirectly, restoreFromAnyCopy, type chooseOfflinePoint } from '../offline/restore.ts'
+import { createDriverFolderSteps, createServerSteps, createUnpackSteps, type OpenedPoint } from '../offline/destinations.ts'
 import { resumeSchedules } from './recover-databases.ts'
 import { recoverLogins } from './recover-logins.ts'
 import type { RecoveredConfig } from './unpack.ts'
 
-interface SourceRecovery extends DriverContext {
+/** The installation that a kit was unpacked to. `config` is its state before this run of `recover`. */
+export interface RecoveredInstallation {
+  config: Config
+  services: OpenedServices
+  recovered: RecoveredConfig
+}
+
+/** A source, and the recovery point that was chosen for it. */
+export interface PlannedSource {
   name: string
+  /** The sources that must be restored first. */
+  after: string[]
   /** The ID of the recovery point, if the user or a set has named one. */
   id?: string
-  point?: { id: string }
-  /** The repositories that have `point`, in the order to try them. */
-  repositories: string[]
-  warnings: Warning[]
-  /** A connection string, a folder, `keep` or `skip`. */
-  target?: string
-  /** The targets of all sources, by name. */
+  repositories: OfflineRepositories
+  /** Absent if no readable repository has a recovery point, or if the choice has failed with `error`. */
+  choice?: Awaited<ReturnType<typeof chooseOfflinePoint>>
+  error?: unknown
+  point?: PointSummary
+  /** The names of the repositories that have `point`. */
+  holders: string[]
+}
+
+/** The user's choices for all sources. */
+export interface RecoveryOptions extends DriverContext {
+  /** A connection string, a folder, `keep` or `skip`, by source. */
   targets: ReadonlyMap<string, string>
   skipUnrestorable?: boolean
   /** The tables whose rows may differ from the backup. They may belong to any source. */
   acceptDifferences?: readonly string[]
+}
+
+interface SourceRecovery extends RecoveredInstallation, PlannedSource, RecoveryOptions {
+  /** The entry of `targets` for this source. */
+  target?: string
   /** A source that must be restored first, and was not. */
   blocker?: string
-  config: Config
-  services: OpenedServices
-  recovered: RecoveredConfig
 }
 
 /** The outcome of `recover` for one source. `unpacked` means that the data is in a folder, and the user must load it. */
@@ -62,13 +78,15 @@ type RestoredSource = Pick<SourceOutcome, 'state' | 'warnings' | 'notes'> & { lo
 
 /** Restores a source without replacing any data. A failure is returned, not thrown. */
 export async function recoverSource(job: SourceRecovery): Promise<SourceOutcome> {
-  const { name: source, point, target, recovered } = job
+  const { name: source, choice, target, recovered } = job
   const end = (state: SourceOutcome['state'], summary: string, next?: string): SourceOutcome => {
     return { source, state, summary, warnings: [], notes: next ? [`next: ${next}`] : [], isBlocking: state !== 'kept' }
   }
+  const fail = (error: unknown) => end('failed', `FAILED: ${messageOf(error)}`, error instanceof HoldfastError ? error.next : undefined)
   if (target === 'keep') return resumeSchedules(recovered, job.config, source).then(() => end('kept', 'kept as it is'))
   if (target === 'skip') return end('skipped', 'skipped')
-  if (!point) {
+  if (job.error) return fail(job.error)
+  if (!choice) {
     const next = job.id && `list its recovery points in the recovered folder: holdfast point list ${source}`
     return end('failed', `FAILED: no readable repository has ${job.id ?? 'a recovery point of it'}`, next)
   }
@@ -76,51 +94,32 @@ export async function recoverSource(job: SourceRecovery): Promise<SourceOutcome>
   if (target === undefined && isDump(getSourceConfig(job.config, source)))
     return end('skipped', 'skipped, because no server was named', "add --server 'host=HOST user=ADMIN', with the password in PGPASSWORD")
   try {
-    const { found, failures } = await tryRepositories(
-      job.repositories,
-      async (repository) => ({ repository, ...(await restoreFrom(job, repository, point.id)) }),
-      ({ code }) => FALLBACK_ERROR_CODES.includes(code),
-    )
-    if (!found) throw failures[0]?.error
-    const { state, location, repository, notes, isLive } = found
+    const context = { signal: job.signal, onProgress: job.onProgress }
+    const restored = await restoreFromAnyCopy(job.repositories, choice, context, (point) => restoreFrom(job, point))
+    const { state, location, repository, warnings, notes, isLive } = restored
     if (isLive) await resumeSchedules(recovered, job.config, source)
-    const fallbacks = toWarnings('replica-used', ...failures.map(({ repository, error }) => `${repository}: ${error.message}`))
-    const warnings = [...job.warnings, ...fallbacks, ...found.warnings]
-    return { source, state, summary: `${state} ${point.id} from ${repository} into ${location}`, warnings, notes }
+    if (choice.note) notes.unshift(choice.note)
+    return { source, state, summary: `${state} ${choice.id} from ${repository} into ${location}`, warnings, notes }
   } catch (error) {
     if (job.signal.aborted) throw error
-    return end('failed', `FAILED: ${messageOf(error)}`, error instanceof HoldfastError ? error.next : undefined)
+    return fail(error)
   }
 }
 
-async function restoreFrom(job: SourceRecovery, repository: string, id: string): Promise<RestoredSource> {
-  const { name, config, services, signal, onProgress } = job
-  const opened = { store: await services.store(repository), catalog: await services.catalog(repository) }
-  const { manifest } = await opened.catalog.readManifest(name, id)
-  const { identityFile = '' } = config.encryption
-  const request = { source: name, point: id, repository, identityFile, asOf: config.asOf, signal, onProgress }
-  const restore: Restore = (steps) => restoreDirectly(opened, request, steps)
-
+async function restoreFrom(job: SourceRecovery, point: OpenedPoint): Promise<RestoredSource> {
+  const { name, config } = job
   const source = getSourceConfig(config, name)
-  if (isDump(source)) {
-    const artifacts = createArtifactSource({ store: opened.store, identityFile, findHeaders: opened.catalog.headers(), signal })
-    return restoreDatabase(job, restore, manifest, artifacts)
-  }
+  if (isDump(source)) return restoreDatabase(job, point)
   const into = resolve(job.target ?? join(dirname(job.recovered.file), 'restored-data', name))
   await mkdir(dirname(into), { recursive: true })
-  if (isFolder(source)) return restoreFolder(job, restore, source, into)
+  if (isFolder(source)) return restoreFolder(job, point, source, into)
 
-  // Any other source is only unpacked. Unless a recovery point was named, a cluster with pgBackRest also replays its WAL.
-  const target = manifest.reference && job.id === undefined ? { endOfLog: true } : undefined
-  const { engineSettings: settings } = await readOfflineDefaults(config, name, repository)
-  const { warnings, next } = await restore(createUnpackSteps({ into, target, settings, asOf: config.asOf }))
-  const inPlace = `Or start Holdfast, and restore into an empty system: holdfast restore ${name} ${id} --in-place --no-safety-backup`
+  // Any other source is only unpacked.
+  const { warnings, next } = await restoreDirectly(point, createUnpackSteps({ into, target: job.choice?.target }))
+  const inPlace = `Or start Holdfast, and restore into an empty system: holdfast restore ${name} ${point.manifest.id} --in-place --no-safety-backup`
   const notes = (await loadDriver(source)).inPlace ? [...next, `# ${inPlace}`] : next
   return { state: 'unpacked', location: into, warnings, notes, isLive: false }
 }
-
-/** Runs the restore sequence for the selected recovery point. */
-type Restore = (steps: DestinationSteps) => ReturnType<typeof restoreDirectly>
 
 const existsError = (name: string, location: string) =>
   errors.inputInvalid(`Cannot restore into ${location}: it is not empty, and nothing was changed`, {
@@ -130,12 +129,12 @@ const existsError = (name: string, location: string) =>
 
 async function restoreFolder(
   { name, target, recovered, services }: SourceRecovery,
-  restore: Restore,
+  point: OpenedPoint,
   source: Extract<SourceConfig, { driver: 'files' }>,
   into: string,
 ): Promise<RestoredSource> {
   if ((await readdir(into).catch(ignoreErrno('ENOENT')))?.length) throw existsError(name, into)
-  const { warnings, notes } = await restore(createDriverFolderSteps(await services.driver(name), into))
+  const { warnings, notes } = await restoreDirectly(point, createDriverFolderSteps(await services.driver(name), into))
 
   // The source that backs up Holdfast's own folder continues with the new folder.
   const isOwnFolder = source.root === dirname(recovered.file)
@@ -148,13 +147,9 @@ async function restoreFolder(
 const HAS_OBJECTS_SQL = 'select exists (select from pg_class where oid >= 16384) or exists (select from pg_largeobject_metadata)'
 
 /** Restores a dump under its original name, with its roles. An existing database must be empty; it is kept under another name. */
-async function restoreDatabase(
-  job: SourceRecovery,
-  restore: Restore,
-  manifest: Manifest,
-  artifacts: ArtifactSource,
-): Promise<RestoredSource> {
+async function restoreDatabase(job: SourceRecovery, point: OpenedPoint): Promise<RestoredSource> {
   const { name: source, skipUnrestorable } = job
+  const { manifest, artifacts } = point
   const target = formatConnection({ dbname: 'postgres', ...parseConnection(await resolveArgumentSecret(job.target ?? '')) })
   const connection = await selectServer(target, { role: 'primary' })
   const database = readRecordedSource(manifest).database.name
@@ -168,7 +163,7 @@ async function restoreDatabase(
   const existingRoles = await queryColumn(connection, 'select rolname::text from pg_roles')
   const acceptDifferences = job.acceptDifferences?.filter((table) => hasTable(manifest, table))
   const request = { source, connection, server, confirm: existing.fingerprint, skipUnrestorable, acceptDifferences }
-  const restored = await restore(createServerSteps(request))
+  const restored = await restoreDirectly(point, createServerSteps(request))
 
   // A role that gets its password from the configuration needs no advice about a missing one.
   const logins = await recoverLogins({ ...job, server: connection, existingRoles, manifest, artifacts })

@@ -3,42 +3,29 @@ import { randomUUID } from 'node:crypto'
 import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { mapConcurrently } from '../../concurrency/parallel.ts'
 import type { ServerDestination } from '../../contract/instances.ts'
 import { type RestoreDestination, type RestoreSteps, toServerDestination } from '../../contract/restore-sequence.ts'
 import { amendError, errors, hasErrorCode } from '../../core/errors.ts'
 import { omissionWarnings } from '../../core/omissions.ts'
 import { createSilentContext, type DriverContext } from '../../core/progress.ts'
-import type { Manifest } from '../../core/records.ts'
-import { listPointWarnings } from '../../core/select-point.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { attributeWarnings, type Warning } from '../../core/warnings.ts'
-import { restoreFiles } from '../../download/plain-files.ts'
+import { restoreFiles, type OfflineTarget } from '../../download/plain-files.ts'
 import { formatCondition } from '../../driver-kit/confirm-in-place.ts'
 import type { DriverRestoreOptions, ReplayStopTarget } from '../../driver-kit/job.ts'
 import { logicalSource } from '../../drivers/postgres-logical/config.ts'
 import { driver as logicalDriver } from '../../drivers/postgres-logical/driver.ts'
 import { openSource, type Source } from '../../drivers/source.ts'
-import type { Catalog } from '../../repository/catalog/catalog.ts'
-import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { resolveSecret } from '../../schema/secrets.ts'
-import { type OfflineClusterOptions, restoreCluster } from './pgbackrest-cluster.ts'
+import { restoreCluster, type OfflinePoint } from './pgbackrest-cluster.ts'
 
-/** A selected recovery point, ready to be read. `warnings` are those of its selection. */
-export interface OpenedPoint {
+/** A selected recovery point, ready to be read. */
+export interface OpenedPoint extends OfflinePoint {
   context: DriverContext
-  catalog: Catalog
-  manifest: Manifest
-  artifacts: ArtifactSource
-  warnings: Warning[]
-  /** Set if a time has selected the recovery point: says how it relates to that time. */
-  note?: string
 }
 
 /** The result of a step that writes data. */
 interface WrittenData {
-  /** The recovery point that was restored, if a recovery target has replaced the selected one. */
-  base?: { id: string; warnings: Warning[] }
   /** The files or the database that were written. */
   files?: string[]
   /** The commands to run afterwards, in order. */
@@ -126,25 +113,17 @@ export function createDriverFolderSteps(driver: Source, path: string): Destinati
 }
 
 /** A new folder, and the options of the files that it receives. */
-interface UnpackRequest extends Pick<OfflineClusterOptions, 'into' | 'format' | 'settings' | 'asOf'> {
-  /** The target of a point-in-time recovery, which then determines the recovery point. */
+interface UnpackRequest extends Pick<OfflineTarget, 'into' | 'format'> {
+  /** The position at which a cluster stops its replay. */
   target?: ReplayStopTarget
 }
 
 /** Returns the steps that write the decrypted files of a recovery point to a new folder. `next` has the commands that load them. */
 export function createUnpackSteps(request: UnpackRequest): DestinationSteps {
-  const { into, target } = request
+  const { into } = request
   let isCreated = false
   return {
     destination: { kind: 'folder', path: into },
-    async check(point) {
-      const { source, reference } = point.manifest
-      if (!target || reference || point.note) return point
-      throw errors.inputInvalid(`Cannot recover ${source} to a point in time with --offline: it was not backed up with pgBackRest`, {
-        object: source,
-        next: 'leave the target out, and follow the commands that the restore prints',
-      })
-    },
     async stage(point) {
       await mkdir(into, { mode: 0o700 }).catch((cause: NodeJS.ErrnoException) => {
         const reason = cause.code === 'EEXIST' ? 'it already exists' : cause.message
@@ -162,26 +141,12 @@ export function createUnpackSteps(request: UnpackRequest): DestinationSteps {
   }
 }
 
-async function unpackPoint(
-  { context, catalog, manifest, artifacts }: OpenedPoint,
-  { target, ...folder }: UnpackRequest,
-): Promise<WrittenData> {
-  const { source } = manifest
-  const options = { ...folder, ...context }
-
-  // A point-in-time recovery chooses its base backup among all recovery points.
-  const points = target && manifest.reference ? await catalog.listPoints(source) : []
-  const manifests = await mapConcurrently(points, async ({ id }) => (await catalog.readManifest(source, id)).manifest)
-
+async function unpackPoint(point: OpenedPoint, request: UnpackRequest): Promise<WrittenData> {
+  const { manifest, artifacts } = point
+  const options = { ...request, ...point.context }
   // The data of a pgBackRest backup is not in Holdfast's repository.
-  const { manifest: used, ...written } =
-    manifest.reference && !folder.format
-      ? await restoreCluster(manifest, artifacts, { ...options, recovery: target && { target, manifests } })
-      : { manifest, ...(await restoreFiles(manifest, artifacts, options)) }
-  const base = points.find(({ id }) => id === used.id)
-  return {
-    ...written,
-    base: base && { id: base.id, warnings: listPointWarnings(base, points) },
-    warnings: attributeWarnings('from the backup', [...used.warnings, ...omissionWarnings(used.omissions)]),
-  }
+  const written = await (manifest.reference && !request.format
+    ? restoreCluster(point, options)
+    : restoreFiles(manifest, artifacts, options))
+  return { ...written, warnings: attributeWarnings('from the backup', [...manifest.warnings, ...omissionWarnings(manifest.omissions)]) }
 }

@@ -2,7 +2,8 @@
  * Restores a pgBackRest backup on a host without Holdfast configuration, using only the manifest, and generates the commands that start the
  * cluster.
  */
-import { appendFile, mkdir, readFile, writeFile } from 'node:fs/promises'
+import { appendFile, mkdir, readFile, writeFile, mkdtemp, rm } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { DriverContext } from '../../core/progress.ts'
 import type { EngineBackupReference, Manifest } from '../../core/records.ts'
@@ -13,7 +14,7 @@ import { provideForkSegments } from '../../drivers/postgres-physical/fork-segmen
 import { linkShortPath, shortPath } from '../../driver-kit/scratch-dir.ts'
 import { installGuard } from '../../drivers/postgres-physical/install-wal-guard.ts'
 import { getBackupReference, writeRestoreConfig } from '../../drivers/postgres-physical/pgbackrest/config-file.ts'
-import { planStanzaRecovery } from '../../drivers/postgres-physical/pgbackrest/engine.ts'
+import { planStanzaRecovery, readStanzaWindows } from '../../drivers/postgres-physical/pgbackrest/engine.ts'
 import { openStanza, type Stanza } from '../../drivers/postgres-physical/pgbackrest/stanza.ts'
 import { pitrBaseFromManifest } from '../../drivers/postgres-physical/pitr-bases.ts'
 import { findStopLsn } from '../../drivers/postgres-physical/time-target.ts'
@@ -24,39 +25,57 @@ import { giveToPostgres, resolvePostgresUser, scratchSocketDir } from '../../pos
 import { findBinDir } from '../../postgres/programs.ts'
 import { pathExists } from '../../filesystem/missing-files.ts'
 import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
-import type { OfflineTarget } from '../../download/plain-files.ts'
+import type { WalReader } from '../source-repositories.ts'
 
-export interface OfflineClusterOptions extends OfflineTarget {
-  signal: AbortSignal
-  asOf?: string
+/** A recovery point that is read without a worker. */
+export interface OfflinePoint {
+  manifest: Manifest
+  artifacts: ArtifactSource
   /** pgBackRest options that override those in the manifest. */
   settings: Record<string, string>
-  /** The target of a point-in-time recovery, and the recovery points from which to choose the base backup. */
-  recovery?: { target: ReplayStopTarget; manifests: Manifest[] }
+  /** Reads the pgBackRest repository as it was at this time (ISO 8601). */
+  asOf?: string
+}
+
+/** Opens the stanza that a manifest refers to, with a new configuration file in `dir`. */
+async function openRecordedStanza({ manifest, artifacts, settings, asOf }: OfflinePoint, dir: string) {
+  const reference = getBackupReference(manifest)
+  const pgbackrestConfig = await writeRestoreConfig(manifest, artifacts, dir, { ...readS3SettingsFromEnv(reference), ...settings })
+  return { reference, pgbackrestConfig, stanza: openStanza({ pgbackrestConfig, stanza: reference.stanza, asOf }) }
+}
+
+/** Returns a reader for the WAL in the pgBackRest repository of a recovery point. Each call removes its configuration, which has secrets. */
+export function openRecordedWal(point: OfflinePoint): WalReader {
+  async function withStanza<T>(use: (stanza: Stanza) => Promise<T>): Promise<T> {
+    const dir = await mkdtemp(join(tmpdir(), 'holdfast-offline-'))
+    try {
+      await giveToPostgres(dir)
+      return await use((await openRecordedStanza(point, dir)).stanza)
+    } finally {
+      await rm(dir, { recursive: true, force: true })
+    }
+  }
+  return {
+    window: () => withStanza(readStanzaWindows),
+    plan: (target, manifests) => withStanza((stanza) => planStanzaRecovery(stanza, target, manifests)),
+  }
 }
 
 /**
- * Restores a pgBackRest backup into a data directory, without starting the server. Once started, the server replays the archived WAL, up to
- * the target if there is one, and then accepts writes.
+ * Restores a pgBackRest backup into the folder `into`, without starting the server. Once started, the server replays the archived WAL, up
+ * to `target` if there is one, and then accepts writes.
  *
- * @param selected - The recovery point to restore. With a target, it only locates the pgBackRest repository.
- * @returns The manifest of the restored backup, the created files, and the commands to run next.
- * @throws TARGET_OUT_OF_RANGE if no backup has contiguous WAL up to the target.
+ * @returns The created files, and the commands to run next.
  */
-export async function restoreCluster(selected: Manifest, source: ArtifactSource, options: OfflineClusterOptions) {
-  const location = getBackupReference(selected)
-  const { into, recovery } = options
+export async function restoreCluster(point: OfflinePoint, options: DriverContext & { into: string; target?: ReplayStopTarget }) {
+  const { into, target } = options
   await giveToPostgres(into)
   const dirs = await createInstanceDirs(into)
   const { dataDir, workDir } = dirs
-  const pgbackrestConfig = await writeRestoreConfig(selected, source, workDir, { ...readS3SettingsFromEnv(location), ...options.settings })
-  const stanza = openStanza({ pgbackrestConfig, stanza: location.stanza, asOf: options.asOf })
-  const plan = recovery && { ...recovery, ...(await planStanzaRecovery(stanza, recovery.target, recovery.manifests)) }
-  const manifest = plan?.manifests.find(({ reference }) => reference?.label === plan.label) ?? selected
-  const reference = getBackupReference(manifest)
+  const { reference, pgbackrestConfig, stanza } = await openRecordedStanza(point, workDir)
   await stanza.requireUnchanged(reference)
   await stanza.restore(reference.label, dirs, options)
-  const targetSettings = plan && (await prepareTarget(stanza, manifest, { ...plan.target, timeline: plan.timeline }, dirs, options))
+  const targetSettings = target && (await prepareTarget(stanza, point.manifest, target, dirs, options))
   await mkdir(join(into, 'socket'), { mode: 0o755 })
   await giveToPostgres(join(into, 'socket'))
   const guard = await installGuard(dirs)
@@ -74,22 +93,17 @@ export async function restoreCluster(selected: Manifest, source: ArtifactSource,
   }
   await writeAutoConf(dataDir, settings)
   await linkShortPath(into)
-  return { manifest, files: [dataDir, pgbackrestConfig], next: await listStartCommands(dataDir, into, plan !== undefined) }
+  return { files: [dataDir, pgbackrestConfig], next: await listStartCommands(dataDir, into, target !== undefined) }
 }
 
 /** Prepares a restored data directory for replay up to a target, and returns the `recovery_target*` settings. */
-async function prepareTarget(
-  stanza: Stanza,
-  manifest: Manifest,
-  target: ReplayStopTarget & { timeline: number },
-  dirs: InstanceDirs,
-  context: DriverContext,
-) {
-  const { timeline, time } = target
+async function prepareTarget(stanza: Stanza, manifest: Manifest, target: ReplayStopTarget, dirs: InstanceDirs, context: DriverContext) {
+  const base = pitrBaseFromManifest(manifest)
+  const { timeline = base.timeline, time } = target
   const listing = await stanza.archive(manifest.consistency.systemId)
   const binDir = await findBinDir({ version: await readMajorVersion(dirs.dataDir), server: true })
   const fetch = (wal: string, to: string) => stanza.archiveGet(wal, to, dirs)
-  const wal = { ...context, listing, timeline, base: pitrBaseFromManifest(manifest), fetch, walDir: join(dirs.workDir, 'wal'), binDir }
+  const wal = { ...context, listing, timeline, base, fetch, walDir: join(dirs.workDir, 'wal'), binDir }
   const stop = time === undefined ? target : { lsn: await findStopLsn(wal, time) }
   await provideForkSegments(wal, dirs.dataDir)
   return { ...recoverySettings(stop, toTargetTimeline(timeline, listing)), recovery_target_action: 'promote' }

@@ -3,14 +3,15 @@ import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { isPostgres, isDump } from '../../config/schema.ts'
-import { errors } from '../../core/errors.ts'
+import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { formatBytes, formatLocalTime, formatTimeSpan, getLocalTimeZone, plural } from '../../core/format.ts'
 import { getWindowStart, type RecoveryWindows } from '../../core/pitr-plan.ts'
 import type { PointSummary } from '../../core/records.ts'
-import { chooseNamedPoint, findVerifiedAlternative, newestFirst, type PointSelection } from '../../core/select-point.ts'
-import { chooseForRestore } from '../../core/shrink.ts'
+import { findVerifiedAlternative, newestFirst } from '../../core/select-point.ts'
 import { listTableShrinks } from '../../core/table-shrinks.ts'
 import { formatWarning } from '../../core/warnings.ts'
+import { type ResolvedPoint, chooseRecoveryPoint, listChoiceWarnings } from '../../restore/choose-point.ts'
+import { openSourceRepositories } from '../../restore/source-repositories.ts'
 import { listRecoveryPoints } from '../../status/list-points.ts'
 import { addRetiredSource, findRetiredSource, retiredSourceError } from '../../storage/retired-sources.ts'
 import type { WebContext } from '../api.ts'
@@ -29,7 +30,7 @@ interface RestorePageData {
   /** The recovery points of the source, newest first. */
   points: readonly PointSummary[]
   /** The recovery point to restore. Absent if the source has none, or only safety backups. */
-  selected?: PointSelection | undefined
+  selected?: ResolvedPoint | undefined
   /** True if the source is no longer configured, so that there is no live system to restore into. */
   isRetired?: boolean
   /** True to offer a point-in-time recovery instead of the selected recovery point. */
@@ -63,7 +64,8 @@ export function addRestorePage(server: FastifyInstance, context: WebContext): vo
     ])
     const points = listing.points.toSorted(newestFirst)
     const { point = 'latest' } = query
-    const selected = point === 'latest' ? chooseForRestore(points, Date.now()) : chooseNamedPoint(points, source, point)
+    const choosing = chooseRecoveryPoint(openSourceRepositories({ ...context, config }, source), { recoveryPoint: point })
+    const selected = await (point === 'latest' ? choosing.catch(ignoreErrorCodes('NOT_FOUND')) : choosing)
     const shrinks = point === 'latest' ? listTableShrinks(points) : []
     const hasTables = selected && !retired && isPostgres(settings) && canRestore(form)
     const listed = hasTables ? await readTableChoices(context, { source, id: selected.id }, shrinks) : undefined
@@ -136,7 +138,7 @@ function renderPointChoice(data: RestorePageData, now: number): string {
     html`<p>This recovery point is not verified yet. The newest verified one is from !${link(verified.id, renderTime(verified.createdAt))}, and lacks the writes since then.</p>`
   return panel('Recovery point', [
     figures,
-    ...selected.warnings.map((warning) => notice('warn', undefined, html`<p>${formatWarning(warning)}</p>`)),
+    ...listChoiceWarnings(selected).map((warning) => notice('warn', undefined, html`<p>${formatWarning(warning)}</p>`)),
     verifiedNote ? notice('info', undefined, verifiedNote) : '',
     points.length > 1 ? others : '',
   ])

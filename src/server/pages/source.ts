@@ -10,6 +10,7 @@ import type { Omission } from '../../core/records.ts'
 import { newestFirst } from '../../core/select-point.ts'
 import { usesPgbackrest } from '../../drivers/postgres-physical/config.ts'
 import { formatRepositoryLocation } from '../../schema/repository-url.ts'
+import { listPointsWithForks } from '../../status/archived-timelines.ts'
 import { createCauseLookup } from '../../status/failure-causes.ts'
 import type { Overview, SourceOverview } from '../../status/health.ts'
 import { listRecoveryPoints, type LocatedPoint, type PointListing, readOmissions } from '../../status/list-points.ts'
@@ -61,7 +62,7 @@ export function addSourcePage(server: FastifyInstance, context: WebContext): voi
   async function readPoints({ source, isUnknown }: SourceOverview): Promise<Pick<SourcePageData, keyof typeof NO_POINTS | 'problem'>> {
     if (isUnknown) return { ...NO_POINTS, problem: 'The repository does not answer.' }
     try {
-      const listing = await listRecoveryPoints(services, config, source)
+      const listing = await listPointsWithForks(context, source)
       const points = listing.points.toSorted(newestFirst)
       return {
         points,

@@ -8,7 +8,7 @@ import { type Config, isDump, isPostgres, type SourceConfig } from '../../config
 import type { ParsedInput, WorkflowType } from '../../contract/inputs.ts'
 import { errors } from '../../core/errors.ts'
 import type { PointSummary } from '../../core/records.ts'
-import { choosePoint, newestFirst } from '../../core/select-point.ts'
+import { choosePoint, newestFirst, isPointAlias } from '../../core/select-point.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { suggestName } from '../../core/spelling.ts'
 import { countTableRows, matchTables } from '../../core/table-history.ts'
@@ -62,7 +62,7 @@ export async function checkRunRequest(services: CatalogOpener, config: Config, t
 
   // The repositories may have had other recovery points at the time of `asOf`.
   const { recoveryPoint = 'latest' } = request
-  const id = recoveryPoint === 'latest' || recoveryPoint === 'random' ? undefined : recoveryPoint
+  const id = isPointAlias(recoveryPoint) ? undefined : recoveryPoint
   const tables = type === 'restore' && isDump(settings) ? request.tables : undefined
   if (request.asOf || (id === undefined && !tables)) return
   const points = await ifQuick(listPoints(services, repositories, source))

@@ -40,7 +40,7 @@ test('a cluster from restore --offline ignores data_directory and log_directory 
   await writeFile(file, `${text}${formatPostgresSettings(settings)}`)
   const configured = await source.take('configured', 'incremental').finally(() => writeFile(file, text))
   const into = await createPostgresDir(join(source.root, 'laid-out'))
-  const { next } = await restoreCluster(configured, source.artifacts, { into, settings: {}, ...quiet() })
+  const { next } = await restoreCluster({ manifest: configured, artifacts: source.artifacts, settings: {} }, { into, ...quiet() })
   const [start = '', connect = ''] = next.filter((line) => !line.startsWith('#'))
   try {
     await run({ program: 'bash', args: ['-c', start], cwd: '/' }, { timeoutMs: 120_000 })

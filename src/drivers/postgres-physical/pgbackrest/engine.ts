@@ -1,9 +1,10 @@
 /** The pgBackRest engine. Its recovery points reference backups in a pgBackRest repository, which also holds the WAL. */
 import { hasErrorCode } from '../../../core/errors.ts'
+import type { RecoveryWindows } from '../../../core/pitr-plan.ts'
 import { createSilentContext } from '../../../core/progress.ts'
 import type { Manifest, VerificationCheck } from '../../../core/records.ts'
 import { parseConnection } from '../../../postgres/client.ts'
-import type { PointInTime } from '../../../driver-kit/capabilities.ts'
+import type { PointInTime, StoredPointLister } from '../../../driver-kit/capabilities.ts'
 import type { ReplayStopTarget, SourcePreflightCheck } from '../../../driver-kit/job.ts'
 import { equalCheck, requiredCheck, warningCheck } from '../../../driver-kit/checks.ts'
 import { switchWalAndAwaitArchive } from '../archiver-health.ts'
@@ -47,15 +48,18 @@ export async function planStanzaRecovery(stanza: Stanza, target: ReplayStopTarge
   return { label, timeline, pointId: systems.flatMap(({ backups }) => backups).find((base) => base.label === label)?.pointId }
 }
 
+/** Returns the recovery windows of a stanza. With `listPoints`, a window can start only at a backup that has a recovery point. */
+export async function readStanzaWindows(stanza: Stanza, listPoints?: StoredPointLister): Promise<RecoveryWindows> {
+  const labels = listPoints && new Set((await listPoints()).map(({ label }) => label))
+  const systems = await listDatabaseSystems(stanza)
+  return computeWindowsAcrossSystems(
+    systems.map((system) => ({ ...system, bases: system.backups.filter(({ label }) => labels?.has(label) ?? true) })),
+  )
+}
+
 const pointInTime: PointInTime<PgbackrestConfig> = {
   plan: ({ config }, target, manifests) => planStanzaRecovery(openStanza(config), target, manifests),
-  async window({ config }, listPoints) {
-    const labels = listPoints && new Set((await listPoints()).map(({ label }) => label))
-    const systems = await listDatabaseSystems(openStanza(config))
-    return computeWindowsAcrossSystems(
-      systems.map((system) => ({ ...system, bases: system.backups.filter(({ label }) => labels?.has(label) ?? true) })),
-    )
-  },
+  window: ({ config }, listPoints) => readStanzaWindows(openStanza(config), listPoints),
   switchWal: (source) =>
     switchWalAndAwaitArchive({ ...source, ...createSilentContext() }, { hasWal: (wal) => hasWalInAny(source.config, wal) }),
   catchUpWal: ({ config }, context, last) => catchUpWal(config, context, last),

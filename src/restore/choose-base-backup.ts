@@ -1,0 +1,116 @@
+/** Selects the base backup from which a point-in-time recovery replays its WAL. */
+import { mapConcurrently } from '../concurrency/parallel.ts'
+import type { PitrTarget } from '../contract/inputs.ts'
+import { FALLBACK_ERROR_CODES, HoldfastError, errors } from '../core/errors.ts'
+import type { Manifest, PointSummary } from '../core/records.ts'
+import { listPointWarnings, newestFirst } from '../core/select-point.ts'
+import { describeVerificationFailure } from '../core/verification-failures.ts'
+import { type Warning, toWarnings } from '../core/warnings.ts'
+import { parsePointKey } from '../repository/catalog/layout.ts'
+import { checkNewerPoints } from '../repository/catalog/newer-records.ts'
+import { type CatalogProblem, needsUpgrade } from '../repository/catalog/signed-records.ts'
+import { type RepositoryListing, rankRepository, searchRepositories } from './search-repositories.ts'
+import type { PointLister, WalReader } from './source-repositories.ts'
+
+/** Error codes after which the search for a base backup continues in the next repository that has copies of the backups. */
+const FALLBACK_CODES: readonly string[] = [...FALLBACK_ERROR_CODES, 'TARGET_OUT_OF_RANGE']
+
+/** Errors with which a driver reports that it cannot read the WAL. */
+const WAL_UNAVAILABLE_CODES: readonly string[] = ['STORE_UNREACHABLE', 'STORE_DENIED', 'SOURCE_UNREACHABLE', 'NOT_FOUND']
+
+/**
+ * Thrown if the WAL for a point-in-time recovery cannot be read from any repository. This error ends the search for a base backup, because
+ * a base backup from another repository would need the same WAL.
+ */
+class WalUnavailableError extends HoldfastError {}
+
+/** Implements `chooseRecoveryPoint` for a query with a target. Throws TARGET_OUT_OF_RANGE if no recovery point leads to it. */
+export async function chooseBaseBackup(lister: PointLister, target: PitrTarget) {
+  const unread: string[] = []
+  const found = await searchRepositories(lister, {
+    rank: (name) =>
+      rankRepository(lister, name, { replaysWal: true }).catch((error: unknown) => {
+        unread.push(name)
+        throw error
+      }),
+    select: (listing) => selectInRepository(lister, target, listing),
+    canFallBack: (error) => !(error instanceof WalUnavailableError) && FALLBACK_CODES.includes(error.code),
+    isExpected: ({ code }) => code === 'TARGET_OUT_OF_RANGE',
+  })
+
+  // Unlike a copy, each pgBackRest repository can have WAL that the others lack.
+  if (unread.length === 0 || lister.inspectWal) return found
+  const warning = `Cannot read ${unread.join(' or ')}, which may have later WAL or a newer timeline. This recovery follows timeline ${found.timeline}`
+  return { ...found, fallbackWarning: [found.fallbackWarning ?? [], warning].flat().join('. ') }
+}
+
+async function selectInRepository(lister: PointLister, target: PitrTarget, { repository, points, problems, onlyId }: RepositoryListing) {
+  const { source } = lister
+  const candidates = points.filter(({ id }) => id === (onlyId ?? id))
+  if (candidates.length === 0) checkNewerPoints(problems, undefined)
+  const [catalog, wal] = await Promise.all([lister.catalog(repository), lister.openWal(repository)])
+  if (!wal) throw errors.notFound(`${repository} has no base backup of ${source}`, { object: source })
+  const manifests = await mapConcurrently(candidates, async ({ id }) => (await catalog.readManifest(source, id)).manifest)
+
+  const planAmong = async (bases: Manifest[]) => {
+    const { label, pointId, timeline } = await runPlanner(wal, { source, target }, repository, bases)
+    const manifest = bases.find(({ id, reference }) => id === pointId || reference?.label === label)
+    const point = points.find(({ id }) => id === manifest?.id)
+    if (point) return { point, timeline }
+    throw errors.targetOutOfRange(`Cannot recover to this target: the required backup ${label} has no recovery point`, { object: label })
+  }
+
+  // An earlier backup gives the same data as one that failed its verification, if its WAL leads to the same timeline.
+  const nearest = await planAmong(manifests)
+  const failure = describeVerificationFailure(nearest.point, points)
+  const intact = manifests.filter((_, index) => !describeVerificationFailure(candidates[index] as PointSummary, points))
+  const earlier = failure && intact.length > 0 ? await planAmong(intact).catch(() => undefined) : undefined
+  const isEquivalent = earlier?.timeline === nearest.timeline && earlier.point.position?.systemId === nearest.point.position?.systemId
+  // The WAL of an earlier backup can end at a gap, so its end is not the same target.
+  const { point, timeline } = isEquivalent && !target.endOfLog ? earlier : nearest
+  const warnings = [
+    ...toWarnings('point-choice', point === nearest.point ? undefined : `${nearest.point.id} is newer, but was not used: ${failure}`),
+    ...listPointWarnings(point, points),
+    ...warnIfUntrusted(problems, repository),
+    ...checkNewerPoints(problems, point.id),
+  ]
+  return { id: point.id, timeline, warnings }
+}
+
+type BaseBackupQuery = { source: string; target: PitrTarget }
+
+/**
+ * Asks the driver to choose the base backup and timeline for a recovery target. Throws before the restore starts if the WAL is unavailable.
+ * That can happen if a recovery point was replicated without its WAL and the original repository is lost.
+ */
+async function runPlanner({ plan }: WalReader, query: BaseBackupQuery, repository: string, manifests: Manifest[]) {
+  try {
+    return await plan(query.target, manifests)
+  } catch (error) {
+    const stored = manifests.filter(({ reference }) => reference === undefined)
+    if (error instanceof HoldfastError && WAL_UNAVAILABLE_CODES.includes(error.code) && stored.length > 0)
+      throw toWalUnavailableError(error, query, repository, stored)
+    throw error
+  }
+}
+
+function toWalUnavailableError(error: HoldfastError, { source, target }: BaseBackupQuery, repository: string, manifests: Manifest[]) {
+  const until = target.time === undefined ? Number.POSITIVE_INFINITY : Date.parse(target.time)
+  const sorted = manifests.toSorted(newestFirst)
+  const nearest = sorted.find(({ createdAt }) => Date.parse(createdAt) <= until) ?? (sorted[0] as Manifest)
+  return new WalUnavailableError(error.code, `Cannot read the WAL of ${source} from any repository: ${error.message}`, {
+    object: error.object,
+    next: `restore the state at ${nearest.createdAt}: holdfast restore ${source} ${nearest.id} --repository ${repository}; or wait until the WAL can be read again`,
+    retryable: error.retryable,
+    cause: error,
+  })
+}
+
+/** Returns a warning if untrusted manifests were ignored, because one of them may have been a better base backup. */
+function warnIfUntrusted(problems: readonly CatalogProblem[], repository: string): Warning[] {
+  const manifests = problems.filter((problem) => parsePointKey(problem.key)?.kind === 'manifest' && !needsUpgrade(problem))
+  const [first] = manifests
+  const message =
+    first && `${manifests.length} recovery points in ${repository} were ignored, because they cannot be trusted: ${first.message}`
+  return toWarnings('repository-unreadable', message)
+}

@@ -1,0 +1,136 @@
+/** Plans and runs the restores of an installation that was rebuilt from a recovery kit. */
+import { mapConcurrently } from '../../concurrency/parallel.ts'
+import { getSourceConfig } from '../../config/lookup.ts'
+import type { Config } from '../../config/schema.ts'
+import { listWrittenSources } from '../../config/server-sources.ts'
+import { HoldfastError, amendError, messageOf } from '../../core/errors.ts'
+import type { Progress } from '../../core/progress.ts'
+import type { PointSummary } from '../../core/records.ts'
+import { sortByDependencies } from '../../core/sets.ts'
+import type { Warning } from '../../core/warnings.ts'
+import { usesPgbackrest } from '../../drivers/postgres-physical/config.ts'
+import { chooseRecoverySet } from '../choose-set.ts'
+import { type OfflineRepositories, openOfflineRepositories } from '../offline/repositories.ts'
+import { chooseOfflinePoint } from '../offline/restore.ts'
+import { loadWithDatabases } from './recover-databases.ts'
+import {
+  type PlannedSource,
+  type RecoveredInstallation,
+  type RecoveryOptions,
+  type SourceOutcome,
+  recoverSource,
+} from './recover-source.ts'
+
+/** Returns the operations of one run of `recover`. Call `close` afterwards. */
+export function openRecovery(installation: RecoveredInstallation) {
+  const { config, services, recovered } = installation
+  const opened: OfflineRepositories[] = []
+  return {
+    /**
+     * Chooses a recovery point for each source that has `awaitingRecovery`, in the order of restore.
+     *
+     * @param requested - The IDs that the user has named, by source. They take precedence over the members of `set`.
+     * @throws NOT_FOUND if no repository has a usable backup of `set`.
+     */
+    async plan(requested: ReadonlyMap<string, string>, set: string | undefined) {
+      const { listings, warnings } = await scanRepositories(installation)
+      const open = (source: string) => {
+        const keys = { identityFile: config.encryption.identityFile ?? '', publicKeys: config.signing.publicKeys }
+        const repositories = openOfflineRepositories({ source, config, asOf: config.asOf, ...keys })
+        opened.push(repositories)
+        // A lost repository already has its warning, and must not delay each source. The shared catalogs have cached their records.
+        return { ...repositories, catalog: services.catalog, names: repositories.names.filter((name) => listings.has(name)) }
+      }
+
+      const record = set === undefined ? undefined : await chooseRecoverySet({ ...services, config }, open, { set }).catch(adviseWithoutSet)
+      warnings.push(...(record?.warnings ?? []))
+
+      const waiting = listInRestoreOrder(config).filter(({ name }) => getSourceConfig(config, name).awaitingRecovery)
+      const plan = await mapConcurrently(waiting, async ({ name, after }): Promise<PlannedSource> => {
+        const repositories = open(name)
+        const id = requested.get(name) ?? record?.members.find(({ source }) => source === name)?.id
+        const findCopy = (repository: string, pointId = id) =>
+          listings.get(repository)?.find((point) => point.source === name && point.id === (pointId ?? point.id))
+        const planned = { name, after, id, repositories, holders: [] }
+        if (!repositories.names.some((repository) => findCopy(repository))) return planned
+        try {
+          const target = id === undefined && usesPgbackrest(getSourceConfig(config, name)) ? ({ endOfLog: true } as const) : undefined
+          const choice = await chooseOfflinePoint(repositories, { recoveryPoint: id, target })
+          const holders = repositories.names.filter((repository) => findCopy(repository, choice.id))
+          return { ...planned, choice, holders, point: findCopy(choice.repository ?? repositories.own, choice.id) }
+        } catch (error) {
+          return { ...planned, error }
+        }
+      })
+      return { plan, warnings }
+    },
+
+    /** Restores the sources of a plan one after another. `waiting` names the sources that still have `awaitingRecovery` afterwards. */
+    async restore(plan: readonly PlannedSource[], options: RecoveryOptions) {
+      const sources: SourceOutcome[] = []
+      for (const step of plan) {
+        options.signal.throwIfAborted()
+        const blocker = sources.find(({ source, isBlocking }) => isBlocking && step.after.includes(source))?.source
+        const onProgress = ({ phase }: Progress) => options.onProgress({ phase: `${step.name}: ${phase}` })
+        sources.push(
+          await recoverSource({ ...installation, ...step, ...options, blocker, target: options.targets.get(step.name), onProgress }),
+        )
+      }
+      const after = await loadWithDatabases(recovered, config)
+      const all = Object.entries({ ...after.sources, ...listWrittenSources(after) })
+      return { sources, waiting: all.flatMap(([name, { awaitingRecovery }]) => (awaitingRecovery ? name : [])) }
+    },
+
+    close() {
+      for (const repositories of opened) repositories.close()
+    },
+  }
+}
+
+function adviseWithoutSet(error: unknown): never {
+  const next = 'leave --set out, to restore the newest recovery point of each source'
+  throw error instanceof HoldfastError ? amendError(error, { next }) : error
+}
+
+/** Returns the recovery points of each readable repository by its name, and a warning for each problem. */
+async function scanRepositories({ config, services }: RecoveredInstallation) {
+  const listings = new Map<string, PointSummary[]>()
+  const warnings: Warning[] = []
+  const warn = (message: string) => warnings.push({ id: 'repository-unreadable', message })
+  const read = async (repository: string) => {
+    try {
+      const catalog = await services.catalog(repository)
+      const { points, problems } = await catalog.scan()
+      for (const { message } of problems) warn(`${repository}: ${message}`)
+      await catalog.checkRepositoryId().catch((error: unknown) => {
+        if (points.length === 0) throw error
+        warn(messageOf(error))
+      })
+      listings.set(repository, points)
+    } catch (error) {
+      if (!(error instanceof HoldfastError)) throw error
+      const moved = `If it has moved, or you have a copy, add --repository ${repository}=FOLDER. `
+      warn(`cannot read the repository ${repository}: ${error.message}. ${moved}If it is lost, see docs/total-loss.md`)
+    }
+  }
+  await Promise.all(Object.keys(config.repositories).map(read))
+  return { listings, warnings }
+}
+
+/** Orders the sources by the dependencies of all sets. If two sets contradict each other, the first one wins. */
+function listInRestoreOrder({ sources, sets }: Config) {
+  let ordered = Object.keys(sources).map((name) => ({ name, after: [] as string[] }))
+  for (const set of Object.values(sets)) {
+    const members = set.sources.map((member) => (typeof member === 'string' ? { name: member, after: [] } : member))
+    const listEarlier = (name: string) => {
+      const at = members.findIndex((member) => member.name === name)
+      return [...(members[at]?.after ?? []), ...(set.order === 'listed' && at > 0 ? members.slice(at - 1, at).map(({ name }) => name) : [])]
+    }
+    try {
+      ordered = sortByDependencies(ordered.map(({ name, after }) => ({ name, after: [...after, ...listEarlier(name)] })))
+    } catch (error) {
+      if (!(error instanceof HoldfastError)) throw error
+    }
+  }
+  return ordered
+}
