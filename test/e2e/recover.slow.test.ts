@@ -203,16 +203,24 @@ describe("Holdfast's logins", () => {
   })
 })
 
-it('prints the option that goes on without an object that the server rejects, and then restores the rows', async () => {
+it('prints the option that goes on without an object that the server rejects, and then restores the rows and the login', async () => {
   const [old, fresh] = [await createCluster({ dbname: 'shop' }), await createCluster()]
   onTestFinished(async () => void (await Promise.all([old.destroy(), fresh.destroy()])))
   await old.query(
     `create role app; alter database shop owner to app;
      create function quiet() returns int language sql set log_min_messages = fatal as 'select 1'; alter function quiet owner to app;
-     create table item (id int default quiet()); insert into item values (7); alter table item owner to app`,
+     create table item (id int default quiet()); insert into item values (7); alter table item owner to app;
+     create role backup login bypassrls in role pg_read_all_data; grant select on item to backup`,
     'shop',
   )
-  await install({ shop: { driver: 'postgres-logical', repository: 'hot', connection: old.connection('shop') } })
+  await install({
+    shop: {
+      driver: 'postgres-logical',
+      repository: 'hot',
+      rolePasswords: false,
+      connection: `host=127.0.0.1 port=${old.port} dbname=shop user=backup`,
+    },
+  })
   await fresh.query('create role admin login createdb createrole')
   const server = ['--server', `host=127.0.0.1 port=${fresh.port} user=admin`]
   const refused = await recover(server)
@@ -220,4 +228,6 @@ it('prints the option that goes on without an object that the server rejects, an
   const { code, output } = await recover([...server, '--skip-unrestorable'])
   expect([code, await fresh.query('table item', 'shop')], output).toEqual([3, [{ id: 7 }]])
   expect(output).toContain('lacks these objects: function public.quiet()')
+  expect(await queryValue(`host=127.0.0.1 port=${fresh.port} dbname=shop user=backup`, 'table public.item')).toBe(7)
+  expect(output).toContain('alter role "backup" bypassrls;')
 })

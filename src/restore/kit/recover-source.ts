@@ -13,12 +13,13 @@ import { hasTable } from '../../drivers/postgres-logical/require-complete.ts'
 import { formatMissingPassword } from '../../drivers/postgres-logical/load/roles-and-database.ts'
 import { identifyDatabase } from '../../drivers/postgres-logical/restore-target.ts'
 import { loadDriver } from '../../drivers/registry.ts'
-import { formatConnection, parseConnection, queryColumn, queryValue, selectServer, withDatabase } from '../../postgres/client.ts'
+import { formatConnection, parseConnection, queryValue, selectServer, withDatabase } from '../../postgres/client.ts'
 import { formatAddress } from '../../postgres/login-rights.ts'
 import type { OpenedServices } from '../../status/opened-services.ts'
 import type { OfflineRepositories } from '../offline/repositories.ts'
 import { restoreDirectly, restoreFromAnyCopy, type chooseOfflinePoint } from '../offline/restore.ts'
 import { createDriverFolderSteps, createServerSteps, createUnpackSteps, type OpenedPoint } from '../offline/destinations.ts'
+import { withCreatedRoles } from './created-roles.ts'
 import { resumeSchedules } from './recover-databases.ts'
 import { recoverLogins } from './recover-logins.ts'
 import type { RecoveredConfig } from './unpack.ts'
@@ -152,7 +153,7 @@ async function restoreDatabase(job: SourceRecovery, point: OpenedPoint): Promise
   const { manifest, artifacts } = point
   const target = formatConnection({ dbname: 'postgres', ...parseConnection(await resolveArgumentSecret(job.target ?? '')) })
   const connection = await selectServer(target, { role: 'primary' })
-  const database = readRecordedSource(manifest).database.name
+  const { name: database, roles } = readRecordedSource(manifest).database
   const server = { name: formatAddress(connection), database, isSource: true }
   const location = `${server.name}/${database}`
 
@@ -160,13 +161,18 @@ async function restoreDatabase(job: SourceRecovery, point: OpenedPoint): Promise
   const existing = await identifyDatabase({ connection, options: { server } })
   if (!existing.isMissing && (await queryValue<boolean>(withDatabase(connection, database), HAS_OBJECTS_SQL)))
     throw existsError(source, location)
-  const existingRoles = await queryColumn(connection, 'select rolname::text from pg_roles')
+
   const acceptDifferences = job.acceptDifferences?.filter((table) => hasTable(manifest, table))
   const request = { source, connection, server, confirm: existing.fingerprint, skipUnrestorable, acceptDifferences }
-  const restored = await restoreDirectly(point, createServerSteps(request))
+  const { restored, logins } = await withCreatedRoles(
+    { folder: dirname(job.recovered.file), connection, wanted: roles },
+    async (existingRoles) => ({
+      restored: await restoreDirectly(point, createServerSteps(request)),
+      logins: await recoverLogins({ ...job, server: connection, existingRoles, manifest, artifacts }),
+    }),
+  )
 
   // A role that gets its password from the configuration needs no advice about a missing one.
-  const logins = await recoverLogins({ ...job, server: connection, existingRoles, manifest, artifacts })
   const obsolete = logins.rolesWithPassword.map(formatMissingPassword)
   const notes = [
     ...[...restored.notes, ...restored.next].filter((note) => !obsolete.includes(note)),
