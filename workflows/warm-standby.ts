@@ -1,6 +1,8 @@
 /** The workflows that keep a warm standby equal to the newest backup, and that promote it. */
 import { CancellationScope, upsertMemo } from '@temporalio/workflow'
-import { type WarmStandbyState, describeUnfinishedKeys } from '../src/contract/warm-standby.ts'
+import { type PromotionSteps, checkPromotionConfirmation, runPromotionSequence } from '../src/contract/promotion-sequence.ts'
+import type { WarmStandbyState } from '../src/contract/warm-standby.ts'
+import type { RecoveryMeasurement } from '../src/core/measurement.ts'
 import { toWarnings } from '../src/core/warnings.ts'
 import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { PlanSteps } from './failover-steps/plan-steps.ts'
@@ -61,11 +63,8 @@ export const promoteWarmStandby = defineWorkflow('promoteWarmStandby', {
   kind: 'promotion',
   async execute(input, run) {
     const { source, recoveryPoint, scenario, confirm } = input
-    if (confirm !== undefined && confirm !== source)
-      throw workflowFailure('CONFIRM_MISMATCH', `Cannot promote the warm standby of ${source}: the confirmation names ${confirm}`, {
-        object: source,
-        next: 'repeat the name of the source, or leave the confirmation out to see a preview',
-      })
+    const mismatch = checkPromotionConfirmation(source, confirm)
+    if (mismatch) throw workflowFailure(mismatch.code, mismatch.message, { object: source, next: mismatch.next })
     const { host, server, objectives, steps: planned } = await lookup.resolveWarmStandby({ source, scenario })
     const worker = dataWorker(host, 'restore')
     const operator = createOperatorControl(run)
@@ -86,35 +85,43 @@ export const promoteWarmStandby = defineWorkflow('promoteWarmStandby', {
       operation: 'restore' as const,
       description: `promotion of the warm standby of ${source}`,
     }
-    return withLocks(run, lock, async () => {
-      run.phase('promote')
-      const completed = await run.step('completeStandby', () => worker.preparePromotion(target, target.id))
-      await operator.gate()
-      run.passPointOfNoReturn()
-      const opened = await run.step('openStandby', () =>
-        CancellationScope.nonCancellable(() => worker.openPromotion({ source, completed }, completed.database)),
-      )
-      showState(opened)
-      run.addWarnings(opened.warnings)
+    let measurement!: RecoveryMeasurement
+    const steps: PromotionSteps<Awaited<ReturnType<typeof worker.preparePromotion>>> = {
+      complete() {
+        run.phase('promote')
+        return run.step('completeStandby', () => worker.preparePromotion(target, target.id))
+      },
+      async open(completed) {
+        await operator.gate()
+        run.passPointOfNoReturn()
+        return run.step('openStandby', () =>
+          CancellationScope.nonCancellable(() => worker.openPromotion({ source, completed }, completed.database)),
+        )
+      },
+      async announce(opened) {
+        showState(opened)
+        run.addWarnings(opened.warnings)
+        return []
+      },
+      cleanUp: ({ database, pendingKeys }) =>
+        run.step('validateKeys', () => worker.cleanUpPromotion({ source, database, pendingKeys }, database)),
+      async runUserSteps({ dataTime }) {
+        run.phase('traffic')
+        const runner = createStepRunner(run, operator)
+        const direction = { group: source, from: source, to: server, isWarmStandby: true, steps: planned } as const
+        await new PlanSteps({ run, operator, steps: runner, plan: direction, mode: 'unplanned' }).run('after')
 
-      // The application need not wait for the keys, nor the keys for a step that waits for a person.
-      const { database, pendingKeys } = completed
-      const cleanUp = run
-        .step('validateKeys', () => worker.cleanUpPromotion({ source, database, pendingKeys }, database))
-        .catch((error: unknown) => toWarnings('restored-differently', describeUnfinishedKeys(pendingKeys, rootFailure(error).message)))
-      run.phase('traffic')
-      const steps = createStepRunner(run, operator)
-      const direction = { group: source, from: source, to: server, isWarmStandby: true, steps: planned } as const
-      await new PlanSteps({ run, operator, steps, plan: direction, mode: 'unplanned' }).run('after')
-      run.warn('step-failed', ...steps.guaranteesLost)
-
-      // Nothing fences the source, so it can receive writes until the steps have moved the applications.
-      const end = maySourceAcceptWrites ? { at: new Date().toISOString(), event: 'the end of the promotion' } : undefined
-      const measurement = measureRestore(run, objectives, measureRestoreLoss(run, opened.dataTime, end))
-      measurement.rto.basis = 'from the request until the database was open and the steps had run'
-
-      run.addWarnings(await cleanUp)
-      return { ...opened, notes: [sourceNote, ...opened.notes], warnings: run.warnings, measurement }
-    })
+        // Nothing fences the source, so it can receive writes until the steps have moved the applications.
+        const end = maySourceAcceptWrites ? { at: new Date().toISOString(), event: 'the end of the promotion' } : undefined
+        measurement = measureRestore(run, objectives, measureRestoreLoss(run, dataTime, end))
+        measurement.rto.basis = 'from the request until the database was open and the steps had run'
+        return toWarnings('step-failed', ...runner.guaranteesLost)
+      },
+      finish: () => worker.endPromotion({ source }, source),
+      describeError: (error) => rootFailure(error).message,
+    }
+    const promoted = await withLocks(run, lock, () => runPromotionSequence(steps))
+    run.addWarnings(promoted.warnings)
+    return { ...promoted, notes: [sourceNote, ...promoted.notes], warnings: run.warnings, measurement }
   },
 })

@@ -10,6 +10,7 @@ import {
   openPromotion,
   preparePromotion,
   previewPromotion,
+  endPromotion,
 } from '../../src/restore/promote-warm-standby.ts'
 import { updateWarmStandby } from '../../src/storage/update-warm-standby.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
@@ -46,6 +47,8 @@ export function createWarmStandbyActivities(services: Services) {
     cleanUpPromotion: withContext(({ source, ...completed }: SourceInput & Pick<CompletedStandby, 'database' | 'pendingKeys'>, context) =>
       cleanUpPromotion(services, source, completed, context),
     ),
+
+    endPromotion: withContext(({ source }: SourceInput, context) => endPromotion(services, source, context)),
 
     drillPromotion: withContext(({ source }: SourceInput, context) => drillPromotion(services, source, context)),
   }

@@ -42,8 +42,8 @@ export const KNOWN_DRIVERS = [
 ] as const
 
 /** Returns false for a hold record that only notes an event, and whose field `held` has no meaning. */
-export const isHoldOrRelease = ({ acceptsShrink, acceptsGap, sighting, repair }: Hold): boolean =>
-  !acceptsShrink && !acceptsGap && !sighting && !repair
+export const isHoldOrRelease = ({ acceptsShrink, acceptsGap, sighting, repair, promotion }: Hold): boolean =>
+  !acceptsShrink && !acceptsGap && !sighting && !repair && !promotion
 
 /** Returns the features that a reader of a valid record needs, or undefined if the basic format is enough. */
 export function listRequiredFeatures(record: { type?: string }): string[] | undefined {

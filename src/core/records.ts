@@ -389,6 +389,10 @@ export const holdSchema = defineRecord('hold', {
   sighting: timelineSightingSchema.optional(),
   /** A repair of the source since this backup. `held` is then ignored. */
   repair: repairSchema.optional(),
+  /** The promotion of the source's warm standby, if it ran without Temporal. `held` is then ignored. */
+  promotion: z
+    .object({ server: z.string(), database: z.string(), recoveryPoint: z.string(), dataTime: z.string(), at: isoTime })
+    .optional(),
   actor: z.string(),
   reason: z.string(),
   at: isoTime,
@@ -429,6 +433,7 @@ export interface PointSummary
   tableShrinks?: TableShrink[]
   /** The time (ISO 8601) of the last hold record with `acceptsGap`. */
   gapAcceptedAt?: string
+  promotion?: Hold['promotion']
   /**
    * A large drop in the source's size (a possible data loss), as recorded in the manifest. An operator may since have confirmed the drop as
    * intentional. `findUnacceptedShrink` takes such confirmations into account.
@@ -493,7 +498,3 @@ export interface PointSummary
 /** Returns the moment (ISO 8601) that the data of a recovery point is from. For a replica, that can be long before the backup. */
 export const getDataTime = ({ dataTime, createdAt }: Pick<PointSummary, 'dataTime' | 'createdAt'>): string =>
   dataTime !== undefined && Date.parse(dataTime) < Date.parse(createdAt) ? dataTime : createdAt
-
-/** The SQL scripts that a download can derive from a PostgreSQL dump: everything, only the definitions, or only the rows. */
-export const SQL_FORMATS = ['plain', 'schema', 'data'] as const
-export type SqlFormat = (typeof SQL_FORMATS)[number]

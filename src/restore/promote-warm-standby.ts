@@ -22,6 +22,11 @@ import {
   getPointTime,
   promoteCopy,
 } from '../drivers/postgres-logical/warm-standby/promote-standby.ts'
+import {
+  findUnfinishedPromotion,
+  removePromotionRecord,
+  savePromotionRecord,
+} from '../drivers/postgres-logical/warm-standby/promotion-record.ts'
 import { type Standby, readStandby } from '../drivers/postgres-logical/warm-standby/standby-record.ts'
 import {
   type StandbyContext,
@@ -45,9 +50,10 @@ import {
 import { withRepositoryTimeout } from '../storage/select-readable-replica.ts'
 import type { Config } from '../config/schema.ts'
 
-/** How long a promotion waits for a source or a repository, which may have been lost. */
+/** How long a promotion waits for a source, which may have been lost. */
 const SOURCE_TIMEOUT_MS = 3_000
-const REPOSITORY_TIMEOUT_SECONDS = 10
+/** How long a promotion waits for a repository. */
+export const PROMOTION_TIMEOUT_SECONDS = 10
 
 /** The recovery point that a promotion has chosen. */
 export interface PromotionTarget {
@@ -114,7 +120,7 @@ async function chooseTarget(services: StandbyServices, context: StandbyContext, 
   if (named === current.id || (named === undefined && standby.details.phase !== 'standby')) return { ...kept, warnings: [] }
   requireUnpromoted(context, standby)
 
-  const { points, warnings } = await listReachablePoints(services, source, REPOSITORY_TIMEOUT_SECONDS)
+  const { points, warnings } = await listReachablePoints(services, source, PROMOTION_TIMEOUT_SECONDS)
   if (named !== undefined && warnings.length > 0 && !points.some(({ id }) => id === named))
     throw errors.storeUnreachable(`Cannot apply ${named}: ${warnings.map(formatWarning).join('; ')}`, {
       object: named,
@@ -157,8 +163,45 @@ export async function previewPromotion(services: StandbyServices, source: string
   const answering = isSourceAnswering(services, source)
   const context = await openStandbyContext(services, source, driver)
   await preemptDrill(context)
+  const id = named === 'latest' ? undefined : named
+  const unfinished = await findResumablePromotion(context)
+  const { preview, ...plan } = unfinished ? planResumption(context, unfinished, id) : await planPromotion(services, context, id)
+  const sourceNote = describeSource(source, await answering)
+  preview.notes?.unshift(sourceNote)
+  return { ...plan, preview, sourceNote, maySourceAcceptWrites: (await answering) !== false }
+}
+
+type PromotionPlan = { preview: Preview; target: PromotionTarget; warnings: Warning[] }
+
+/** A standby that was built since then, for another database name, takes precedence over an unfinished promotion. */
+async function findResumablePromotion(context: StandbyContext): Promise<CompletedStandby | undefined> {
+  const unfinished = await findUnfinishedPromotion(context)
+  return unfinished && !(await findStandby(context)) ? unfinished : undefined
+}
+
+function planResumption(
+  { source, settings }: StandbyContext,
+  { database, recoveryPoint: id }: CompletedStandby,
+  named = id,
+): PromotionPlan {
+  if (named !== id)
+    throw errors.sourceUnfit(`Cannot apply ${named}: the warm standby of ${source} was promoted with ${id}`, {
+      object: database,
+      next: `to finish that promotion: holdfast warm-standby promote ${source}`,
+    })
+  const preview = {
+    action: `Finish the promotion of the warm standby of ${source} to the database ${database} on ${settings.server}`,
+    loss: ['Nothing further. The database keeps its rows.'],
+    notes: ['An earlier promotion was interrupted. This one validates the remaining foreign keys, and runs all configured steps again.'],
+    fingerprint: `${source}/${id}`,
+  }
+  return { preview, target: { source, id, isNamed: true }, warnings: [] }
+}
+
+async function planPromotion(services: StandbyServices, context: StandbyContext, named: string | undefined): Promise<PromotionPlan> {
+  const { source } = context
   const standby = await requireStandby(services, context)
-  const { target, manifest, opened, warnings } = await chooseTarget(services, context, standby, named === 'latest' ? undefined : named)
+  const { target, manifest, opened, warnings } = await chooseTarget(services, context, standby, named)
   const database = getPromotedName(context, manifest)
   if (standby.database !== database) await requireFreeName(context, manifest)
 
@@ -166,7 +209,7 @@ export async function previewPromotion(services: StandbyServices, source: string
   // If the recovery point cannot be read, the promotion reports that, with the command that promotes the standby as it is.
   const rebuildReason =
     opened &&
-    (await withRepositoryTimeout(findRebuildReason(standby, opened), target.repository ?? '', REPOSITORY_TIMEOUT_SECONDS).catch(
+    (await withRepositoryTimeout(findRebuildReason(standby, opened), target.repository ?? '', PROMOTION_TIMEOUT_SECONDS).catch(
       () => undefined,
     ))
   const asItIs = `To promote it at once, with the data of ${formatLocalTime(getPointTime(current), 'seconds')}: holdfast warm-standby promote ${source} ${current.id}`
@@ -175,12 +218,10 @@ export async function previewPromotion(services: StandbyServices, source: string
     : `The standby has ${current.id}, so the difference is applied first.`
   const dataTime = getPointTime(manifest)
   const sessions = await describeForeignSessions(context.connection, standby.database)
-  const sourceNote = describeSource(source, await answering)
   const preview: Preview = {
     action: `Promote the warm standby of ${source} to the database ${database} on ${context.settings.server}, with the recovery point ${manifest.id}`,
     loss: [`All writes to ${source} since ${formatLocalTime(dataTime, 'seconds')}, which was ${formatTimeSpan(dataTime)} ago.`],
     notes: [
-      sourceNote,
       ...(manifest.id === current.id ? [] : [catchUp]),
       ...(standby.details.phase === 'standby' ? [] : ['An earlier promotion was interrupted. This one continues it.']),
       ...(sessions ? [`${sessions}. They must be closed, because the database is renamed.`] : []),
@@ -189,7 +230,7 @@ export async function previewPromotion(services: StandbyServices, source: string
     background: ['Afterwards, Holdfast never writes to this database again. Foreign keys of large tables are validated once it is open.'],
     fingerprint: `${source}/${manifest.id}`,
   }
-  return { preview, target: target as PromotionTarget, warnings, sourceNote, maySourceAcceptWrites: (await answering) !== false }
+  return { preview, target, warnings }
 }
 
 /** Brings the standby to the chosen recovery point, and completes it. It stays closed. Idempotent. */
@@ -200,6 +241,9 @@ export async function preparePromotion(
 ): Promise<CompletedStandby> {
   const { source, id, repository = getSourceConfig(services.config, source).repository, isNamed } = target
   return withStandbyLock(await openStandbyContext(services, source, driver), 'promotion', async (locked) => {
+    const unfinished = await findResumablePromotion(locked)
+    if (unfinished) return unfinished
+
     const standby = await requireStandby(services, locked)
     const current = standby.point.manifest
     // IDs begin with the time of the backup.
@@ -226,7 +270,10 @@ function describeNextBackup({ discovered }: Config, source: string, database: st
 /** Opens a completed standby to clients. Idempotent. */
 export async function openPromotion(services: StandbyServices, source: string, completed: CompletedStandby, driver: DriverContext) {
   const context = await openStandbyContext(services, source, driver)
-  const warnings = await withStandbyLock(context, 'promotion', (locked) => commitPromotion(locked, completed))
+  const warnings = await withStandbyLock(context, 'promotion', async (locked) => [
+    ...(await savePromotionRecord(locked, completed)),
+    ...(await commitPromotion(locked, completed)),
+  ])
   const { database, recoveryPoint, dataTime } = completed
   const notes = [
     ...completed.notes,
@@ -250,6 +297,11 @@ export async function cleanUpPromotion(
   // The cache may belong to another user, or be on another worker.
   await rm(getCacheDir(context), { recursive: true, force: true }).catch(() => {})
   return finishPromotion(context, completed)
+}
+
+/** Ends a promotion whose steps have all run, so that it can no longer be resumed. Idempotent. */
+export async function endPromotion(services: StandbyServices, source: string, driver: DriverContext): Promise<void> {
+  await removePromotionRecord(await openStandbyContext(services, source, driver))
 }
 
 /**

@@ -79,6 +79,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
     const missingRecords = hasTemporal && (await mapConcurrently(Object.keys(config.repositories), checkRecords)).flat()
     const mismatched = sortIdFailures(failedIds, unreachable)
     const unusable = [...unreachable.keys(), ...mismatched.flatMap(({ repository, needsUpgrade }) => (needsUpgrade ? [] : repository))]
+    const copies = Map.groupBy([...listing.byRepository.values()].flat(), ({ source }) => source)
     // The list of the latest runs is limited, so an older failure may be missing from it.
     const runs = [...temporalState.runs, ...temporalState.failures]
     const sources = await mapConcurrently(Object.entries(config.sources), async ([source, settings]): Promise<SourceFacts> => {
@@ -98,7 +99,7 @@ export function createOverviewCollector({ config, services, client }: CollectorO
         ...buildSourceFacts(source, { ...input, next: next.get(source), wal, restoreSeconds, now }),
         // Without the WAL, the age of the recovery point would be mistaken for a missed objective.
         ...(problem !== undefined && !wal && { lossSeconds: undefined, defaultLossSeconds: undefined }),
-        ...describeWarmStandby(settings, standbyRuns.get(source), points, now),
+        ...describeWarmStandby(settings, standbyRuns.get(source), points, now, copies.get(source)),
         withoutSite: assessSiteLoss(config, source, { listing, inspections, unusable, now }),
         archiverFailure,
         repositories,

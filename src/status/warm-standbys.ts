@@ -1,7 +1,7 @@
 /** Reads the state of warm standbys from their last runs, and derives their health problems. */
 import { findWarmStandby } from '../config/lookup.ts'
 import type { SourceConfig } from '../config/sources.ts'
-import { type WarmStandbyStatus, formatDifferences } from '../contract/warm-standby.ts'
+import { type WarmStandbyStatus, formatDifferences, type WarmStandbyState } from '../contract/warm-standby.ts'
 import { formatDuration, formatTimeSpan, plural } from '../core/format.ts'
 import { type PointSummary, getDataTime } from '../core/records.ts'
 import { quoteShellArg } from '../core/shell.ts'
@@ -13,12 +13,14 @@ import type { SourceFacts } from './overview.ts'
  * Returns the facts about the warm standby of a source. Empty if it has none.
  *
  * @param runs - The last runs on the standby. Undefined if Temporal was not read.
+ * @param copies - The recovery points of the source in each of its repositories.
  */
 export function describeWarmStandby(
   source: SourceConfig,
   runs: readonly RunListing[] | undefined,
   points: readonly PointSummary[],
   now: number,
+  copies = points,
 ): Pick<SourceFacts, 'warmStandby' | 'promotionSeconds'> {
   const server = findWarmStandby(source)?.server
   if (server === undefined || !runs) return {}
@@ -26,7 +28,12 @@ export function describeWarmStandby(
   // A promotion may have waited for its confirmation while later updates ran.
   const getEnd = ({ endedAt }: RunListing) => Date.parse(endedAt ?? '') || now
   const newestEndedFirst = runs.toSorted((a, b) => getEnd(b) - getEnd(a))
-  const last = newestEndedFirst.find(({ warmStandby }) => warmStandby)?.warmStandby
+  const lastRun = newestEndedFirst.find(({ warmStandby }) => warmStandby)
+
+  // Only the repositories know of an offline promotion. A run that has started since then has built a new standby.
+  const promotions = copies.flatMap(({ promotion }) => promotion ?? [])
+  const promotion = promotions.findLast(({ at }) => !lastRun || Date.parse(at) > Date.parse(lastRun.startedAt))
+  const last: WarmStandbyState | undefined = promotion ? { ...promotion, isPromoted: true } : lastRun?.warmStandby
   const state = last?.server === server ? last : undefined
   const updates = newestEndedFirst.filter(({ type }) => type === 'updateWarmStandby')
   const ended = updates.find(({ endedAt, outcome }) => endedAt !== undefined && outcome !== 'cancelled')

@@ -6,8 +6,9 @@ import pg from 'pg'
 import { takeSnapshot } from '../../scripts/applications/oracle.ts'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
 import type { WarmStandbyUpdate } from '../../src/contract/warm-standby.ts'
+import { withClient } from '../../src/postgres/client.ts'
 import type { Overview } from '../../src/status/health.ts'
-import { holdfast } from '../support/cli.ts'
+import { holdfast, interrupt } from '../support/cli.ts'
 import { type HttpReceiver, startHttpReceiver } from '../support/receivers.ts'
 import { listAs } from '../support/second-server.ts'
 import { WAIT } from '../support/up.ts'
@@ -18,7 +19,7 @@ let s3: S3Server
 let receiver: HttpReceiver
 
 const ITEMS_SQL = `create table items (id int primary key, name text); insert into items select n, 'item ' || n from generate_series(1, 100) n`
-const PLAIN_SOURCES = ['schema', 'tampered', 'unlogged', 'forced', 'named', 'resumed', 'unfit', 'drilled', 'keyed']
+const PLAIN_SOURCES = ['schema', 'tampered', 'unlogged', 'forced', 'named', 'resumed', 'unfit', 'drilled', 'keyed', 'killed']
 
 beforeAll(async () => {
   s3 = await startS3({ program: 'versitygw' })
@@ -205,6 +206,26 @@ describe('the promotion of a warm standby', () => {
     expect(await listAs(lab.dr, 'app', 'live', 'select count(*)::int from items')).toEqual([100])
     expect(receiver.received.splice(0)).toMatchObject([{ path: '/promoted' }])
     expect(warnings).toContainEqual({ id: 'step-failed', message: expect.stringContaining('Call the support team') })
+    const { sources } = await lab.run<Overview>('status')
+    expect(sources.find(({ source }) => source === 'offline')?.warmStandby?.state).toMatchObject({ isPromoted: true, database: 'live' })
+  })
+
+  it('validates the remaining keys if an offline promotion was killed after the database had opened', async () => {
+    await loadStandby('killed', SHOP_SQL)
+    const listPending = () => lab.dr.query(`select conname from pg_constraint where contype = 'f' and not convalidated`, 'killed')
+
+    // The promotion drops this role before it validates the keys, so a lock on the role holds it there.
+    await lab.dr.query('drop role if exists holdfast_roles_killed; set role admin; create role holdfast_roles_killed')
+    await withClient(lab.dr.connection(), {}, async (blocker) => {
+      await blocker.query(`begin; comment on role holdfast_roles_killed is 'locked'`)
+      const args = ['--config', lab.stack.configFile, 'warm-standby', 'promote', 'killed', '--offline', '--confirm', 'killed']
+      await interrupt(args, /accepts connections/, { signal: 'SIGKILL' })
+    })
+    expect(await listPending()).not.toEqual([])
+
+    await expectEqualAfterPromotion('killed')
+    expect(await listPending()).toEqual([])
+    expect(await lab.dr.query('select from pg_largeobject_metadata')).toEqual([])
   })
 
   it('works after the loss of the repository', async () => {

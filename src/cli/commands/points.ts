@@ -279,7 +279,8 @@ function formatVerificationRecord({ depth, ok, completedAt, checks, method, sche
   ]
 }
 
-function formatHold({ acceptsShrink, acceptsGap, sighting, repair, held, actor, at, reason }: Hold): string {
+function formatHold({ acceptsShrink, acceptsGap, sighting, repair, promotion, held, actor, at, reason }: Hold): string {
+  if (promotion) return `the warm standby was promoted to ${promotion.database} on ${promotion.server} at ${at}`
   if (repair) return `the source was repaired at ${at}: ${reason}${repair.from === undefined ? '' : ` from ${repair.from}`}`
   if (sighting) return `the cluster was on timeline ${sighting.timeline} at ${at}: ${reason}`
   const action = held ? 'held' : 'released'

@@ -52,6 +52,7 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     repairs: repairs.length > 0 ? repairs : undefined,
     gap: manifest.gap,
     gapAcceptedAt: holds.findLast(({ acceptsGap }) => acceptsGap)?.at,
+    promotion: holds.findLast(({ promotion }) => promotion)?.promotion,
     held: hasManualHold(holds),
     verification,
     verified: verification?.ok === true && isRestoreDepth(verification.depth),

@@ -77,7 +77,8 @@ export async function dropLeftovers({ connection, source, lock }: LockedStandby)
 const USERS = ['lock', 'update', 'drill', 'promotion'] as const
 type StandbyUser = Exclude<(typeof USERS)[number], 'lock'>
 
-const toLockKey = (source: string): number => Number.parseInt(hashSource(source), 16) >>> 1
+/** Returns a number below 2^31 that stands for the standby of a source on its server. */
+export const toLockKey = (source: string): number => Number.parseInt(hashSource(source), 16) >>> 1
 
 async function findHolder(on: Client | string, source: string): Promise<{ pid: number; user: StandbyUser | undefined } | undefined> {
   const [row] = await queryRows<{ pid: number; kind: number }>(
