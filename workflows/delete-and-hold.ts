@@ -68,9 +68,16 @@ export const holdRecoveryPoint = defineWorkflow('holdRecoveryPoint', {
     description: `hold ${id}`,
     beforeWait: () => requireNamedPoint({ source, recoveryPoint: id, repository }),
   }),
-  async execute({ recoveryPoint, acceptShrink, ...input }) {
+  async execute({ recoveryPoint, acceptShrink, requestedBy: actor, ...input }) {
     const held = input.held && !acceptShrink
-    await control.holdPoint({ ...input, id: recoveryPoint, held, acceptShrink: acceptShrink || undefined, at: new Date().toISOString() })
+    await control.holdPoint({
+      ...input,
+      actor,
+      id: recoveryPoint,
+      held,
+      acceptShrink: acceptShrink || undefined,
+      at: new Date().toISOString(),
+    })
     return { source: input.source, recoveryPoint, repository: input.repository, held, acceptShrink: acceptShrink || undefined }
   },
 })

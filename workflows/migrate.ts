@@ -1,8 +1,8 @@
 /** The workflow that runs a schema migration with a backup and an automatic rollback. */
 import { CancellationScope, isCancellation } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
+import { formatRestoreCommand } from '../src/contract/restore-request.ts'
 import { omissionWarnings } from '../src/core/omissions.ts'
-import { formatInPlaceCommand } from '../src/core/shell.ts'
 import { control, type DataWorker, dataWorker } from './lib/activity-options.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { rootFailure, workflowFailure } from './lib/failure.ts'
@@ -60,7 +60,7 @@ async function rollBackMigration(
   { source, run: name, requestedBy, recoveryPoint }: ParsedInput<'migrate'> & { recoveryPoint: string },
   error: unknown,
 ): Promise<unknown> {
-  const manualRestore = formatInPlaceCommand({ source, recoveryPoint, safetyBackup: false })
+  const manualRestore = formatRestoreCommand({ source, recoveryPoint, inPlace: true, safetyBackup: false })
   // Only the lock's scope was cancelled, so a failover has preempted this run. The failover cannot wait for a restore.
   if (isCancellation(error) && !run.isCancelled)
     return workflowFailure(
@@ -78,7 +78,7 @@ async function rollBackMigration(
     await worker.endMigration()
     const { fingerprint: confirm } = await worker.liveFingerprint({ source })
     // No safety backup: a half-migrated database may not even open, and some drivers keep the replaced data anyway.
-    await runChild('restore', 'restore', { source, recoveryPoint, target: 'in-place', confirm, requestedBy, safetyBackup: false })
+    await runChild('restore', 'restore', { source, recoveryPoint, inPlace: true, confirm, requestedBy, safetyBackup: false })
   }
   run.phase('restore')
   run.passPointOfNoReturn()

@@ -1,9 +1,9 @@
 /** The workflow that recovers a source to a point in time on a new instance. */
 import type { RecoveryReport } from '../src/contract/results.ts'
-import { getStartedBy } from './lib/audit.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { unlessEmpty } from './lib/run-state.ts'
 import { executeRestore } from './restore-steps/execute.ts'
+import { toNewInstanceRequest } from './restore-steps/request.ts'
 
 /**
  * Restores a base backup to a new instance and replays WAL up to the target. The report shows where replay stopped, and the commands that
@@ -11,15 +11,9 @@ import { executeRestore } from './restore-steps/execute.ts'
  */
 export const pointInTimeRecovery = defineWorkflow('pointInTimeRecovery', {
   kind: 'pitr',
-  async execute({ target, into, tables, switchWal, ...input }, run) {
-    const { report, point } = await executeRestore(run, {
-      ...input,
-      destination: { kind: 'new-instance' },
-      recoveryPoint: 'latest',
-      requestedBy: getStartedBy(),
-      safetyBackup: false,
-      replay: { target, tables, switchWal, promote: into === 'new-instance' },
-    })
+  async execute(input, run) {
+    const { target } = input
+    const { report, point } = await executeRestore(run, toNewInstanceRequest(input))
 
     // The activity fails unless the instance reports where replay stopped. Without WAL, the data is that of the backup.
     const {

@@ -45,7 +45,7 @@ export const recoverSite = defineWorkflow('recoverSite', {
 })
 
 async function restoreSet(run: Run, input: ParsedInput<'recoverSite'>, record: SetLookupResult) {
-  const { set, confirm, requestedBy, scenario, asOf } = input
+  const { set, confirm, requestedBy, reason, scenario, asOf } = input
   const started = Date.now()
   const { warnings = [] } = record
   const { targets, digest, findPlanned, objectives } = await identifyTargets(input, record)
@@ -66,13 +66,19 @@ async function restoreSet(run: Run, input: ParsedInput<'recoverSite'>, record: S
     const fingerprint = targets.find(({ source }) => source === member.source)?.fingerprint
     // No safety backup is needed: the target systems are new, and the operator has confirmed their fingerprints.
     const inPlace = {
-      target: 'in-place',
+      inPlace: true,
       safetyBackup: false,
       confirm: fingerprint,
-      endOfLog: findPlanned(member.source)?.endOfLog,
+      target: findPlanned(member.source)?.endOfLog && ({ endOfLog: true } as const),
     } as const
     members.push(
-      await restoreMember(run, member, members, { requestedBy, scenario, asOf, ...(fingerprint !== NEW_INSTANCE_FINGERPRINT && inPlace) }),
+      await restoreMember(run, member, members, {
+        requestedBy,
+        reason,
+        scenario,
+        asOf,
+        ...(fingerprint !== NEW_INSTANCE_FINGERPRINT && inPlace),
+      }),
     )
   }
 
@@ -141,7 +147,7 @@ async function restoreMember(
     )
   const restore = async () => {
     const report = await restoreFrom(id, alternatives)
-    const warnings = [...(report.warnings ?? []), ...(input.target === 'in-place' ? [] : await keepNewInstance(report))]
+    const warnings = [...(report.warnings ?? []), ...(input.inPlace ? [] : await keepNewInstance(report))]
     return { warnings, recoveryPoint: report.id, measurement: report.measurement }
   }
   const outcome = await run

@@ -1,8 +1,9 @@
 /** The workflow that restores a recovery point to a new instance, to a named server or in place. */
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { Preview } from '../src/contract/decisions.ts'
+import { formatRestoreCommand } from '../src/contract/restore-request.ts'
+import { toRestoreScope } from '../src/contract/restore-scope.ts'
 import { isLiveDestination, toServerDestination } from '../src/contract/restore-sequence.ts'
-import { formatInPlaceCommand } from '../src/core/shell.ts'
 import { formatWarning } from '../src/core/warnings.ts'
 import { control, dataWorker } from './lib/activity-options.ts'
 import { awaitConfirmation } from './lib/await-decision.ts'
@@ -13,7 +14,13 @@ import { type PointLocation, withReplicaFallback } from './lib/retry-on-replica.
 import { type Run, unlessEmpty } from './lib/run-state.ts'
 import { takeClosingBackup } from './restore-steps/closing-backup.ts'
 import { executeRestore } from './restore-steps/execute.ts'
-import { replacesSourceData, resolveRestoreJob, type RestoreRequest, toActivityInput } from './restore-steps/request.ts'
+import {
+  replacesSourceData,
+  resolveRestoreJob,
+  type RestoreRequest,
+  toActivityInput,
+  toNewInstanceRequest,
+} from './restore-steps/request.ts'
 import { selectPoint } from './restore-steps/select-and-check.ts'
 
 /**
@@ -30,7 +37,7 @@ import { selectPoint } from './restore-steps/select-and-check.ts'
  * @throws INTEGRITY if no repository has an intact copy of the recovery point.
  */
 export const restore = defineWorkflow('restore', {
-  kind: ({ target, server }) => `restore ${server ? 'server' : target}`,
+  kind: (input) => `restore ${toRestoreScope('restore', input)?.target}`,
   async execute(input, run) {
     let request = await resolveDestination(run, input)
     if (isLiveDestination(request.destination) && !request.confirm) request = await confirmRestore(run, input, request)
@@ -49,8 +56,7 @@ export const restore = defineWorkflow('restore', {
 /** Converts the input to a request. For a named server, finds out whether the database exists, and whether it is the source's own. */
 async function resolveDestination(run: Run, input: ParsedInput<'restore'>): Promise<RestoreRequest> {
   const { source, server, into = '' } = input
-  if (server === undefined)
-    return { ...input, destination: { kind: input.target }, safetyBackup: input.safetyBackup && input.target === 'in-place' }
+  if (server === undefined) return input.inPlace ? { ...input, destination: { kind: 'in-place' } } : toNewInstanceRequest(input)
 
   const { host } = await control.resolveSource({ source, repositoryOnly: true, server })
   const found = await dataWorker(host, 'restore').inspectDestination({ source, server, into }, server)
@@ -93,5 +99,5 @@ async function confirmRestore(run: Run, input: ParsedInput<'restore'>, request: 
 function suggestPreview(error: unknown, input: ParsedInput<'restore'>): unknown {
   const { code, reason, details } = rootFailure(error)
   if (code !== 'CONFIRM_MISMATCH') return error
-  return workflowFailure(code, reason, { next: formatInPlaceCommand({ ...input, confirm: undefined }), details })
+  return workflowFailure(code, reason, { next: formatRestoreCommand({ ...input, confirm: undefined }), details })
 }

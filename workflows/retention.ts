@@ -50,8 +50,8 @@ export const retention = defineWorkflow('retention', {
 
 /** Plans and applies the retention rules of one source. Each step writes its audit record before the next step starts. */
 async function pruneSource(run: Run, source: string, input: ParsedInput<'retention'>): Promise<RetentionReport> {
-  const { dryRun, acceptGap } = input
-  if (acceptGap && !dryRun) await control.acceptGap({ source, repository: input.repository, actor: getStartedBy() ?? 'unknown' })
+  const { dryRun, acceptGap, requestedBy = getStartedBy(), reason } = input
+  if (acceptGap && !dryRun) await control.acceptGap({ source, repository: input.repository, actor: requestedBy ?? 'unknown' })
   const plan = await control.planRetention({ source, repository: input.repository, dryRun })
   const { repository, ownRepository, pruneHost, pitrWindow, keepSnapshots, walRetention = [], transitions = [] } = plan
   const pruner = pruneHost === undefined ? undefined : dataWorker(pruneHost, 'retention')
@@ -61,7 +61,7 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
   const { worker: sourceWorker } = await findRepositoryWorker(source, 'retention')
   const worker = pruner ?? sourceWorker
   const record = async (report: object) => {
-    const problem = await writeAuditRecord(run, { workflow: 'retention', source }, 'success', report)
+    const problem = await writeAuditRecord(run, { workflow: 'retention', source, requestedBy, reason }, 'success', report)
     if (problem !== undefined)
       throw workflowFailure('STORE_UNREACHABLE', `Cannot record what was deleted from ${source}: ${problem}`, { object: source })
   }

@@ -10,7 +10,7 @@ import { createStepRunner } from './failover-steps/step-runner.ts'
 import { dataWorker, lookup } from './lib/activity-options.ts'
 import { awaitConfirmation } from './lib/await-decision.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
-import { rootFailure, workflowFailure } from './lib/failure.ts'
+import { rootFailure, workflowFailure, tolerate } from './lib/failure.ts'
 import { measureRestore, measureRestoreLoss } from './lib/measure-restore.ts'
 import { withLocks } from './lib/with-locks.ts'
 
@@ -101,6 +101,8 @@ export const promoteWarmStandby = defineWorkflow('promoteWarmStandby', {
       async announce(opened) {
         showState(opened)
         run.addWarnings(opened.warnings)
+        // The note only matters if Temporal loses this run, so a lost repository needs no further warning.
+        await worker.recordStandbyPromotion(opened, source).catch(tolerate(() => {}))
         return []
       },
       cleanUp: ({ database, pendingKeys }) =>

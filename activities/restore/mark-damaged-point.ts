@@ -30,7 +30,8 @@ export async function markPointIfDamaged(services: Services, context: AttemptCon
   const isDamaged = indicatesDamage(manifest, error)
   if (!isDamaged && !(isPlain && error.details['isDataAtFault'] === true)) return error
   const { source, id } = manifest
-  const salvage = isDamaged && restore.canSkipDamaged ? `To get its intact part: holdfast restore ${source} ${id} --skip-damaged. ` : ''
+  const salvage =
+    isDamaged && restore.canSkipDamaged ? `To get its intact part: holdfast restore ${source} ${id} --skip-unrestorable. ` : ''
   const { message, next } = await recordFailure(services, context, restore, isDamaged ? 'read' : 'restore', error).then(
     (points) => ({ message: error.message, next: `${id} is now marked as failed. ${salvage}${adviseAlternative(restore, points)}` }),
     (cause) => ({

@@ -92,7 +92,7 @@ export function createRestoreActivities(services: Services) {
       } catch (error) {
         const isPlain = !isLiveDestination(destination) && !replay && Object.keys(options).length === 0
         const { restoreOptions } = await loadDriver(getSourceConfig(config, source))
-        const canSkipDamaged = !options.skipDamaged && restoreOptions?.includes('skipDamaged')
+        const canSkipDamaged = !options.skipUnrestorable && restoreOptions?.includes('skipUnrestorable')
         throw await markPointIfDamaged(services, context, error, { manifest, repository, isPlain, canSkipDamaged })
       }
     }),

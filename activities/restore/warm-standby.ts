@@ -1,6 +1,7 @@
 /** Activities that update, promote and test the warm standby of a source. */
 import { getWarmStandby } from '../../src/config/lookup.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
+import type { WarmStandbyPromotion } from '../../src/contract/warm-standby.ts'
 import type { CompletedStandby } from '../../src/drivers/postgres-logical/warm-standby/promote-standby.ts'
 import { getStandbySwitch, planSteps } from '../../src/failover/steps/registry.ts'
 import {
@@ -11,6 +12,7 @@ import {
   preparePromotion,
   previewPromotion,
   endPromotion,
+  recordStandbyPromotion,
 } from '../../src/restore/promote-warm-standby.ts'
 import { updateWarmStandby } from '../../src/storage/update-warm-standby.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
@@ -47,6 +49,8 @@ export function createWarmStandbyActivities(services: Services) {
     cleanUpPromotion: withContext(({ source, ...completed }: SourceInput & Pick<CompletedStandby, 'database' | 'pendingKeys'>, context) =>
       cleanUpPromotion(services, source, completed, context),
     ),
+
+    recordStandbyPromotion: withContext((opened: WarmStandbyPromotion) => recordStandbyPromotion(services, opened)),
 
     endPromotion: withContext(({ source }: SourceInput, context) => endPromotion(services, source, context)),
 

@@ -138,7 +138,7 @@ export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
   'run-confirmation': (context) =>
     renderRun(
       context,
-      { input: { source: 'orders', target: 'in-place' } },
+      { input: { source: 'orders', inPlace: true } },
       { decision: decision('confirmation', RESTORE_PREVIEW), steps: [step('preview', 'done', 0, 2)] },
     ),
   'run-approval': (context) =>

@@ -31,7 +31,7 @@ export async function runRestoreScenario(run: WorkflowRunner, source: string, sa
   await sample.change()
   await sample.destroy()
   if ((await sample.contents()) === before) throw new Error(`${source}: destroying the sample data did not change its contents`)
-  const restore = { source, recoveryPoint: id, target: 'in-place', requestedBy: 'quickstart' } as const
+  const restore = { source, recoveryPoint: id, inPlace: true, requestedBy: 'quickstart' } as const
   await run('restore', { ...restore, confirm: await fetchTargetFingerprint(run, restore) })
   const restoredEqual = (await sample.contents()) === before
   const seconds = (Date.now() - started) / 1000

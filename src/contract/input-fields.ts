@@ -6,6 +6,8 @@ export const source = z.string().min(1, 'use the name of a source in holdfast.ya
 export const group = z.string().min(1, 'use the name of a group in failoverGroups of holdfast.yaml, like orders')
 export const person = z.string().min(1, 'specify the name of a person, like ana').describe('who starts the run; not authenticated')
 export const reason = z.string().min(1, 'specify a reason, which is stored in the audit log')
+/** Every public workflow accepts these fields. The page, the API and MCP set `requestedBy` from the login. */
+export const requester = { requestedBy: person.optional(), reason: reason.optional().describe('why the run is started') }
 export const repository = z
   .string()
   .min(1, 'use the name of a repository in holdfast.yaml, like dr')

@@ -18,13 +18,14 @@ import {
   retrieve,
   scenario,
   schemaVersion,
-  sequence,
   set,
   shortDuration,
   source,
   time,
+  requester,
 } from './input-fields.ts'
 import { POINT_KINDS, VERIFICATION_DEPTHS } from './queues-and-roles.ts'
+import { buildRestoreRequestSchema, selectsBaseBackup } from './restore-request.ts'
 
 /** The target of a point-in-time recovery. */
 export type PitrTarget = z.infer<typeof pitrTarget>
@@ -32,7 +33,10 @@ export type PitrTarget = z.infer<typeof pitrTarget>
 /** The kinds of recovery points that a backup can create. `imported` is reserved for imported backups. */
 const backupKind = z.enum(POINT_KINDS).exclude(['imported'])
 
-const discardInput = z.strictObject({
+/** Builds the input schema of a public workflow. `fields` can make `requestedBy` or `reason` required. */
+const publicInput = <Fields extends z.ZodRawShape>(fields: Fields) => z.strictObject(requester).extend(fields)
+
+const discardInput = publicInput({
   source,
   instance: z.string().min(1, 'use the name that the recovery printed, like pitr-20260115T120000000Z'),
   host: z.string().min(1).optional().describe('the host of the instance; by default all hosts of the source are searched'),
@@ -48,7 +52,7 @@ export const WORKFLOWS = {
   backup: {
     description: 'Take a backup, then verify, replicate and prune as configured',
     get schema() {
-      return z.strictObject({
+      return publicInput({
         source,
         kind: backupKind.default('manual'),
         tags: z.array(z.string()).default([]),
@@ -64,14 +68,14 @@ export const WORKFLOWS = {
   backupWhenDue: {
     description: 'Take a backup if the source has reached the configured number of new entries',
     get schema() {
-      return z.strictObject({ source, kind: backupKind.default('snapshot') })
+      return publicInput({ source, kind: backupKind.default('snapshot') })
     },
     example: { source: 'orders', kind: 'snapshot' },
   },
   backupSet: {
     description: 'Back up several sources together, and record them as a recovery set',
     get schema() {
-      return z.strictObject({
+      return publicInput({
         set,
         kind: backupKind.default('manual'),
       })
@@ -81,7 +85,7 @@ export const WORKFLOWS = {
   verifyRestore: {
     description: 'Restore a recovery point to a temporary instance and compare it with the source',
     get schema() {
-      return z.strictObject({
+      return publicInput({
         source,
         recoveryPoint: pointRef.default('latest'),
         depth: z.enum(VERIFICATION_DEPTHS).default('full'),
@@ -100,83 +104,16 @@ export const WORKFLOWS = {
   restore: {
     description: 'Restore a recovery point to a new instance, to a named server, or in place after a confirmation',
     get schema() {
-      return z
-        .strictObject({
-          source,
-          recoveryPoint: pointRef,
-          requestedBy: person,
-          target: z.enum(['new-instance', 'in-place']).default('new-instance'),
-          repository,
-          asOf,
-          scenario,
-          confirm: z
-            .string()
-            .optional()
-            .describe('restore in place without a preview: the fingerprint of the live system that is replaced'),
-          ...confirmable,
-          credentials,
-          safetyBackup: z.boolean().default(true).describe('false: do not back up the live system before it is replaced'),
-          parts: z.array(z.string().min(1)).min(1).optional().describe('restore only these parts of the recovery point'),
-          tables: z
-            .array(z.string().min(1))
-            .min(1)
-            .optional()
-            .describe('PostgreSQL: restore these tables, and show what copyBack would change'),
-          relatedTables: z.boolean().optional().describe('false: do not also restore the tables that refer to `tables` by foreign keys'),
-          into: z
-            .string()
-            .min(1)
-            .optional()
-            .describe('restore to this destination instead of the original location; with server, the name of the database'),
-          server: z.string().min(1).optional().describe('PostgreSQL dumps: restore to this entry of servers, regardless of target'),
-          roles: z
-            .record(z.string().min(1), z.string().min(1))
-            .optional()
-            .describe('with server or in place: the role that replaces each role of the source; * stands for all that cannot be kept'),
-          createRoles: z.literal(true).optional().describe('with server: create the roles of the source that the server lacks'),
-          skipUnrestorable: z.literal(true).optional().describe('with server or in place: go on without objects that PostgreSQL rejects'),
-          acceptDifferences: z
-            .array(z.string().min(1))
-            .min(1)
-            .optional()
-            .describe('with server or in place: keep these tables even if their loaded rows differ from the backup'),
-          mode: z.enum(['empty', 'replace', 'upsert']).optional().describe('how to handle existing data'),
-          time: time.optional().describe('also replay the WAL up to this time, if the driver supports it'),
-          endOfLog: z.literal(true).optional().describe('also replay all archived WAL, if the driver supports it'),
-          sequence: sequence.optional().describe('omit the events after this sequence number, if the driver supports it'),
-          skipDamaged: z
-            .literal(true)
-            .optional()
-            .describe('restore the intact files or objects of a damaged recovery point, and list the rest'),
-        })
-        .refine(
-          (input) => [input.time, input.sequence, input.endOfLog].filter((value) => value !== undefined).length <= 1,
-          'specify at most one of time, sequence, endOfLog',
-        )
-        .refine(({ server, into, credentials }) => !server || (into !== undefined && credentials === undefined), {
-          error: 'a restore to a server needs the name of the database in into, and uses the login of the server instead of credentials',
-          path: ['into'],
-        })
+      return buildRestoreRequestSchema().safeExtend({ requestedBy: person })
     },
     example: { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana' },
   },
   pointInTimeRecovery: {
     description: 'Recover a new instance to a time, a WAL position or a named restore point',
     get schema() {
-      return z.strictObject({
-        source,
-        target: pitrTarget,
-        into: z.enum(['new-instance', 'scratch']).default('new-instance'),
-        tables: z.array(z.string()).default([]),
-        switchWal: z
-          .boolean()
-          .optional()
-          .describe('false: use only archived WAL, and do not make the live server archive its current segment'),
-        repository,
-        asOf,
-        scenario,
-        reason: reason.optional(),
-      })
+      return buildRestoreRequestSchema()
+        .safeExtend({ target: pitrTarget })
+        .refine(selectsBaseBackup, 'the target selects the recovery point, and the destination is a new instance. Otherwise start restore')
     },
     example: { source: 'orders', target: { time: '2026-01-15T12:00:00Z' } },
   },
@@ -207,7 +144,7 @@ export const WORKFLOWS = {
   recoverSite: {
     description: 'After a total loss: restore a whole set, in the order of its dependencies',
     get schema() {
-      return z.strictObject({
+      return publicInput({
         set,
         recoverySet: z
           .string()
@@ -225,7 +162,7 @@ export const WORKFLOWS = {
   rebuildProjection: {
     description: 'Rebuild a projection through the admin API of its application',
     get schema() {
-      return z.strictObject({
+      return publicInput({
         projection: z.string().min(1, 'use the name of a projection in holdfast.yaml'),
         parameters: z.record(z.string(), z.json()).default({}).describe('parameters that override the configured body, like from_sequence'),
         requestedBy: person,
@@ -236,7 +173,7 @@ export const WORKFLOWS = {
   migrate: {
     description: 'Back up, migrate and check; restore the backup if the migration or its check fails',
     get schema() {
-      return z.strictObject({
+      return publicInput({
         source,
         schemaVersion: schemaVersion.describe('the schema version to migrate to'),
         run: z.string().min(1, 'use the name of a migration of the source, like default'),
@@ -257,14 +194,14 @@ export const WORKFLOWS = {
   keepInstance: {
     description: 'Keep a restored instance until it is discarded, instead of letting it expire',
     get schema() {
-      return discardInput.extend({ reason: reason.optional(), requestedBy: person })
+      return discardInput.extend({ requestedBy: person })
     },
     example: { source: 'orders', instance: 'restore-0a1b2c3d4e5f', requestedBy: 'ana' },
   },
   dropKeptDatabase: {
     description: 'Drop the old database that a restore in place has kept',
     get schema() {
-      return z.strictObject({
+      return publicInput({
         source,
         database: z.string().min(1, 'use the name that the restore printed, like orders_pre_restore_20260115_120000'),
         confirm: z.string().optional().describe('drop without a preview: repeat the name of the database'),
@@ -278,14 +215,14 @@ export const WORKFLOWS = {
   updateWarmStandby: {
     description: 'Bring the warm standby of a source to the newest backup',
     get schema() {
-      return z.strictObject({ source, compare: z.boolean().optional().describe('also compare all rows with the backup') })
+      return publicInput({ source, compare: z.boolean().optional().describe('also compare all rows with the backup') })
     },
     example: { source: 'orders' },
   },
   promoteWarmStandby: {
     description: 'Make the warm standby of a source a database that applications can use',
     get schema() {
-      return z.strictObject({
+      return publicInput({
         source,
         recoveryPoint: pointRef.optional().describe('the recovery point to apply first; by default the newest that is not held back'),
         confirm: z.string().optional().describe('promote without a preview: repeat the name of the source'),
@@ -299,7 +236,7 @@ export const WORKFLOWS = {
   failover: {
     description: 'Move a failover group to its other site: checks, approval, fence, promotion, DNS, first successful write',
     get schema() {
-      return z.strictObject({
+      return publicInput({
         group,
         mode: z.enum(['planned', 'unplanned']),
         reason,
@@ -315,14 +252,14 @@ export const WORKFLOWS = {
   failback: {
     description: 'Move a failover group back to the site that failed',
     get schema() {
-      return z.strictObject({ group, reason, requestedBy: person, scenario })
+      return publicInput({ group, reason, requestedBy: person, scenario })
     },
     example: { group: 'orders', reason: 'east is back', requestedBy: 'ana' },
   },
   rebuildStandby: {
     description: 'Rebuild the standby from any state while the primary keeps running',
     get schema() {
-      return z.strictObject({
+      return publicInput({
         group,
         requestedBy: person,
         discardOldData: z
@@ -336,40 +273,38 @@ export const WORKFLOWS = {
   evaluateReadiness: {
     description: 'Run the failover readiness checks without changing anything',
     get schema() {
-      return z.strictObject({ group })
+      return publicInput({ group })
     },
     example: { group: 'orders' },
   },
   drill: {
     description: 'Test a restore or a failover, or hold a tabletop exercise, and record the verdict',
     get schema() {
-      return z
-        .strictObject({
-          drill: z.string().min(1).optional().describe('the name of an entry in drills of holdfast.yaml'),
-          scope: z.enum(DRILL_SCOPES).optional().describe('run a drill without an entry; the settings below apply only then'),
-          target: z.string().min(1).optional().describe('the source, set, failover group or, for a tabletop exercise, scenario'),
-          scenario: z.string().min(1).optional().describe('the scenario whose objectives apply'),
-          from: z.enum(['newest', 'random', 'random-time']).optional().describe('restore: the recovery point or moment to restore'),
-          server: z.string().min(1).optional().describe('restore: the server that PostgreSQL dumps are restored to'),
-          host: z.string().min(1).optional().describe('rehearsal, or restore without a site: the host of the scratch servers'),
-          stay: duration.optional().describe('failover: how long the other site serves'),
-          answerWithin: duration.optional().describe('tabletop: the time allowed for each answer'),
-          dueAt: time.optional().describe('send the notice as configured, and start at this time instead of now'),
-          requestedBy: person,
-          reason: reason.default('drill'),
-        })
-        .refine(
-          ({ drill, scope, target, scenario, from, server, host, stay, answerWithin }) =>
-            drill ? !(scope ?? target ?? scenario ?? from ?? server ?? host ?? stay ?? answerWithin) : scope && target,
-          { error: 'specify either the name of a configured drill without other settings, or a scope and a target', path: ['drill'] },
-        )
+      return publicInput({
+        drill: z.string().min(1).optional().describe('the name of an entry in drills of holdfast.yaml'),
+        scope: z.enum(DRILL_SCOPES).optional().describe('run a drill without an entry; the settings below apply only then'),
+        target: z.string().min(1).optional().describe('the source, set, failover group or, for a tabletop exercise, scenario'),
+        scenario: z.string().min(1).optional().describe('the scenario whose objectives apply'),
+        from: z.enum(['newest', 'random', 'random-time']).optional().describe('restore: the recovery point or moment to restore'),
+        server: z.string().min(1).optional().describe('restore: the server that PostgreSQL dumps are restored to'),
+        host: z.string().min(1).optional().describe('rehearsal, or restore without a site: the host of the scratch servers'),
+        stay: duration.optional().describe('failover: how long the other site serves'),
+        answerWithin: duration.optional().describe('tabletop: the time allowed for each answer'),
+        dueAt: time.optional().describe('send the notice as configured, and start at this time instead of now'),
+        requestedBy: person,
+        reason: reason.default('drill'),
+      }).refine(
+        ({ drill, scope, target, scenario, from, server, host, stay, answerWithin }) =>
+          drill ? !(scope ?? target ?? scenario ?? from ?? server ?? host ?? stay ?? answerWithin) : scope && target,
+        { error: 'specify either the name of a configured drill without other settings, or a scope and a target', path: ['drill'] },
+      )
     },
     example: { requestedBy: 'ana', drill: 'monthly-restore' },
   },
   replicate: {
     description: 'Replicate missing recovery points to the replica repositories of a source',
     get schema() {
-      return z.strictObject({
+      return publicInput({
         source,
         to: z
           .string()
@@ -384,24 +319,22 @@ export const WORKFLOWS = {
   retention: {
     description: 'Delete the recovery points that the rules no longer keep',
     get schema() {
-      return z
-        .strictObject({
-          source: source.optional(),
-          repository,
-          dryRun: z.boolean().default(false),
-          acceptGap: z.boolean().optional().describe('confirm the clock after a long time without a backup'),
-        })
-        .refine((input) => input.repository === undefined || input.source !== undefined, {
-          error: 'a repository needs a source: name the source, too',
-          path: ['source'],
-        })
+      return publicInput({
+        source: source.optional(),
+        repository,
+        dryRun: z.boolean().default(false),
+        acceptGap: z.boolean().optional().describe('confirm the clock after a long time without a backup'),
+      }).refine((input) => input.repository === undefined || input.source !== undefined, {
+        error: 'a repository needs a source: name the source, too',
+        path: ['source'],
+      })
     },
     example: { source: 'orders', dryRun: true },
   },
   deleteRecoveryPoint: {
     description: 'Delete one recovery point',
     get schema() {
-      return z.strictObject({
+      return publicInput({
         source,
         recoveryPoint: pointRef,
         repository,
@@ -415,22 +348,22 @@ export const WORKFLOWS = {
   holdRecoveryPoint: {
     description: 'Protect a recovery point from deletion, or release it',
     get schema() {
-      return z.strictObject({
+      return publicInput({
         source,
         recoveryPoint: pointRef,
         repository,
         held: z.boolean().default(true),
         acceptShrink: z.boolean().default(false).describe('accept the drop in size that caused this hold; held is ignored'),
-        actor: person,
+        requestedBy: person,
         reason,
       })
     },
-    example: { source: 'orders', recoveryPoint: '20251018_214530_manual', actor: 'ana', reason: 'legal case' },
+    example: { source: 'orders', recoveryPoint: '20251018_214530_manual', requestedBy: 'ana', reason: 'legal case' },
   },
   importBackups: {
     description: 'Import backups that were taken before Holdfast',
     get schema() {
-      return z.strictObject({
+      return publicInput({
         source,
         from: z.array(z.string().min(1)).default([]).describe('files and folders on the host of the source; empty for postgres-physical'),
         dryRun: z.boolean().default(false),
@@ -442,7 +375,7 @@ export const WORKFLOWS = {
   rotateKeys: {
     description: 'Make recovery points decryptable by the currently configured recipients',
     get schema() {
-      return z.strictObject({
+      return publicInput({
         source: source.optional(),
         dryRun: z.boolean().default(false),
         retrieve,
@@ -453,14 +386,14 @@ export const WORKFLOWS = {
   checkKeys: {
     description: 'Check that the oldest recovery points can still be decrypted',
     get schema() {
-      return z.strictObject({ source: source.optional() })
+      return publicInput({ source: source.optional() })
     },
     example: { source: 'orders' },
   },
   notify: {
     description: 'Send notifications about new, changed and resolved incidents',
     get schema() {
-      return z.strictObject({
+      return publicInput({
         repeatFor: shortDuration.default('0s').describe('how long to repeat the check while there is nothing to send'),
         interval: shortDuration.default('1m').describe('the time between two checks'),
       })
@@ -470,7 +403,7 @@ export const WORKFLOWS = {
   walSwitch: {
     description: 'End the current WAL segment, so that an idle database is archived too',
     get schema() {
-      return z.strictObject({ source })
+      return publicInput({ source })
     },
     example: { source: 'orders' },
   },

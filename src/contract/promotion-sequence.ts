@@ -9,7 +9,7 @@ export interface PromotionSteps<Completed> {
   complete(): Promise<Completed>
   /** Opens the database to clients. This is the point of no return. */
   open(completed: Completed): Promise<WarmStandbyPromotion>
-  /** Tells the status that the standby is gone. Never throws. */
+  /** Tells the status that the standby is gone. A failure is a warning. */
   announce(opened: WarmStandbyPromotion): Promise<Warning[]>
   /** Validates the foreign keys of large tables, and removes the temporary roles and databases. */
   cleanUp(completed: Completed): Promise<Warning[]>

@@ -1,4 +1,5 @@
 /** The part of a restore's input that its title shows. Lists of runs and audit records have no input, so they carry this summary. */
+import type { RestoreInput } from './restore-request.ts'
 
 /** The scope and the destination of a restore. */
 export interface RestoreScope {
@@ -11,12 +12,11 @@ export interface RestoreScope {
   time?: string
 }
 
-type RestoreFields = { target?: string | { time?: string }; server?: string; tables?: string[]; time?: string }
-
 /** Summarizes the input of a restore or a point-in-time recovery. Returns undefined for other workflows. */
 export function toRestoreScope(type: string, input: object = {}): RestoreScope | undefined {
   if (type !== 'restore' && type !== 'pointInTimeRecovery') return undefined
-  const { target = 'new-instance', server, tables: names, time } = input as RestoreFields
+  const { inPlace, server, tables: names, target } = input as Partial<RestoreInput>
   const tables = names?.[0] ? { first: names[0], count: names.length } : undefined
-  return typeof target === 'string' ? { target: server ? 'server' : target, server, tables, time } : { tables, time: target?.time }
+  if (type === 'pointInTimeRecovery') return { tables, time: target?.time }
+  return { target: server ? 'server' : inPlace ? 'in-place' : 'new-instance', server, tables, time: target?.time }
 }

@@ -88,8 +88,8 @@ export const ERRORS = {
   NOT_VERIFIABLE: entry(false, EXIT.failed, 'fix the reported cause, then verify again'),
   ARCHIVE_UNHEALTHY: entry(false, EXIT.failed, 'repair archive_command, then run: holdfast doctor'),
   TARGET_OUT_OF_RANGE: entry(false, EXIT.refused, 'choose a target inside the recovery window: holdfast status --window'),
-  TARGET_NOT_REACHED: entry(false, EXIT.integrity, 'choose an earlier target, or --end-of-log'),
-  TARGET_AMBIGUOUS: entry(false, EXIT.usage, 'specify the timeline with --timeline'),
+  TARGET_NOT_REACHED: entry(false, EXIT.integrity, 'choose an earlier target, or --target end-of-log'),
+  TARGET_AMBIGUOUS: entry(false, EXIT.usage, 'specify the timeline with --target timeline=NUMBER'),
   CONFIRM_MISMATCH: entry(false, EXIT.refused, 'repeat the command without --confirm, and review what it would change'),
   CONFIRM_EXPIRED: entry(false, EXIT.unconfirmed, 'start the request again, and confirm it before it expires'),
   SET_INCOMPLETE: entry(

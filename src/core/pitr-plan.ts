@@ -374,7 +374,7 @@ function ambiguousTargetError(target: RecoveryTargetSpec, branches: TimelineCand
   const timelines = branches.map((branch) => branch.timeline)
   return errors.targetAmbiguous(`${describeTarget(target)} is on the timelines ${timelines.join(' and ')}, which differ at that moment`, {
     object: describeTarget(target),
-    next: `add --timeline ${timelines.at(-1)} for the newest history, or --timeline ${timelines.slice(0, -1).join(' or ')} for the writes that a restore or failover discarded`,
+    next: `add --target timeline=${timelines.at(-1)} for the newest history, or --target timeline=${timelines.slice(0, -1).join(' or ')} for the writes that a restore or failover discarded`,
     details: { timelines, windows: branches.map((branch) => branch.window) },
   })
 }
@@ -384,7 +384,7 @@ const replacedTimelineError = (target: RecoveryTargetSpec, timeline: number, suc
     `${describeTarget(target)} can be reached only on timeline ${timeline}, which timeline ${successor} has replaced`,
     {
       object: describeTarget(target),
-      next: `use a repository that has all WAL of timeline ${successor}, or add --timeline ${timeline} for the writes that a restore or failover discarded`,
+      next: `use a repository that has all WAL of timeline ${successor}, or add --target timeline=${timeline} for the writes that a restore or failover discarded`,
     },
   )
 

@@ -389,7 +389,7 @@ export const holdSchema = defineRecord('hold', {
   sighting: timelineSightingSchema.optional(),
   /** A repair of the source since this backup. `held` is then ignored. */
   repair: repairSchema.optional(),
-  /** The promotion of the source's warm standby, if it ran without Temporal. `held` is then ignored. */
+  /** The promotion of the source's warm standby. `held` is then ignored. */
   promotion: z
     .object({ server: z.string(), database: z.string(), recoveryPoint: z.string(), dataTime: z.string(), at: isoTime })
     .optional(),

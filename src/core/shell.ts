@@ -14,59 +14,6 @@ export const isHoldfastCommand = (text: string): boolean => /^holdfast [^;]*$/.t
 export const formatConnectCommand = ({ connect, connection = '' }: { connect?: string; connection?: string }): string =>
   connect ?? `psql ${doubleQuote(connection)}`
 
-/** The options of a restore in place, from which its `holdfast restore` command line is built. */
-interface InPlaceCommandOptions {
-  source: string
-  recoveryPoint: string
-  /** The fingerprint that confirms which live system is replaced. If omitted, the command shows a preview and asks. */
-  confirm?: string
-  parts?: readonly string[]
-  into?: string
-  /** The name of a server. It takes the place of `--in-place`. */
-  server?: string
-  roles?: Record<string, string>
-  createRoles?: boolean
-  skipUnrestorable?: boolean
-  acceptDifferences?: readonly string[]
-  mode?: string
-  time?: string
-  sequence?: number
-  endOfLog?: boolean
-  repository?: string
-  asOf?: string
-  /** A secret reference, never a secret. */
-  credentials?: string
-  safetyBackup?: boolean
-}
-
-/** Formats the `holdfast restore --in-place` command line for a request, so that an error message can suggest it to the operator. */
-export function formatInPlaceCommand(request: InPlaceCommandOptions): string {
-  const { source, recoveryPoint, confirm, parts, into, mode, time, sequence, repository, credentials, safetyBackup = true } = request
-  const role = Object.entries(request.roles ?? {}).map((pair) => pair.join('='))
-  const options = {
-    server: request.server,
-    confirm,
-    part: parts,
-    into,
-    role,
-    'accept-difference': request.acceptDifferences,
-    mode,
-    time,
-    sequence,
-    repository,
-    'as-of': request.asOf,
-    credentials,
-  }
-  const words = Object.entries(options).flatMap(([option, value]) =>
-    [value ?? []].flat().map((item) => `--${option} ${quoteShellArg(String(item))}`),
-  )
-  if (request.endOfLog) words.push('--end-of-log')
-  if (request.createRoles) words.push('--create-roles')
-  if (request.skipUnrestorable) words.push('--skip-unrestorable')
-  if (!safetyBackup) words.push('--no-safety-backup')
-  return ['holdfast restore', source, recoveryPoint, ...(request.server ? [] : ['--in-place']), ...words].join(' ')
-}
-
 const MAX_ACCEPTED_TABLES = 50
 
 /** Returns the advice for tables, given by their SQL names, whose rows differ from the backup after a load. Names at most 50 tables. */

@@ -11,7 +11,7 @@ import { formatBytes, formatList } from './format.ts'
 import { isAbandonedPoint } from './forked-history.ts'
 import type { Manifest, PointSummary, Shrink, TableShrink } from './records.ts'
 import { listRepairs, warnIfLacksRepair } from './repairs.ts'
-import { formatInPlaceCommand, formatTableRestoreCommand } from './shell.ts'
+import { formatTableRestoreCommand } from './shell.ts'
 import type { RowCounts } from './table-history.ts'
 import { describeTableLoss, listTableShrinks, NEARLY_COMPLETE, selectHoldingShrinks, TABLE_HOLDS } from './table-shrinks.ts'
 import { toWarnings, type Warning } from './warnings.ts'
@@ -185,7 +185,7 @@ export const shrinkWarning = (source: string, shrink: Shrink): string =>
 /** Returns the command that begins the repair of a shrink. It shows a preview, and changes nothing without a further step. */
 export function formatUndoCommand(source: string, { table, tables, heldId }: Pick<Shrink, 'table' | 'tables' | 'heldId'>): string {
   const names = tables ?? (table === undefined ? [] : [table])
-  return names.length > 0 ? formatTableRestoreCommand(source, heldId, ...names) : formatInPlaceCommand({ source, recoveryPoint: heldId })
+  return names.length > 0 ? formatTableRestoreCommand(source, heldId, ...names) : `holdfast restore ${source} ${heldId} --in-place`
 }
 
 /** Describes shrunken tables that raise no alarm, in one sentence for each backup, with the command that restores them together. */

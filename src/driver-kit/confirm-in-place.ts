@@ -1,10 +1,10 @@
 /**
  * Checks the confirmation of a restore in place. The operator must repeat the fingerprint of the live target before the target is replaced.
  */
+import { formatRestoreCommand } from '../contract/restore-request.ts'
 import { formatTimeSpan } from '../core/format.ts'
 import { errors, type HoldfastError } from '../core/errors.ts'
 import type { Manifest } from '../core/records.ts'
-import { formatInPlaceCommand } from '../core/shell.ts'
 import type { LiveTarget, RestoreDiff } from './driver.ts'
 
 /** Formats what the operator should check before confirming, with the effects of the restore in parentheses. */
@@ -21,7 +21,7 @@ function confirmMismatch({ source, id, createdAt }: Manifest, confirm: string, t
   const age = `The recovery point ${id} is ${formatTimeSpan(createdAt)} old`
   return errors.confirmMismatch(`${reason}: ${name} has the fingerprint ${fingerprint}. ${age}`, {
     object: fingerprint,
-    next: `if ${formatCondition(target)}: ${formatInPlaceCommand({ source, recoveryPoint: id, confirm: fingerprint })}`,
+    next: `if ${formatCondition(target)}: ${formatRestoreCommand({ source, recoveryPoint: id, inPlace: true, confirm: fingerprint })}`,
     details: { fingerprint },
   })
 }

@@ -164,15 +164,13 @@ export interface DriverRestoreOptions {
   endOfLog?: boolean
   /** The sequence number of the last event to restore. */
   sequence?: number
-  /** If true, restores the items that are intact, and returns a warning that names the others. */
-  skipDamaged?: boolean
   /** A database on a named PostgreSQL server. The job's `connection` then leads to that server. */
   server?: ServerDestination
   /** The role that replaces each role of the source. The key `*` stands for all roles that cannot be kept. */
   roles?: Record<string, string>
   /** If true, a restore to a server creates the roles of the source that the server lacks. */
   createRoles?: boolean
-  /** If true, a restore into a PostgreSQL server goes on without the objects that the server rejects, and lists them. */
+  /** If true, leaves out the damaged files of a recovery point, or the objects that PostgreSQL rejects, and lists them in warnings. */
   skipUnrestorable?: boolean
   /** The tables (`schema.table`) that a restore into a PostgreSQL server keeps even if their loaded rows differ from the backup. */
   acceptDifferences?: readonly string[]

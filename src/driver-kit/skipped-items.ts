@@ -1,4 +1,4 @@
-/** Reports the items that a restore with the option `skipDamaged` left out. */
+/** Reports the items that a restore with the option `skipUnrestorable` left out. */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { plural } from '../core/format.ts'

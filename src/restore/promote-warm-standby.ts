@@ -38,6 +38,7 @@ import {
 } from '../drivers/postgres-logical/warm-standby/standby-server.ts'
 import { findRebuildReason, findStandby } from '../drivers/postgres-logical/warm-standby/update-standby.ts'
 import { describeConnection, parseConnection, withClient, withDatabase } from '../postgres/client.ts'
+import { recordNote } from '../storage/record-repair.ts'
 import {
   type StandbyServices,
   applyPoint,
@@ -50,10 +51,9 @@ import {
 import { withRepositoryTimeout } from '../storage/select-readable-replica.ts'
 import type { Config } from '../config/schema.ts'
 
-/** How long a promotion waits for a source, which may have been lost. */
+/** How long a promotion waits for a source or a repository, which may have been lost. */
 const SOURCE_TIMEOUT_MS = 3_000
-/** How long a promotion waits for a repository. */
-export const PROMOTION_TIMEOUT_SECONDS = 10
+const REPOSITORY_TIMEOUT_SECONDS = 10
 
 /** The recovery point that a promotion has chosen. */
 export interface PromotionTarget {
@@ -120,7 +120,7 @@ async function chooseTarget(services: StandbyServices, context: StandbyContext, 
   if (named === current.id || (named === undefined && standby.details.phase !== 'standby')) return { ...kept, warnings: [] }
   requireUnpromoted(context, standby)
 
-  const { points, warnings } = await listReachablePoints(services, source, PROMOTION_TIMEOUT_SECONDS)
+  const { points, warnings } = await listReachablePoints(services, source, REPOSITORY_TIMEOUT_SECONDS)
   if (named !== undefined && warnings.length > 0 && !points.some(({ id }) => id === named))
     throw errors.storeUnreachable(`Cannot apply ${named}: ${warnings.map(formatWarning).join('; ')}`, {
       object: named,
@@ -209,7 +209,7 @@ async function planPromotion(services: StandbyServices, context: StandbyContext,
   // If the recovery point cannot be read, the promotion reports that, with the command that promotes the standby as it is.
   const rebuildReason =
     opened &&
-    (await withRepositoryTimeout(findRebuildReason(standby, opened), target.repository ?? '', PROMOTION_TIMEOUT_SECONDS).catch(
+    (await withRepositoryTimeout(findRebuildReason(standby, opened), target.repository ?? '', REPOSITORY_TIMEOUT_SECONDS).catch(
       () => undefined,
     ))
   const asItIs = `To promote it at once, with the data of ${formatLocalTime(getPointTime(current), 'seconds')}: holdfast warm-standby promote ${source} ${current.id}`
@@ -297,6 +297,19 @@ export async function cleanUpPromotion(
   // The cache may belong to another user, or be on another worker.
   await rm(getCacheDir(context), { recursive: true, force: true }).catch(() => {})
   return finishPromotion(context, completed)
+}
+
+/** Notes a promotion in the repositories, so that the status knows of it without Temporal. Returns a warning for each that fails. */
+export async function recordStandbyPromotion(
+  services: StandbyServices,
+  { source, server, database, recoveryPoint, dataTime }: WarmStandbyPromotion,
+): Promise<Warning[]> {
+  const at = new Date().toISOString()
+  const note = { reason: 'promotion', at, promotion: { server, database, recoveryPoint, dataTime, at } }
+  return (await recordNote(services, source, note, REPOSITORY_TIMEOUT_SECONDS)).map(({ repository, problem }) => ({
+    id: 'not-recorded',
+    message: `Cannot record the promotion in ${repository}, so the status may still offer this standby: ${problem}`,
+  }))
 }
 
 /** Ends a promotion whose steps have all run, so that it can no longer be resumed. Idempotent. */

@@ -33,7 +33,7 @@ import * as responses from './api-responses.ts'
 import { addDownloadRoutes } from './download.ts'
 import type { OpenedServices } from '../status/opened-services.ts'
 import { addOpenApi, describeStream } from './openapi.ts'
-import { ACTOR_FIELDS, startRunAs } from './start-run.ts'
+import { startRunAs } from './start-run.ts'
 import { getUpdateBodySchema, updateRunAs } from './update-run.ts'
 
 /** The dependencies of the route handlers. */
@@ -270,8 +270,8 @@ const startHeadersSchema = z.object({
 function addStartRoutes(server: FastifyInstance, context: WebContext): void {
   const api = server.withTypeProvider<ZodTypeProvider>()
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[]) {
-    const { description, example } = WORKFLOWS[type]
-    const body = schemaWithoutActor(type).meta({ example: omitActorFields<unknown>(example) })
+    const { description, example, schema: input } = WORKFLOWS[type]
+    const body = z.strictObject(omitRequester<z.ZodType>(input.shape)).meta({ example: omitRequester<unknown>(example) })
     const response = { 202: responses.startedRunResponse }
     const schema = { tags: ['Start'], operationId: type, summary: description, headers: startHeadersSchema, body, response }
     api.post(`/api/v1/admin/${toKebabCase(type)}`, { schema, config: { role: roleToStart(type) } }, async (request, reply) => {
@@ -284,10 +284,5 @@ function addStartRoutes(server: FastifyInstance, context: WebContext): void {
   }
 }
 
-const omitActorFields = <T>(fields: Record<string, T>) =>
-  Object.fromEntries(Object.entries(fields).filter(([key]) => !ACTOR_FIELDS.includes(key)))
-
-function schemaWithoutActor(type: WorkflowType): z.ZodObject {
-  const schema: z.ZodObject = WORKFLOWS[type].schema
-  return ACTOR_FIELDS.some((field) => field in schema.shape) ? z.strictObject(omitActorFields(schema.shape)) : schema
-}
+/** The server takes `requestedBy` from the login. */
+const omitRequester = <T>({ requestedBy: _, ...fields }: Record<string, T>) => fields

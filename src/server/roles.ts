@@ -36,8 +36,8 @@ export const roleToStart = (type: WorkflowType): Role => (ADMIN_WORKFLOWS.includ
 
 /** Throws PERMISSION_DENIED if the input has an option that requires the admin role, and the user lacks that role. */
 export function requireRoleForInput(person: Principal, type: WorkflowType, input: Record<string, unknown> = {}): void {
-  const { target, into, server, roles, createRoles, acceptDifferences, safetyBackup, parameters } = input
-  const isInPlace = type === 'restore' && target === 'in-place'
+  const { inPlace, into, server, roles, createRoles, acceptDifferences, safetyBackup, parameters } = input
+  const isInPlace = type === 'restore' && inPlace === true
   // The destination may be any bucket or name that the source's login can write to, and no safety backup covers it.
   if (isInPlace && into !== undefined) requireRole(person, 'admin', `restore in place into ${into}`)
   if ((isInPlace || server) && safetyBackup === false) requireRole(person, 'admin', 'replace live data without a safety backup')

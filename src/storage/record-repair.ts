@@ -1,4 +1,4 @@
-/** Records a restore in place, a copy-back or an offline promotion in the repositories. Nothing else in the catalog shows them. */
+/** Records a restore in place, a copy-back or the promotion of a warm standby in the repositories. Nothing else in the catalog shows them. */
 import { getSourceConfig, listSourceRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
 import { messageOf } from '../core/errors.ts'

@@ -191,7 +191,7 @@ export async function updateWarmStandby(
       comparedAt: standby.details.comparedAt,
       isVerified: schemaVerifiedIn !== undefined && !hasFailed,
       seconds: secondsSince(startedAt),
-      notes: [...(move.method === 'rebuild' ? standby.details.notes : []), ...(schemaVerifiedIn ? [] : [unverified])],
+      notes: [...(move.method === 'rebuild' ? standby.details.notes : []), ...(schemaVerifiedIn || hasFailed ? [] : [unverified])],
       warnings: [
         ...warnings,
         ...(move.method === 'rebuild' ? standby.details.warnings : []),

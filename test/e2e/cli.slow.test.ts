@@ -347,7 +347,7 @@ describe('a physical source', { timeout: 400_000 }, () => {
     await primary.query('insert into visits values (2)')
     await primary.query('drop table visits')
     const restore = ['restore', PHYSICAL, '--table', 'visits', '--time', String(now?.['time'])]
-    expect((await refused(...restore, '--timeline', '9')).message).toContain('timeline 9')
+    expect((await refused(...restore, '--target', 'timeline=9')).message).toContain('timeline 9')
     await ask(0, ...restore, '--into', 'visits_before')
     expect(await primary.query('select id from visits_before')).toEqual([{ id: 1 }])
   })

@@ -124,7 +124,7 @@ describe('a typo', { timeout: 400_000 }, () => {
     ['restore shop 20200101_000000_manual', 'holdfast point list shop'],
     ['verify shop 20200101_000000_manual', 'holdfast point list shop'],
     ['restore shop --into copy', 'add --server NAME'],
-    ['restore shop --skip-damaged', 'remove the option'],
+    ['restore shop --skip-unrestorable', 'remove the option'],
   ])('in "%s" starts no run', async (command, advice) => {
     const { stderr } = await cli(...command.split(' '))
     expect(stderr).toContain(advice)

@@ -123,7 +123,7 @@ test('a failback stays synchronous, and the old site opens by itself', LONG, asy
 test('a restore in place does not wait for the standby that it has stopped, and ends synchronous', LONG, async () => {
   await session.writer?.stop()
   const [cluster] = await east.query('select system_identifier::text as id from pg_control_system()')
-  const input = { source: 'shop', recoveryPoint: 'latest', target: 'in-place', requestedBy: 'ana', safetyBackup: false } as const
+  const input = { source: 'shop', recoveryPoint: 'latest', inPlace: true, requestedBy: 'ana', safetyBackup: false } as const
   const report = await runWorkflow(session, 'restore', { ...input, confirm: `east:${east.config.dataDir}:${cluster?.['id']}` })
   expect(report.warnings).toBeUndefined()
   await expectSynchronous(east, west)

@@ -154,7 +154,7 @@ describe('the first run', { timeout: 400_000 }, () => {
       body: JSON.stringify({
         source: 'orders',
         recoveryPoint: 'latest',
-        target: 'in-place',
+        inPlace: true,
         credentials: 'postgres://restore:strong-word@db/',
       }),
     })

@@ -145,7 +145,7 @@ describe('a physical source', { timeout: 300_000 }, () => {
 
     const [system] = await queryColumn(physical.cluster.connection(), 'select system_identifier::text from pg_control_system()')
     // As a child, the restore takes no closing backup, which would show the new timeline by itself.
-    const input = { source: 'cluster', recoveryPoint: target.id, target: 'in-place', requestedBy: 'ana', safetyBackup: false }
+    const input = { source: 'cluster', recoveryPoint: target.id, inPlace: true, requestedBy: 'ana', safetyBackup: false }
     const restore = await startAsChild(stack.client, 'restore', 'restore-cluster', {
       ...input,
       confirm: `here:${physical.cluster.dataDir}:${system}`,

@@ -116,7 +116,7 @@ describe('a kept database', () => {
   const listDatabases = () => queryColumn(cluster.connection('shop'), `select datname::text from pg_database where datname ~ '^shop'`)
   const drop = (...args: string[]) => holdfast(['--config', stack.configFile, 'kept-database', 'drop', ...args])
   beforeAll(async () => {
-    const input = { source: 'shop', recoveryPoint: 'latest', target: 'in-place', requestedBy: 'bo', credentials: '${file:shop}' } as const
+    const input = { source: 'shop', recoveryPoint: 'latest', inPlace: true, requestedBy: 'bo', credentials: '${file:shop}' } as const
     const confirm = await fetchTargetFingerprint(stack.run, input)
     database = (await stack.run('restore', { ...input, confirm, safetyBackup: false })).keptAs ?? ''
     await cluster.query(`create database ${LOOKALIKE} owner app`)

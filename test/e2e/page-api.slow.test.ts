@@ -86,7 +86,7 @@ it('the page of a source shows a hold, and the cause of a failed run is read fro
   const overview = (await api<Overview>('/api/v1/status')).said
   const source = overview.sources[0] as SourceOverview
   const hold = (held: boolean) =>
-    stack.run('holdRecoveryPoint', { source: 'shop', recoveryPoint: source.newest ?? '', held, actor: 'ana', reason: 'test' })
+    stack.run('holdRecoveryPoint', { source: 'shop', recoveryPoint: source.newest ?? '', held, requestedBy: 'ana', reason: 'test' })
   await hold(true)
   expect(await (await fetch(`${page.url}/sources/shop`, { headers })).text()).toMatch(/On hold.*Verified/s)
   await hold(false)

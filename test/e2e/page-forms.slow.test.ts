@@ -382,7 +382,7 @@ describe('with fake activities', () => {
 
   it('asks again after a request has expired', async () => {
     await stage.play(sourceFakes(), async () => {
-      const input = { source: 'orders', recoveryPoint: 'latest', target: 'in-place', requestedBy: 'ana', confirmWithinSeconds: 1 }
+      const input = { source: 'orders', recoveryPoint: 'latest', inPlace: true, requestedBy: 'ana', confirmWithinSeconds: 1 }
       await tab.goto(`/runs/${encodeURIComponent((await startRun(stage.client, 'restore', input)).workflowId)}`)
       await submit('Ask again')
       await submit('Yes, replace it')

@@ -172,7 +172,7 @@ test("a dump follows the leader, and its restore in place ends the old database'
     source: 'notes',
     recoveryPoint: 'latest',
     requestedBy: 'ana',
-    target: 'in-place',
+    inPlace: true,
     confirm: fingerprint,
     safetyBackup: false,
   }

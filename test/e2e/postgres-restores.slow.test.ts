@@ -18,7 +18,7 @@ let sample: SampleSource
 let id: string
 const connection = () => sample.env['EVENTS_DSN'] ?? ''
 const count = async (what: string, from = connection()) => Number((await askSql(from, `select count(*) as n from ${what}`))[0]?.['n'])
-const LIVE = { source: 'events', target: 'in-place', requestedBy: 'ana' } as const
+const LIVE = { source: 'events', inPlace: true, requestedBy: 'ana' } as const
 
 const openShop: OpenSample = async () => {
   const cluster = await createCluster({ dbname: 'shop' })
@@ -89,7 +89,7 @@ describe('an event store', { timeout: 300_000 }, () => {
   })
 
   it('is restored in place to a sequence number after a safety backup, and passes the baseline check', async () => {
-    const store = { ...LIVE, recoveryPoint: id, sequence: 400 }
+    const store = { ...LIVE, recoveryPoint: id, target: { sequence: 400 } }
     const restored = await stack.run('restore', { ...store, confirm: await fingerprint() })
     expect(restored.safetyBackup).toMatch(/_pre_restore$/)
     expect(restored.warnings).toBeUndefined()

@@ -210,7 +210,7 @@ describe('a set with a cluster', () => {
 
   it('a point-in-time recovery replays hidden WAL up to that time, but a restore in place is refused', async () => {
     await hide(new RegExp(`/(cluster|${ARCHIVE})/`))
-    const { connection } = await answer<{ connection: string }>(withConfig(`restore cluster --end-of-log --as-of ${asOf}`))
+    const { connection } = await answer<{ connection: string }>(withConfig(`restore cluster --target end-of-log --as-of ${asOf}`))
     expect((await withClient(connection, {}, (client) => client.query(NOTES))).rows).toEqual(EARLIER)
     await expectInPlaceRefused('its WAL archive is hidden')
     await runGuide('undelete', { TIME: asOf })

@@ -166,7 +166,7 @@ it('names the columns of a bad migration, and stops defaulting to it after a res
   expect(preview).toContain('column note (text) added')
   expect(preview).toContain('public.customers  (about 0 rows now, 9000 in the backup)')
 
-  const input = { source: 'shop', recoveryPoint: good, target: 'in-place', requestedBy: 'bo' } as const
+  const input = { source: 'shop', recoveryPoint: good, inPlace: true, requestedBy: 'bo' } as const
   const confirm = await fetchTargetFingerprint(shop.stack.run, input)
   await repairWithoutBackup('restore', { ...input, confirm, safetyBackup: false })
 

@@ -110,7 +110,7 @@ test('fails on a damaged backup, measures nothing, and leaves nothing behind', a
 })
 
 test('a point-in-time recovery prints its recovery time and data loss against the scenario', async () => {
-  const { stdout } = await holdfast(on('restore', 'shop', '--end-of-log', '--scenario', 'corruption'))
+  const { stdout } = await holdfast(on('restore', 'shop', '--target', 'end-of-log', '--scenario', 'corruption'))
   const [, instance = ''] = /instance discard shop (\S+)/.exec(stdout) ?? []
   await answer(on('instance', 'discard', 'shop', instance))
   expect(stdout).toMatch(/^Recovery time: .*; within the objective of 4 h \(scenario corruption\)$/m)

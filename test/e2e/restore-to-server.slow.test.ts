@@ -3,7 +3,7 @@ import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { parse, stringify } from 'yaml'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createAccessibleTempDir, createCluster } from '../../scripts/toolbox/postgres.ts'
@@ -135,8 +135,9 @@ describe('an administrator who is not a superuser', { timeout: 400_000 }, () => 
     const { stderr } = await holdfast(args)
     const [, confirm = ''] = /--confirm (\S+)/.exec(stderr) ?? []
     expect(await listEmails(staging, 'offline')).toHaveLength(50)
-    expect(await holdfast([...args, '--confirm', confirm, '--sql-file', join(home, 'mask.sql')])).toMatchObject({ code: 0 })
-    expect(await listEmails(staging, 'offline')).toEqual(['masked'])
+    await staging.query('create table leftover ()', 'offline')
+    expect(await holdfast([...args, '--confirm', confirm])).toMatchObject({ code: 0 })
+    expect(await staging.query(`select to_regclass('leftover') as found`, 'offline')).toEqual([{ found: null }])
   })
 
   it('restores offline to a configured server with its roles and SQL file, and protects the live databases', async () => {
@@ -155,9 +156,10 @@ describe('an administrator who is not a superuser', { timeout: 400_000 }, () => 
 
   it('leaves no staged database behind if the SQL file of an offline restore fails', async () => {
     const databases = await listDatabases()
-    await writeFile(join(home, 'wrong.sql'), 'update nowhere set email = null')
-    const server = ['--server', connectionOf(staging, 'stage_admin'), '--sql-file', join(home, 'wrong.sql')]
-    const failure = await refusal(withConfig('restore', 'orders', '--offline', ...server, '--into', 'failed'))
+    const original = await readFile(join(home, 'mask.sql'))
+    onTestFinished(() => writeFile(join(home, 'mask.sql'), original))
+    await writeFile(join(home, 'mask.sql'), 'update nowhere set email = null')
+    const failure = await refusal(withConfig('restore', 'orders', '--offline', '--server', 'staging', '--into', 'failed'))
     expect([failure.message, await listDatabases()]).toEqual([expect.stringContaining('nowhere'), databases])
   })
 

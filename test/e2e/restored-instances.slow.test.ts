@@ -189,7 +189,7 @@ describe('expiry', { timeout: 300_000 }, () => {
   })
 
   it('removes the server and files of an unfinished restore once its run has ended', async () => {
-    const input = { source: 'files', recoveryPoint: 'latest', target: 'in-place', requestedBy: 'ana' }
+    const input = { source: 'files', recoveryPoint: 'latest', inPlace: true, requestedBy: 'ana' }
     const open = await stack.client.workflow.start('restore', { taskQueue: 'holdfast', workflowId: 'unfinished', args: [input] })
     const countOpen = async () => (await stack.client.workflow.count(`WorkflowId = 'unfinished' AND ExecutionStatus = 'Running'`)).count
     await waitFor('the run to be listed', async () => (await countOpen()) === 1)

@@ -22,9 +22,9 @@ const on = (...args: string[]) => ['--config', stack.configFile, ...args]
 const findObjects = async (source: string, id: string, pattern: string) =>
   (await Array.fromAsync(glob(join(dirname(stack.configFile), 'hot/holdfast/v1', source, id, 'data', pattern)))).sort()
 
-/** Restores with --skip-damaged, and returns the folder with the restored data and the names in the list of damaged items. */
+/** Restores with --skip-unrestorable, and returns the folder with the restored data and the names in the list of damaged items. */
 async function restoreIntactPart(...args: string[]) {
-  const { connection = '', warnings = [] } = await answer<RestoreReport>(on('restore', ...args, '--skip-damaged'), 3)
+  const { connection = '', warnings = [] } = await answer<RestoreReport>(on('restore', ...args, '--skip-unrestorable'), 3)
   const [, list = ''] = /The complete list is in (\S+)/.exec(warnings.map(formatWarning).join('\n')) ?? []
   return { folder: connection, lost: (await readFile(list, 'utf8')).trim().split('\n') }
 }
@@ -61,7 +61,7 @@ it('returns every intact file of a full backup and of its delta, by the command 
   await writeFile(first, bytes.fill(0, MB, MB + 16))
 
   const { next } = await refusal(on('restore', 'site', delta.id))
-  expect(next).toContain(`holdfast restore site ${delta.id} --skip-damaged`)
+  expect(next).toContain(`holdfast restore site ${delta.id} --skip-unrestorable`)
   for (const args of [[full.id], [delta.id], [delta.id, '--into', join(dirname(stack.configFile), 'rescued')]]) {
     const { folder, lost } = await restoreIntactPart('site', ...args)
     const restored = (await readdir(join(folder, 'media'))).map((name) => `media/${name}`)
@@ -81,7 +81,10 @@ it('returns the intact objects of a bucket if a stored object is missing', async
   const { id } = await stack.run('backup', { source: 'videos' })
   const [first = ''] = await findObjects('videos', id, 'objects*/**/*.age')
   await rm(first)
-  expect(await refusal(on('restore', 'videos', id))).toMatchObject({ code: 'INTEGRITY', next: expect.stringContaining('--skip-damaged') })
+  expect(await refusal(on('restore', 'videos', id))).toMatchObject({
+    code: 'INTEGRITY',
+    next: expect.stringContaining('--skip-unrestorable'),
+  })
   const { folder, lost } = await restoreIntactPart('videos', id)
   const restored = await readdir(folder)
   expect([...lost, ...restored].sort()).toEqual([...objects.keys()])

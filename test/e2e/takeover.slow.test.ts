@@ -222,7 +222,7 @@ describe('take-over', { timeout: 300_000 }, () => {
   it('refuses while the first Temporal works on a restore', async () => {
     // The restore waits for its confirmation.
     const workflowId = 'restore/uploads/unconfirmed'
-    const args = [{ source: 'uploads', recoveryPoint: 'latest', requestedBy: 'ana', target: 'in-place' }]
+    const args = [{ source: 'uploads', recoveryPoint: 'latest', requestedBy: 'ana', inPlace: true }]
     await call(installation.east, ({ workflow }) => workflow.start('restore', { workflowId, taskQueue: 'holdfast', args }))
     const listRunning = async () =>
       (JSON.parse((await holdfast(machines.laptop('status', '--json'))).stdout) as { running: object[] }).running

@@ -132,10 +132,10 @@ it('backs up to west and restores from it while east is lost, and deletes that b
     expect(await readAndDiscard(restored)).toBe('a')
     return result
   })
-  await stack.run('holdRecoveryPoint', { source: 'shop', recoveryPoint: id, actor: 'ana', reason: 'audit' })
+  await stack.run('holdRecoveryPoint', { source: 'shop', recoveryPoint: id, requestedBy: 'ana', reason: 'audit' })
   const deletion = { source: 'shop', recoveryPoint: id, confirm: id, requestedBy: 'ana' }
   await expect(stack.run('deleteRecoveryPoint', deletion)).rejects.toThrow()
-  await stack.run('holdRecoveryPoint', { source: 'shop', recoveryPoint: id, held: false, actor: 'ana', reason: 'done' })
+  await stack.run('holdRecoveryPoint', { source: 'shop', recoveryPoint: id, held: false, requestedBy: 'ana', reason: 'done' })
   expect(await stack.run('deleteRecoveryPoint', deletion)).toMatchObject({ repository: 'dr' })
   expect(await listIds('west')).not.toContain(id)
   expect(await listIds('east')).toEqual(eastBefore)
@@ -225,7 +225,7 @@ it('restores in place from west while both repositories of east are lost, after 
   const before = await queryValue(cluster.connection(), NAMES)
   const [recoveryPoint = ''] = (await listIds('west')).slice(-1)
   await cluster.query('delete from orders')
-  const input = { source: 'shop', recoveryPoint, target: 'in-place', requestedBy: 'ana' } as const
+  const input = { source: 'shop', recoveryPoint, inPlace: true, requestedBy: 'ana' } as const
   const restore = async () => stack.run('restore', { ...input, confirm: await fetchTargetFingerprint(stack.run, input) })
   const report = await withoutEast(() => withoutFolder(join(root, '..', 'hot'), restore))
   // The closing backup follows the safety backup.

@@ -206,7 +206,7 @@ describe.each(FROZEN_VERSIONS)('the repositories of version %s', { timeout: 600_
     it.concurrent.each(samples)('%s is restored in place on a new server', async (source) => {
       const [sample, point] = [stack.samples[source], newest[source]]
       await sample?.destroy()
-      const input = { source, recoveryPoint: point?.id ?? '', target: 'in-place', safetyBackup: false, requestedBy: 'ana' } as const
+      const input = { source, recoveryPoint: point?.id ?? '', inPlace: true, safetyBackup: false, requestedBy: 'ana' } as const
       await stack.run('restore', { ...input, confirm: await fetchTargetFingerprint(stack.run, input) })
       expect(hash('sha256', (await sample?.contents()) ?? '')).toBe(point?.contents)
     })

@@ -142,7 +142,7 @@ async function writeOtherSources(session: Session, chains: Record<string, OpenSa
   const { id: deleted } = await stack.run('backup', { source: 'note' })
   const held = await backUp(session, stack, 'note')
   await stack.run('deleteRecoveryPoint', { source: 'note', recoveryPoint: deleted, confirm: deleted })
-  await stack.run('holdRecoveryPoint', { source: 'note', recoveryPoint: held, actor: 'ana', reason: 'frozen' })
+  await stack.run('holdRecoveryPoint', { source: 'note', recoveryPoint: held, requestedBy: 'ana', reason: 'frozen' })
   await stack.run('backupSet', { set: 'notes' })
   const args = ['--config', stack.configFile, 'keys', 'export', join(home, 'recovery.kit')]
   await run(holdfastCommand(args, { HOLDFAST_KIT_PASSPHRASE: KIT_PASSPHRASE }), { accept: [0, 3] })

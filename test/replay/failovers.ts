@@ -141,7 +141,7 @@ function rebuilds(): Scenario[] {
         checkDivergence: async () => ({ hasDiverged: false }),
         ...(ends && { commitRestore: fail }),
       }
-      const asked = { source: 'shop', recoveryPoint: POINT, requestedBy: 'ana', target: 'in-place', confirm: FINGERPRINT }
+      const asked = { source: 'shop', recoveryPoint: POINT, requestedBy: 'ana', inPlace: true, confirm: FINGERPRINT }
       return { name, type: 'restore', input: asked, fakes: { ...fakes([away]), ...own }, ...(ends && { ends }) }
     }),
     { name: 'rebuildStandby', type: 'rebuildStandby', input, fakes: fakes([away], 'own') },

@@ -127,14 +127,14 @@ function backups(): Scenario[] {
 
 function recoveries(): Scenario[] {
   const restore = { ...source, recoveryPoint: 'latest', requestedBy: 'ana' }
-  const live = { ...restore, target: 'in-place', confirm: FINGERPRINT }
+  const live = { ...restore, inPlace: true, confirm: FINGERPRINT }
   return [
     { name: 'verifyRestore', type: 'verifyRestore', input: source, fakes: sourceFakes() },
     { name: 'restore', type: 'restore', input: live, fakes: sourceFakes() },
     {
       name: 'restore-confirmed',
       type: 'restore',
-      input: { ...restore, target: 'in-place' },
+      input: { ...restore, inPlace: true },
       fakes: sourceFakes(),
       async meanwhile(run) {
         await viewed(run, 'the preview', (view) => view.decision !== undefined)
@@ -353,7 +353,12 @@ function points(): Scenario[] {
     { name: 'retention', type: 'retention', input: {}, fakes: sourceFakes(prunes) },
     ...archived(),
     { name: 'deleteRecoveryPoint', type: 'deleteRecoveryPoint', input: { ...point, confirm: POINT }, fakes: sourceFakes() },
-    { name: 'holdRecoveryPoint', type: 'holdRecoveryPoint', input: { ...point, actor: 'ana', reason: 'legal case' }, fakes: sourceFakes() },
+    {
+      name: 'holdRecoveryPoint',
+      type: 'holdRecoveryPoint',
+      input: { ...point, requestedBy: 'ana', reason: 'legal case' },
+      fakes: sourceFakes(),
+    },
     { name: 'rotateKeys', type: 'rotateKeys', input: {}, fakes: sourceFakes() },
     { name: 'checkKeys', type: 'checkKeys', input: {}, fakes: sourceFakes() },
     {

@@ -17,6 +17,7 @@ const fakes = sourceFakes({
   preparePromotion: async () => ({ ...state, oid: '16400', pendingKeys: [] }),
   openPromotion: async () => ({ ...state, isPromoted: true }),
   cleanUpPromotion: async () => [],
+  recordStandbyPromotion: async () => [],
   endPromotion: async () => {},
 })
 

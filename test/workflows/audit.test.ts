@@ -38,7 +38,7 @@ const fail = async () => {
 
 test.each([
   ['backup', { dump: fail }, { source: 'orders' }],
-  ['restore', { stageRestore: fail }, { source: 'orders', recoveryPoint: 'latest', target: 'new-instance', requestedBy: 'ana' }],
+  ['restore', { stageRestore: fail }, { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana' }],
   ['pointInTimeRecovery', { stageRestore: fail }, { source: 'orders', target: { endOfLog: true } }],
   ['verifyRestore', { verifyPoint: fail }, { source: 'orders' }],
   ['deleteRecoveryPoint', { deletePoints: fail }, { source: 'orders', recoveryPoint: POINT, confirm: POINT, requestedBy: 'ana' }],
@@ -68,7 +68,9 @@ test('records the repository and the depth of a failed verification', async () =
 
 test.each([true, false])('records who set the hold of a recovery point to %s, and why', async (held) => {
   await recording({}, async (told) => {
-    await (await start('holdRecoveryPoint', { source: 'orders', recoveryPoint: POINT, held, actor: 'ana', reason: 'legal case' })).result()
+    await (
+      await start('holdRecoveryPoint', { source: 'orders', recoveryPoint: POINT, held, requestedBy: 'ana', reason: 'legal case' })
+    ).result()
     expect(told).toMatchObject([{ outcome: 'success', report: { recoveryPoint: POINT, held, requestedBy: 'ana', reason: 'legal case' } }])
   })
 })
@@ -132,7 +134,7 @@ test.each([
 
 test('a restore in place asks for --no-safety-backup before it stops anything, if the repository rejects writes', async () => {
   await stage.play(sourceFakes({ verifyPoint }), async () => {
-    const input = { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana', target: 'in-place', confirm: FINGERPRINT }
+    const input = { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana', inPlace: true, confirm: FINGERPRINT }
     const end = await awaitFailureDetails((await start('restore', input)).result())
     expect(end).toMatchObject({
       code: 'SPACE_SHORT',

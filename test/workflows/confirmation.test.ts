@@ -29,7 +29,7 @@ afterAll(async () => stage?.close())
 let count = 0
 const start = (type: string, input: object): Promise<WorkflowHandle> =>
   stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ requestedBy: 'ana', ...input }] })
-const requestRestore = (input: object = {}) => start('restore', { source: 'orders', recoveryPoint: 'latest', target: 'in-place', ...input })
+const requestRestore = (input: object = {}) => start('restore', { source: 'orders', recoveryPoint: 'latest', inPlace: true, ...input })
 const confirm = (run: WorkflowHandle, preview: number) => run.executeUpdate(confirmUpdate, { args: [{ actor: 'bo', preview }] })
 
 /** Returns fakes in which a restore would remove the files in `live`. */
@@ -131,7 +131,7 @@ test('the audit log says how the server authenticated a name, and a caller canno
   const post = (path: string, payload: object) => page.server.inject({ method: 'POST', url: `/api/v1/${path}`, headers, payload })
   const audit: unknown[] = []
   await stage.play(sourceFakes({ writeAuditRecord: async (record) => audit.push(record) }), async () => {
-    const request = { source: 'orders', recoveryPoint: 'latest', target: 'in-place' }
+    const request = { source: 'orders', recoveryPoint: 'latest', inPlace: true }
     expect((await post('admin/restore', { ...request, authentication: 'oidc' })).statusCode).toBe(400)
     const run = stage.client.workflow.getHandle((await post('admin/restore', request)).json().run)
     await awaitDecision(run)
@@ -210,7 +210,7 @@ test('a request that nobody confirms expires, and does not count as failed', asy
 test('a terminated run shows no step as running', async () => {
   const gate = createGate()
   await stage.play(sourceFakes({ stageRestore: gate.wait(async () => ({})) }), async () => {
-    const run = await requestRestore({ target: 'new-instance', reason: 'a test' })
+    const run = await requestRestore({ inPlace: false, reason: 'a test' })
     await gate.reached()
     await run.terminate()
     gate.open()

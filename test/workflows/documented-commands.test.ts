@@ -39,7 +39,7 @@ test('restores to a new instance, and in place after the confirmation, and lists
     const [, workflowId = ''] = /WorkflowId +(\S+)/.exec(await runDocumented('--type restore')) ?? []
     expect(await stage.client.workflow.getHandle(workflowId).result()).toMatchObject({ target: 'new-instance' })
 
-    await runDocumented('"in-place"')
+    await runDocumented('"inPlace"')
     const inPlace = stage.client.workflow.getHandle('restore/orders/1')
     await until(async () => (await inPlace.query(viewQuery)).decision, { timeoutMs: 120_000, label: 'the preview' })
     expect(await runDocumented('workflow query')).toContain('"preview"')

@@ -263,7 +263,7 @@ describe('a failover drill', () => {
     await playDrill({ ...switchingGroupFakes(), resolveSource }, '1h', async () => {
       const drill = await startDrill()
       await awaitStep(drill.workflowId, 'stay')
-      const restore = await start('restore', { source: 'orders', recoveryPoint: 'latest', target: 'in-place', confirm: 'system' })
+      const restore = await start('restore', { source: 'orders', recoveryPoint: 'latest', inPlace: true, confirm: 'system' })
       expect(await drill.result()).toMatchObject({ verdict: 'interrupted', interruptedBy: 'restore of orders', recoveries: { length: 1 } })
       await Promise.allSettled([restore.result()])
     })

@@ -149,7 +149,7 @@ describe('locks', () => {
     await stage.play(sourceFakes({ dump: gate.wait(dump) }), async () => {
       const held = await start('backup', { source: 'live' })
       await gate.reached()
-      const restore = await start('restore', { ...restoreInput('live'), target: 'in-place', confirm: FINGERPRINT })
+      const restore = await start('restore', { ...restoreInput('live'), inPlace: true, confirm: FINGERPRINT })
       await waitForQueue('source/live', ['restore of live'])
       expect(stage.ran).not.toContain('checkRestore')
       const waiting = async () => ((await restore.query(viewQuery)) as RunView).blockedBy
@@ -261,7 +261,7 @@ describe('locks', () => {
     await stage.play({ ...sourceFakes({ resolveSource }), ...failoverOf('nested', own) }, async () => {
       const takes = await failover('nested')
       await planning.reached()
-      const restore = await start('restore', { ...restoreInput('nested'), target: 'in-place', confirm: FINGERPRINT })
+      const restore = await start('restore', { ...restoreInput('nested'), inPlace: true, confirm: FINGERPRINT })
       await waitForQueue('group/nested', ['restore of nested'])
       planning.open()
       // The failover still holds the group lock that the restore waits for.
@@ -316,7 +316,7 @@ describe('locks', () => {
       async () => {
         const first = await start('backup', { source: 'gone' })
         await gate.reached()
-        const restore = await start('restore', { ...restoreInput('gone'), target: 'in-place', confirm: FINGERPRINT })
+        const restore = await start('restore', { ...restoreInput('gone'), inPlace: true, confirm: FINGERPRINT })
         await waitForQueue('source/gone', ['restore of gone'])
         held = false
         await first.terminate()

@@ -51,7 +51,7 @@ test('the restore moves only if its commit has not begun and another data worker
       activities: { commitRestore: commit },
     })
   const restore = (source: string) => {
-    const input = { source, recoveryPoint: 'latest', requestedBy: 'ana', target: 'in-place', confirm: FINGERPRINT, safetyBackup: false }
+    const input = { source, recoveryPoint: 'latest', requestedBy: 'ana', inPlace: true, confirm: FINGERPRINT, safetyBackup: false }
     return stage.client.workflow.execute('restore', { taskQueue: 'holdfast', workflowId: source, args: [input] })
   }
   await stage.play(fakes, async () => {

@@ -26,7 +26,7 @@ test('a restore in place records its waiting time, and the age of the restored d
     writeAuditRecord: async (record) => audit.push(record),
   })
   await stage.play(fakes, async () => {
-    const run = await start('restore', { source: 'orders', recoveryPoint: 'latest', target: 'in-place', scenario: 'corruption' })
+    const run = await start('restore', { source: 'orders', recoveryPoint: 'latest', inPlace: true, scenario: 'corruption' })
     await awaitDecision(run)
     await run.executeUpdate(confirmUpdate, { args: [{ actor: 'bo', preview: 1 }] })
     const { measurement } = await run.result()
@@ -46,7 +46,7 @@ test('the loss of a restore in place includes the writes up to the replacement o
       stageRestore: async ({ source, id }) => ({ source, id, bytes: 1, dataTime }),
       commitRestore,
     })
-    const request = { source: 'orders', recoveryPoint: 'latest', target: 'in-place', confirm: 'shop@127.0.0.2:5432/7301', ...input }
+    const request = { source: 'orders', recoveryPoint: 'latest', inPlace: true, confirm: 'shop@127.0.0.2:5432/7301', ...input }
     return stage.play(fakes, async () => (await start('restore', request)).result())
   }
   const commitLate = async () => ({ database: 'shop', replacedAt: new Date(Date.parse(dataTime) + 900_000).toISOString() })

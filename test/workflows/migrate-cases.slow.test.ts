@@ -140,7 +140,7 @@ describe('migrations and autoVerify', () => {
   test('a restore in place ends as degraded if its commit step returns warnings', async () => {
     const commitRestore = async () => ({ database: 'shop', warnings: [{ id: 'step-failed', message: 'its program could not be started' }] })
     await stage.play(sourceFakes({ commitRestore }), async () => {
-      const run = await start('restore', { recoveryPoint: 'latest', requestedBy: 'ana', target: 'in-place', confirm: FINGERPRINT })
+      const run = await start('restore', { recoveryPoint: 'latest', requestedBy: 'ana', inPlace: true, confirm: FINGERPRINT })
       expect(await run.result()).toMatchObject({
         outcome: 'degraded',
         warnings: [{ id: 'step-failed', message: 'its program could not be started' }],

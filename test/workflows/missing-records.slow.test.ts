@@ -78,14 +78,14 @@ test('a hidden recovery point is a P1, fails audit verify and makes a restore wa
 test('retention raises no alarm, and does not delete a recovery point whose hold was hidden', async () => {
   const { backUp, run, hide, hot, listMissing, cli } = await install({ retention: { keepLast: 1 } })
   const { id } = await backUp()
-  await run('holdRecoveryPoint', { source: 'documents', recoveryPoint: id, held: true, actor: 'ana', reason: 'audit' })
+  await run('holdRecoveryPoint', { source: 'documents', recoveryPoint: id, held: true, requestedBy: 'ana', reason: 'audit' })
   const reveal = await hide(`${pointPrefix('documents', id)}holds`)
   expect(warningsOf(await backUp())).toEqual([expect.stringContaining('while records are missing')])
   expect(await readdir(join(hot, pointPrefix('documents', id)))).toContain('manifest.json')
   expect(await listMissing()).toEqual([expect.stringContaining(`${id}/holds/`)])
 
   await reveal()
-  await run('holdRecoveryPoint', { source: 'documents', recoveryPoint: id, held: false, actor: 'ana', reason: 'done' })
+  await run('holdRecoveryPoint', { source: 'documents', recoveryPoint: id, held: false, requestedBy: 'ana', reason: 'done' })
   expect((await backUp()).pruned?.[0]?.recoveryPoints).toContainEqual(expect.objectContaining({ id }))
   expect(await listMissing()).toEqual([])
   expect(await cli('audit', 'verify')).toMatchObject({ code: 0 })

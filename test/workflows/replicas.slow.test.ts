@@ -121,7 +121,7 @@ describe('replication', () => {
     await orders.take(old)
     await stage.play(orders.fakes, async () => {
       await run('replicate')
-      await run('holdRecoveryPoint', { recoveryPoint: old, actor: 'ana', reason: 'legal case' })
+      await run('holdRecoveryPoint', { recoveryPoint: old, requestedBy: 'ana', reason: 'legal case' })
       await orders.take(young)
       expect(await run('replicate')).toMatchObject({ outcome: 'success' })
       expect(await orders.idsIn('dr')).toEqual([old, young])
@@ -151,9 +151,9 @@ describe('replication', () => {
       await run('replicate')
       await run('retention')
       const there = { recoveryPoint: old, repository: 'dr' }
-      await run('holdRecoveryPoint', { ...there, actor: 'ana', reason: 'legal case' })
+      await run('holdRecoveryPoint', { ...there, requestedBy: 'ana', reason: 'legal case' })
       expect(await awaitFailureDetails(run('deleteRecoveryPoint', { ...there, confirm: old }))).toMatchObject({ code: 'POINT_PROTECTED' })
-      await run('holdRecoveryPoint', { ...there, held: false, actor: 'ana', reason: 'over' })
+      await run('holdRecoveryPoint', { ...there, held: false, requestedBy: 'ana', reason: 'over' })
       expect(await run('deleteRecoveryPoint', { ...there, confirm: old })).toMatchObject({ outcome: 'success', repository: 'dr' })
       expect([await orders.idsIn('hot'), await orders.idsIn('dr')]).toEqual([[young], [young]])
     })

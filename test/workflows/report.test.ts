@@ -123,7 +123,7 @@ test('puts a failed rollback before the cause of a failed restore', async () => 
     source: 'orders',
     recoveryPoint: POINT,
     requestedBy: 'ana',
-    target: 'in-place',
+    inPlace: true,
     confirm: FINGERPRINT,
     safetyBackup: false,
   }
@@ -145,7 +145,7 @@ test.each([
     { stageRestore: async () => ({ bytes: 1, warnings: toWarnings('damaged-skipped', 'data/3 is altered') }) },
   ],
 ])('does not call the stored objects intact if %s found damage', async (_, damaged) => {
-  const input = { source: 'orders', recoveryPoint: POINT, requestedBy: 'ana', skipDamaged: true }
+  const input = { source: 'orders', recoveryPoint: POINT, requestedBy: 'ana', skipUnrestorable: true }
   await stage.play(sourceFakes({ writeAuditRecord, ...damaged }), async () => (await start('restore', input)).result().catch(() => {}))
   const { checks } = await readReport('latest')
   expect(checks).toMatchObject([{ name: 'the stored objects are intact', ok: false, found: expect.stringContaining('data/3 is') }])

@@ -20,7 +20,7 @@ let count = 0
 const start = (type: string, input: object): Promise<WorkflowHandle> =>
   stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ source: 'orders', ...input }] })
 const restore = (input: object) => start('restore', { recoveryPoint: 'latest', requestedBy: 'ana', ...input })
-const LIVE = { target: 'in-place', confirm: FINGERPRINT }
+const LIVE = { inPlace: true, confirm: FINGERPRINT }
 const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 'resolveSource'].includes(name))
 const fail = async () => {
@@ -241,9 +241,9 @@ test('the error of a failed restore includes the cleanup steps that failed', asy
     throw nonRetryableFailure('CONFIRM_MISMATCH', 'it is another one by now', 'look', { fingerprint: FINGERPRINT })
   }
   await stage.play(sourceFakes({ commitRestore, rollBackRestore }), async () => {
-    const end = await awaitFailureDetails((await restore({ ...LIVE, endOfLog: true })).result())
+    const end = await awaitFailureDetails((await restore({ ...LIVE, target: { endOfLog: true } })).result())
     expect(end.message).toContain('it is another one by now. Rollback failed: rollBackRestore: no route to the server')
-    expect(end.next).toBe('holdfast restore orders latest --in-place --end-of-log')
+    expect(end.next).toBe('holdfast restore orders latest --in-place --target end-of-log')
   })
 })
 
@@ -337,7 +337,7 @@ describe('a restore in a failover group', () => {
     stage.client.workflow.start('restore', {
       taskQueue: 'holdfast',
       workflowId: `restore-pair-${++count}`,
-      args: [{ source: 'shop', recoveryPoint: POINT, requestedBy: 'ana', target: 'in-place', confirm: FINGERPRINT, safetyBackup: false }],
+      args: [{ source: 'shop', recoveryPoint: POINT, requestedBy: 'ana', inPlace: true, confirm: FINGERPRINT, safetyBackup: false }],
     })
   const done = async () => (await (await restore()).result()) as RestoreReport & RunCompletion
   const failed = async () => awaitFailureDetails((await restore()).result())

@@ -15,7 +15,7 @@ let count = 0
 const start = (type: string, input: object): Promise<WorkflowHandle> =>
   stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ source: 'orders', ...input }] })
 const restore = (input: object) => start('restore', { recoveryPoint: 'latest', requestedBy: 'ana', ...input })
-const LIVE = { target: 'in-place', confirm: FINGERPRINT }
+const LIVE = { inPlace: true, confirm: FINGERPRINT }
 const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 'resolveSource'].includes(name))
 
 test('a failover does not wait for a commit, which is finished and reported', async () => {

@@ -95,7 +95,7 @@ const restoreInPlace = (input: object) =>
     source.run<RestoreReport & RunCompletion>('restore', {
       source: 'shop',
       recoveryPoint: point,
-      target: 'in-place',
+      inPlace: true,
       safetyBackup: false,
       requestedBy: 'ana',
       ...input,
@@ -133,13 +133,13 @@ const destroySiteData = async (site: PairSite) => {
 it('refuses to restore while only the standby has data, and restores both sites once both are lost', async () => {
   await source.services.driver('shop').then((driver) => driver.pointInTime?.switchWal?.())
   await destroySiteData(east)
-  const refusal = await restoreInPlace({ endOfLog: true, confirm: `east:${east.config.dataDir}:absent` }).catch((error: unknown) =>
-    formatErrorChain(error),
+  const refusal = await restoreInPlace({ target: { endOfLog: true }, confirm: `east:${east.config.dataDir}:absent` }).catch(
+    (error: unknown) => formatErrorChain(error),
   )
   expect(refusal).toContain('west may have data that no archive has')
   expect(await notes(west)).toEqual(['before', 'since'])
   await destroySiteData(west)
-  const report = await restoreInPlace({ endOfLog: true, confirm: `east:${east.config.dataDir}:absent` })
+  const report = await restoreInPlace({ target: { endOfLog: true }, confirm: `east:${east.config.dataDir}:absent` })
   expect(report.notes?.join()).toContain('west streams from east again, by reclone')
   expect(report.outcome).toBe('success')
   expect(await notes(east)).toEqual(['before', 'since'])

@@ -16,7 +16,7 @@ let count = 0
 const start = (type: string, input: object): Promise<WorkflowHandle> =>
   stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ source: 'orders', ...input }] })
 const restore = (input: object) => start('restore', { recoveryPoint: 'latest', requestedBy: 'ana', ...input })
-const LIVE = { target: 'in-place', confirm: FINGERPRINT }
+const LIVE = { inPlace: true, confirm: FINGERPRINT }
 const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 'resolveSource'].includes(name))
 const fail = async () => {
@@ -29,12 +29,12 @@ test('a restore in place with a wrong confirmation suggests the command that pre
       parts: ['a.txt', 'of ana'],
       into: 'other/deep/',
       mode: 'replace',
-      sequence: 12,
+      target: { sequence: 12 },
       repository: 'dr',
       safetyBackup: false,
     }
     const { next, message } = await awaitFailureDetails((await restore({ ...LIVE, confirm: 'other', ...chosen })).result())
-    const command = `holdfast restore orders latest --in-place --part a.txt --part 'of ana' --into other/deep/ --mode replace --sequence 12 --repository dr --no-safety-backup`
+    const command = `holdfast restore orders latest --in-place --part a.txt --part 'of ana' --into other/deep/ --mode replace --target sequence=12 --repository dr --no-safety-backup`
     expect(next).toBe(command)
     expect(message).toBe(`confirm is "other", the live target is ${FINGERPRINT}. Next: ${command}`)
     expect(await awaitFailureDetails((await restore({ ...LIVE, confirm: 'other' })).result())).toMatchObject({

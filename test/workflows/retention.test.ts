@@ -300,7 +300,7 @@ test('during a restore, a delete fails with BUSY and a hold waits', async () => 
       object: 'points/orders',
       next: expect.stringContaining(restore.workflowId),
     })
-    const hold = await start('holdRecoveryPoint', { source: 'orders', recoveryPoint: POINT, actor: 'ana', reason: 'legal case' })
+    const hold = await start('holdRecoveryPoint', { source: 'orders', recoveryPoint: POINT, requestedBy: 'ana', reason: 'legal case' })
     gate.open()
     await restore.result()
     expect(await hold.result()).toEqual({ source: 'orders', recoveryPoint: POINT, held: true, outcome: 'success' })
@@ -323,7 +323,7 @@ test('a WAL switch is degraded if a pgBackRest repository may lack WAL', async (
 test.each([
   ['walSwitch', { source: 'orders' }, 'switchWal'],
   ['discardInstance', { source: 'orders', instance: 'pitr-1' }, 'discardInstance'],
-  ['holdRecoveryPoint', { source: 'orders', recoveryPoint: POINT, actor: 'ana', reason: 'legal case' }, 'holdPoint'],
+  ['holdRecoveryPoint', { source: 'orders', recoveryPoint: POINT, requestedBy: 'ana', reason: 'legal case' }, 'holdPoint'],
 ])('a failed %s sets its outcome search attribute to failed', async (type, input, activity) => {
   const fail = async () => {
     throw nonRetryableFailure('NOT_FOUND', 'there is none')

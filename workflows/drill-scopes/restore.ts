@@ -181,8 +181,15 @@ async function testOnServer(drill: RestoreDrill, { source, id = '' }: DrillChoic
 async function restoreSource(drill: RestoreDrill, { source, id = '', replaysWal, moment }: DrillChoice): Promise<RestoredSource> {
   const { request, settings, skipped } = drill
   const { scenario } = settings
-  if (!moment) return runChild('restore', source, { ...request, source, scenario, recoveryPoint: id, endOfLog: replaysWal || undefined })
-  const input = { source, scenario, reason: request.reason, switchWal: false }
+  if (!moment)
+    return runChild('restore', source, {
+      ...request,
+      source,
+      scenario,
+      recoveryPoint: id,
+      target: replaysWal ? { endOfLog: true } : undefined,
+    })
+  const input = { ...request, source, scenario, switchWal: false }
   try {
     return await runChild('pointInTimeRecovery', source, { ...input, target: moment })
   } catch (error) {

@@ -40,7 +40,7 @@ interface WorkflowDefinition<T extends WorkflowType> {
 export function defineWorkflow<T extends WorkflowType>(workflow: T, { kind, isAudited, lock, execute }: WorkflowDefinition<T>) {
   return async (rawInput: WorkflowInput<T>): Promise<WorkflowResult<T>> => {
     const input = parseInput(workflow, rawInput)
-    const { source, group, set, recoveryPoint, actor, requestedBy = actor, reason, asOf, depth } = input as TextFields
+    const { source, group, set, recoveryPoint, requestedBy, reason, asOf, depth } = input as TextFields
     readRepositoriesAsOf(asOf)
     const run = new Run({ source, group: group ?? set, kind: typeof kind === 'function' ? kind(input) : kind })
     run.trace.restore = toRestoreScope(workflow, input)

@@ -1,7 +1,7 @@
 /** The steps around a restore in place: they stop and start the applications of the source, and back up its live data. */
+import { formatRestoreCommand } from '../../src/contract/restore-request.ts'
 import { identifyStep, type Step } from '../../src/contract/steps.ts'
 import type { SourceDependents } from '../../activities/restore/applications.ts'
-import { formatInPlaceCommand } from '../../src/core/shell.ts'
 import { attributeWarnings } from '../../src/core/warnings.ts'
 import { dataWorker, rollbackWorker } from '../lib/activity-options.ts'
 import { runChild } from '../lib/define-workflow.ts'
@@ -65,7 +65,7 @@ export async function takeSafetyBackup({ run, request }: RestoreJob, id: string)
  */
 export function safetyBackupError(request: RestoreRequest, id: string, cause: { code: string; reason: string; next?: string }): Error {
   const message = `Cannot restore ${request.source} in place, and nothing was replaced: the safety backup cannot be taken: ${cause.reason}`
-  const command = formatInPlaceCommand({ ...request, recoveryPoint: id, safetyBackup: false, confirm: undefined })
+  const command = formatRestoreCommand({ ...request, recoveryPoint: id, safetyBackup: false, confirm: undefined })
   return workflowFailure(toErrorCode(cause.code, 'PROCESS_FAILED'), message, {
     object: request.source,
     next: `${cause.next ?? 'fix that, then start the restore again'}. To restore without a backup of the live data: ${command}`,

@@ -2,20 +2,16 @@
 import type { ResolvedSource } from '../../activities/backup/backup.ts'
 import type { ReplayRequest } from '../../activities/restore/new-instance.ts'
 import type { ItemsAtRisk } from '../../src/contract/decisions.ts'
-import type { ParsedInput } from '../../src/contract/inputs.ts'
+import { type RestoreInput, selectsBaseBackup, toDriverOptions } from '../../src/contract/restore-request.ts'
 import type { RestoreDestination } from '../../src/contract/restore-sequence.ts'
 import { control } from '../lib/activity-options.ts'
-import { type Run, unlessEmpty } from '../lib/run-state.ts'
+import type { Run } from '../lib/run-state.ts'
 
 /** A restore whose destination is known. */
-export interface RestoreRequest extends Partial<Omit<ParsedInput<'restore'>, 'target'>> {
-  source: string
-  recoveryPoint: string
+export interface RestoreRequest extends RestoreInput {
   destination: RestoreDestination
-  /** True if the restore backs up the live data before it replaces that data. */
-  safetyBackup: boolean
   /** Set for a point-in-time recovery. Its target selects the recovery point. */
-  replay?: ReplayRequest & { switchWal?: boolean }
+  replay?: ReplayRequest
   /** The requested time (ISO 8601), if it only selects the backup. */
   notAfter?: string
   /** Set if a person has confirmed a preview. `atRisk` has the items that it showed. */
@@ -34,24 +30,28 @@ export async function resolveRestoreJob(run: Run, request: RestoreRequest): Prom
   const inPlace = destination.kind === 'in-place'
   const server = destination.kind === 'server' ? destination.server.name : undefined
   const resolved = await control.resolveSource({ source, scenario, inPlace, repositoryOnly: !inPlace, server })
-  return { ...resolved, run, request: resolved.lacksReplay ? withoutReplay(request) : request }
+  return { ...resolved, run, request: applyTarget(request, resolved) }
 }
 
-/** Converts a restore to a time into a restore of the last backup before that time. */
-function withoutReplay(request: RestoreRequest): RestoreRequest {
-  const { time, replay, ...rest } = request
-  const notAfter = time ?? replay?.target.time
-  return notAfter === undefined ? request : { ...rest, notAfter, tables: rest.tables ?? (replay && unlessEmpty(replay.tables)) }
+/** Decides what the target of a request means. Without WAL, a time selects the last backup before it. */
+function applyTarget(request: RestoreRequest, { lacksReplay }: ResolvedSource): RestoreRequest {
+  const { target, ...rest } = request
+  if (lacksReplay && target?.time !== undefined) return { ...rest, notAfter: target.time, replay: undefined }
+  // A point-in-time recovery restores all tables, and passes its target in `replay`.
+  return request.replay ? { ...rest, tables: undefined } : request
+}
+
+/** Returns the request for a restore to a new instance. */
+export function toNewInstanceRequest(input: RestoreInput): RestoreRequest {
+  const { target, tables = [], promote = true } = input
+  const replay = target && selectsBaseBackup(input) ? { target, tables, promote } : undefined
+  return { ...input, destination: { kind: 'new-instance' }, safetyBackup: false, replay }
 }
 
 /** Returns the input that all activities of a restore take. `options` is undefined if the request sets none. */
 export function toActivityInput(request: RestoreRequest, { id, repository }: { id: string; repository?: string }) {
-  const { source, destination, credentials, parts, tables, mode, time, sequence, endOfLog, skipDamaged } = request
-  const { roles, createRoles, skipUnrestorable, acceptDifferences } = request
-  // With a server, `into` is the name of the database, which the destination has.
-  const into = request.server === undefined ? request.into : undefined
-  const serverOptions = { roles, createRoles, skipUnrestorable, acceptDifferences }
-  const options = { parts, tables, into, mode, time, sequence, endOfLog, skipDamaged, ...serverOptions }
+  const { source, destination, credentials } = request
+  const options = toDriverOptions(request)
   const hasOptions = Object.values(options).some((value) => value !== undefined)
   return { source, id, repository, destination, credentials, options: hasOptions ? options : undefined }
 }

@@ -21,12 +21,9 @@ export interface RestorePoint extends PointLocation, RestorePreconditions {
 /** Selects the requested recovery point or, for a point-in-time recovery, the base backup that leads to the target. */
 export async function selectPoint(job: RestoreJob): Promise<RestorePoint> {
   const { run, request, host } = job
-  const { source, recoveryPoint, repository, time, endOfLog, replay, notAfter, tables } = request
+  const { source, recoveryPoint, repository, target: { time, endOfLog } = {}, switchWal, replay, notAfter, tables } = request
   const selection: Promise<ResolvedPoint> = replay
-    ? dataWorker(host, 'restore').planRecovery(
-        { source, repository, target: replay.target, switchWal: replay.switchWal },
-        JSON.stringify(replay.target),
-      )
+    ? dataWorker(host, 'restore').planRecovery({ source, repository, target: replay.target, switchWal }, JSON.stringify(replay.target))
     : resolvePoint(job, { source, recoveryPoint, usable: true, repository, replaysWal: endOfLog ?? time !== undefined, notAfter, tables })
   const { fallbackWarning, warnings, note, ...selected } = await selection
   await requireReadable({ source, ...selected })
@@ -59,7 +56,7 @@ export async function checkRequest({ run, request, host }: RestoreJob, point: Re
  * @throws INTEGRITY if no copy is intact, unless the request accepts the intact part of a damaged copy.
  */
 export async function checkStoredObjects(
-  { run, request, host, repositories = [] }: RestoreJob,
+  { run, request, host, format, repositories = [] }: RestoreJob,
   point: RestorePoint,
 ): Promise<RestorePoint> {
   const { source, id } = point
@@ -75,10 +72,11 @@ export async function checkStoredObjects(
   // The step ends as done even if the request accepts the damage, so the report needs the result itself.
   const damage = result.ok ? undefined : result.failures.join('; ')
   run.trace.storedObjects = { damage }
-  if (damage !== undefined && !request.skipDamaged)
+  // A damaged dump has no usable part.
+  if (damage !== undefined && !(request.skipUnrestorable && format !== 'dump'))
     throw workflowFailure('INTEGRITY', `Cannot restore ${id}: ${damage}`, {
       object: id,
-      next: `restore another recovery point: holdfast point list ${source}. To get the intact part of a folder or a bucket, add --skip-damaged`,
+      next: `restore another recovery point: holdfast point list ${source}. To get the intact part of a folder or a bucket, add --skip-unrestorable`,
     })
   run.setStep('checkObjects', 'done', damage && 'damaged: only the intact part is restored')
 

@@ -6,6 +6,7 @@ import { isDataWorker } from '../../src/contract/queues-and-roles.ts'
 import { isLiveDestination } from '../../src/contract/restore-sequence.ts'
 import { formatBytes, formatStopPosition } from '../../src/core/format.ts'
 import { cleanupWorker, type DataWorker, dataWorker } from '../lib/activity-options.ts'
+import { getStartedBy } from '../lib/audit.ts'
 import { tolerate, workflowFailure } from '../lib/failure.ts'
 import { withReplicaFallback } from '../lib/retry-on-replica.ts'
 import type { Placement } from '../lib/retry-on-worker.ts'
@@ -37,7 +38,7 @@ export const rollBackData = (job: RestoreJob, point: RestorePoint, area: Staging
  */
 export async function stageData(job: RestoreJob, point: RestorePoint, area: StagingArea) {
   const { run, request, host } = job
-  const { destination, relatedTables, requestedBy: owner } = request
+  const { destination, relatedTables, requestedBy: owner = getStartedBy() } = request
   const replay = request.replay && { ...request.replay, timeline: point.timeline }
   const name = `${replay ? 'pitr' : 'restore'}-${workflowInfo().runId.slice(-12)}${'r'.repeat(area.restarts)}`
 

@@ -25,6 +25,7 @@ import {
   loadCommandConfig,
   RETRIEVE_OPTION,
   withServices,
+  REASON_OPTION,
 } from '../context.ts'
 import { runAndPrint, runWorkflow } from '../follow.ts'
 
@@ -42,6 +43,8 @@ export function addBackupCommands(program: CliCommand): void {
     .option('--schema-version <version>', "record the version of the application's schema")
     .option('--verify <depth>', `verify the new recovery point: ${DEPTHS}`)
     .option('--repository <name>', 'store the backup only in this repository of the source')
+    .option(...REASON_OPTION)
+    .addOption(byOption())
     .option(...DETACH_OPTION)
     .handle(runBackup)
   program
@@ -53,6 +56,8 @@ export function addBackupCommands(program: CliCommand): void {
     .option('--repository <name>', 'verify the replica in this repository')
     .option(...AS_OF_OPTION)
     .option(...RETRIEVE_OPTION)
+    .option(...REASON_OPTION)
+    .addOption(byOption())
     .option(...DETACH_OPTION)
     .handle(runVerify)
   program

@@ -77,7 +77,7 @@ export function addPointCommands(program: CliCommand): void {
     .startsWorkflow(
       'holdRecoveryPoint',
       (_, { release, recoveryPoint }) => [`${release ? 'released' : 'held'} ${recoveryPoint}`],
-      ({ release, requestedBy, ...input }) => ({ ...input, held: !release, actor: requestedBy }),
+      ({ release, ...input }) => ({ ...input, held: !release }),
     )
   point
     .command('accept-shrink <source> <recovery-point>')
@@ -88,7 +88,7 @@ export function addPointCommands(program: CliCommand): void {
     .startsWorkflow(
       'holdRecoveryPoint',
       (_, { source, recoveryPoint }) => [`Accepted the current size of ${source}. The shrink guard no longer holds ${recoveryPoint}`],
-      ({ requestedBy, ...input }) => ({ ...input, acceptShrink: true, actor: requestedBy }),
+      (input) => ({ ...input, acceptShrink: true }),
     )
   point
     .command('replicate <source>')

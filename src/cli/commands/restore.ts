@@ -1,24 +1,21 @@
 /** Implements the commands that recover data: `restore`, `instance` and `projection rebuild`. */
-import { resolve } from 'node:path'
 import { Option } from 'commander'
-import { getSourceConfig } from '../../config/lookup.ts'
-import { isDump } from '../../config/schema.ts'
-import { resolveServerConnection, resolveServerDestination } from '../../config/server-destination.ts'
+import {
+  RESTORE_MODES,
+  type RestoreField,
+  type RestoreInput,
+  findRestoreConflict,
+  listUsedFields,
+  selectsBaseBackup,
+  toCommandOption,
+} from '../../contract/restore-request.ts'
+import { toKebabCase } from '../../contract/urls.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { resolveRelativeTime } from '../../core/format.ts'
-import type { Progress } from '../../core/progress.ts'
 import { quoteShellArg, parseNameValuePairs } from '../../core/shell.ts'
 import { SQL_FORMATS, type SqlFormat } from '../../core/sql-formats.ts'
-import { toOtherDatabase } from '../../drivers/postgres-logical/restore-target.ts'
 import { isAccessiblePath } from '../../filesystem/missing-files.ts'
-import { parseConnection } from '../../postgres/conninfo.ts'
-import { formatAddress } from '../../postgres/login-rights.ts'
-import { readKeyFile } from '../../repository/key-files.ts'
-import { isRepositoryUrl, openOfflineRepositories } from '../../restore/offline/repositories.ts'
-import { chooseOfflinePoint, restoreDirectly, restoreFromAnyCopy } from '../../restore/offline/restore.ts'
-import { resolveArgumentSecret } from '../../schema/secrets.ts'
-import { recordRepair, toRepair } from '../../storage/record-repair.ts'
-import { includeIfRetired } from '../../storage/retired-sources.ts'
+import { type OfflineOptions, incompleteOfflineError, isConnectionString, restoreOffline } from '../../restore/offline/run-request.ts'
 import { validateWorkflowInput } from '../../temporal/runs/control.ts'
 import { formatProgress } from '../../temporal/runs/describe.ts'
 import { formatCopyBackResult, formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
@@ -35,47 +32,21 @@ import {
   withServices,
 } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
-import { createServerSteps, createUnpackSteps, type ServerRequest } from '../../restore/offline/destinations.ts'
 import { addInstanceCommands, CREDENTIALS_OPTION } from './instances.ts'
-import { selectServer } from '../../postgres/client.ts'
 
-interface RestoreCommandOptions {
-  source?: string
-  recoveryPoint?: string
-  requestedBy: string
-  reason?: string
-  scenario?: string
-  repository?: string
-  asOf?: string
-  into?: string
-  table?: string[]
-  relatedTables: boolean
-  part?: string[]
-  mode?: string
-  skipDamaged?: true
-  time?: string
-  lsn?: string
-  xid?: string
-  restorePoint?: string
-  sequence?: number
-  endOfLog?: true
-  timeline?: number
-  server?: string
-  role?: string[]
-  createRoles?: true
-  skipUnrestorable?: true
-  acceptDifference?: string[]
-  sqlFile?: string
-  inPlace?: true
-  confirm?: string
-  credentials?: string
-  safetyBackup: boolean
-  offline?: true
+/** The options that describe the machine of an offline restore, and are not part of the request. */
+interface OfflineFlags {
   format?: SqlFormat
   identity?: string
   publicKey?: string[]
   engineSetting?: string[]
 }
+
+type RestoreCommandOptions = Omit<RestoreInput, 'target'> &
+  OfflineFlags &
+  Partial<Record<'table' | 'part' | 'role' | 'acceptDifference' | 'target', string[]>> & { time?: string; offline?: true }
+
+const TARGET_KINDS = 'lsn=16/B374D848, xid=7431, name=RESTORE_POINT, sequence=12 or end-of-log; also timeline=2'
 
 const RESTORE_EXAMPLES = `
 Examples:
@@ -87,7 +58,7 @@ Examples:
 
 /** Registers `restore`, `instance` and `projection`. */
 export function addRestoreCommands(program: CliCommand): void {
-  const restore = program
+  program
     .command('restore [source] [recovery-point]')
     // `source` is required. The parser treats it as optional so that `--offline` can print a complete example if it is missing.
     .usage('[options] <source> [recovery-point]')
@@ -100,28 +71,21 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--table <name>', 'restore this table, and show what a copy-back would change; repeatable', collectRepeated)
     .option('--no-related-tables', 'do not also restore the tables that refer to --table by foreign keys')
     .option('--part <name>', 'restore only this part, such as a file, a collection or a schema; repeatable', collectRepeated)
-    .option('--skip-damaged', 'restore the intact files or objects of a damaged backup; list the rest')
-    .option('--skip-unrestorable', 'go on without the objects that a PostgreSQL server rejects; list them')
+    .option('--skip-unrestorable', 'go on without damaged files, or objects that PostgreSQL rejects; list them')
     .option('--accept-difference <table>', 'keep this table even if its loaded rows differ; repeatable', collectRepeated)
     .optionsGroup('Point-in-time recovery (choose one target):')
     .option('--time <time>', 'like 2026-01-15T12:00:00Z or "20m ago"; without WAL, the last backup by then', (text) =>
       resolveRelativeTime(text),
     )
-    .option('--lsn <lsn>', 'recover to this WAL position, such as 16/B374D848')
-    .option('--xid <xid>', 'recover to this transaction')
-    .option('--restore-point <name>', 'recover to this named restore point')
-    .option('--sequence <number>', 'recover an event store up to this event', Number)
-    .option('--end-of-log', 'recover to the end of the archived WAL')
-    .option('--timeline <number>', 'timeline to follow, if the target is on several', Number)
+    .option('--target <kind=value>', `${TARGET_KINDS}; repeatable`, collectRepeated)
     .optionsGroup('Replacing existing data:')
     .option('--confirm <fingerprint>', 'do not ask: replace the data if it has this fingerprint')
     .option('--no-safety-backup', 'do not back up the live data first')
-    .addOption(new Option('--mode <mode>', 'refuse existing data (empty), replace it, or add to it (upsert)').choices(MODES))
+    .addOption(new Option('--mode <mode>', 'refuse existing data (empty), replace it, or add to it (upsert)').choices(RESTORE_MODES))
     .option(...CREDENTIALS_OPTION)
     .optionsGroup('Adapting a PostgreSQL database to its server:')
     .option('--role <old=new>', "give a role's objects to another role; repeatable", collectRepeated)
     .option('--create-roles', 'create the roles of the source that the server lacks')
-    .option('--sql-file <file>', 'with a connection string: run this file in the copy before it gets its name')
     .optionsGroup('Where to read from:')
     .option('--repository <name>', 'read from this repository; with --offline, also a URL such as s3://bucket/prefix')
     .option(...AS_OF_OPTION)
@@ -138,154 +102,90 @@ export function addRestoreCommands(program: CliCommand): void {
     .addOption(byOption())
     .option(...SCENARIO_OPTION)
     .addHelpText('after', RESTORE_EXAMPLES)
-  restore.handle<RestoreCommandOptions>(async (context, options) => {
-    const usedOptions = restore.options.filter((option) => restore.getOptionValueSource(option.attributeName()) === 'cli')
-    validateRestoreFlags(new Set(usedOptions.map(({ long }) => long)), options)
-    if (options.offline) return runOfflineRestore(context, options)
-    await runRestore(context, options)
-    return EXIT.ok
-  })
+    .handle<RestoreCommandOptions>((context, { offline, format, identity, publicKey, engineSetting, ...options }) => {
+      const flags = { format, identity, publicKey, engineSetting }
+      return (offline ? runOfflineRestore : runRestore)(context, buildRequest(options), flags)
+    })
   addInstanceCommands(program)
   addProjectionCommands(program)
 }
 
-const MODES = ['empty', 'replace', 'upsert']
-const TARGET_FLAGS = ['--time', '--lsn', '--xid', '--restore-point', '--sequence', '--end-of-log']
-/** The flags of a recovery that cannot start from a named recovery point or run in place. */
-const NEW_INSTANCE_FLAGS = ['--lsn', '--xid', '--restore-point', '--timeline']
-const DRIVER_FLAGS = ['--part', '--mode', '--skip-damaged']
+const refuse = (option: string, problem: string, next = `leave ${option} out`) =>
+  errors.inputInvalid(`${option} ${problem}`, { object: option, next })
 
-/** Maps each `restore` flag that is valid only together with another flag to the flags of which it needs one. */
-const REQUIRED_FLAGS = {
-  '--no-related-tables': ['--table'],
-  '--confirm': ['--in-place', '--server'],
-  '--no-safety-backup': ['--in-place', '--server'],
-  '--server': ['--into'],
-  '--role': ['--server', '--in-place'],
-  '--create-roles': ['--server'],
-  '--skip-unrestorable': ['--server', '--in-place'],
-  '--accept-difference': ['--server', '--in-place'],
-  '--sql-file': ['--server'],
-  '--format': ['--offline'],
-  '--identity': ['--offline'],
-  '--public-key': ['--offline'],
-  '--engine-setting': ['--offline'],
-}
-
-/** Rejects flags that would have no effect, because ignoring them would mislead the user. */
-function validateRestoreFlags(used: ReadonlySet<string | undefined>, options: RestoreCommandOptions): void {
-  const { recoveryPoint, repository, table, server } = options
-  const refuse = (flag: string, problem: string, next: string) => errors.inputInvalid(`${flag} ${problem}`, { object: flag, next })
-  const refuseCombination = (mode: string, flags: string[], hint = '') => {
-    const flag = flags.find((candidate) => used.has(candidate))
-    if (flag) throw refuse(flag, `cannot be combined with ${mode}`, `leave ${flag} out${hint}`)
+function buildRequest({
+  table: tables,
+  part: parts,
+  role,
+  acceptDifference,
+  time,
+  target = [],
+  ...fields
+}: RestoreCommandOptions): RestoreInput {
+  if (time !== undefined && !/^\d{4}-/.test(time))
+    throw refuse('--time', `cannot be "${time}"`, "write a time with its offset, like 2026-01-15T12:00:00+01:00, or like '20m ago'")
+  const targets = [...(time === undefined ? [] : [['time', time]]), ...target.map(parseTarget)]
+  return {
+    ...fields,
+    recoveryPoint: fields.recoveryPoint ?? 'latest',
+    target: targets.length > 0 ? Object.fromEntries(targets) : undefined,
+    tables,
+    parts,
+    roles: role && parseNameValuePairs(role, '--role', 'app=staging_app'),
+    acceptDifferences: acceptDifference,
   }
-  const target = TARGET_FLAGS.find((flag) => used.has(flag))
-
-  if (options.time !== undefined && !/^\d{4}-/.test(options.time))
-    throw refuse('--time', `cannot be "${options.time}"`, "write a time with its offset, like 2026-01-15T12:00:00+01:00, or like '20m ago'")
-  if (used.has('--offline') && used.has('--in-place')) refuseCombination('--offline --in-place', ['--into', '--format', '--end-of-log'])
-  if (used.has('--server')) {
-    const walFlags = TARGET_FLAGS.filter((flag) => flag !== '--sequence' && flag !== '--time')
-    refuseCombination('--server', ['--in-place', '--table', '--credentials', '--format', ...DRIVER_FLAGS, ...walFlags])
-    if (used.has('--sql-file') && !isConnectionString(server ?? ''))
-      throw refuse(
-        '--sql-file',
-        'needs --offline and a connection string in --server',
-        'name the file in servers.NAME.sqlFiles of holdfast.yaml',
-      )
-    // A connection string can have a password, which must not enter the history of a workflow.
-    if (!used.has('--offline') && isConnectionString(server ?? ''))
-      throw refuse('--server', 'takes the name of a server, unless you add --offline', 'add the connection to servers in holdfast.yaml')
-  }
-  const copyBackHint = ': the restore prints the command that copies the table into the live database'
-  if (table) refuseCombination('--table', [...DRIVER_FLAGS, '--in-place'], copyBackHint)
-  if (used.has('--offline'))
-    refuseCombination('--offline, which restores the whole recovery point', [...DRIVER_FLAGS, '--table', '--scenario', '--sequence'])
-  else if (repository?.includes(':'))
-    throw refuse(
-      '--repository',
-      'needs --offline',
-      'add --offline, or choose a repository of holdfast.yaml that has replicas of the source',
-    )
-
-  if (target && (recoveryPoint !== undefined || used.has('--in-place') || server)) {
-    const start = used.has('--in-place') ? '--in-place' : 'a recovery point'
-    refuseCombination(start, NEW_INSTANCE_FLAGS, '. Such a restore can stop at --time, --sequence or --end-of-log')
-    const flag = ['--table', '--offline'].find((candidate) => used.has(candidate))
-    if (flag && recoveryPoint !== undefined)
-      throw refuse(target, `cannot be combined with both a recovery point and ${flag}`, `leave ${recoveryPoint} out`)
-  } else if (target) {
-    // Without WAL, a time only selects a backup, and the driver decides which options fit.
-    if (target !== '--time') refuseCombination(target, table || used.has('--offline') ? DRIVER_FLAGS : [...DRIVER_FLAGS, '--into'])
-  } else if (used.has('--timeline')) throw refuse('--timeline', 'needs --time', 'add --time or another target, or leave --timeline out')
-
-  for (const [flag, required] of Object.entries(REQUIRED_FLAGS))
-    if (used.has(flag) && !required.some((other) => used.has(other)))
-      throw refuse(flag, `needs ${required.join(' or ')}`, `add ${required[0]}, or leave ${flag} out`)
-  if (used.has('--credentials') && !used.has('--in-place') && !(table && used.has('--into')))
-    throw refuse(
-      '--credentials',
-      'needs --in-place, or --table with --into',
-      'leave it out: this restore does not write to the live system',
-    )
-  if (used.has('--into') && table && table.length > 1) throw refuse('--into', 'takes the rows of one table only', 'name one --table')
 }
 
-/** Returns the target of a point-in-time recovery, or undefined if no option sets one. */
-function getRecoveryTarget({ time, lsn, xid, restorePoint: name, sequence, endOfLog, timeline }: RestoreCommandOptions) {
-  const target = { time, lsn, xid, name, sequence, endOfLog, timeline }
-  const given = Object.entries(target).filter(([, value]) => value !== undefined)
-  return given.length > 0 ? (Object.fromEntries(given) as Partial<typeof target>) : undefined
+function parseTarget(text: string): [string, unknown] {
+  if (text === 'end-of-log') return ['endOfLog', true]
+  const [, kind, value] = /^(lsn|xid|name|sequence|timeline)=(.+)$/.exec(text) ?? []
+  if (!kind) throw refuse('--target', `cannot be "${text}"`, `write ${TARGET_KINDS}. For a time, use --time`)
+  return [kind, kind === 'sequence' || kind === 'timeline' ? Number(value) : value]
 }
 
-const getServerOptions = ({ server, role, createRoles, skipUnrestorable, acceptDifference }: RestoreCommandOptions) => ({
-  server,
-  roles: role && parseNameValuePairs(role, '--role', 'app=staging_app'),
-  createRoles,
-  skipUnrestorable,
-  acceptDifferences: acceptDifference,
-})
-
-/** Returns the workflow that performs the restore, and its input. */
-function selectRestoreWorkflow(options: RestoreCommandOptions) {
-  const { source, repository, asOf, scenario, table: tables } = options
-  const recoveryTarget = getRecoveryTarget(options)
-  const hasDriverOption = !tables && [options.into, options.part, options.mode, options.skipDamaged].some((value) => value !== undefined)
-  if (recoveryTarget && options.recoveryPoint === undefined && !options.inPlace && !options.server && !hasDriverOption)
-    return ['pointInTimeRecovery', { source, repository, asOf, scenario, tables, target: recoveryTarget }] as const
-
-  const { recoveryPoint = 'latest', requestedBy, reason, confirm, safetyBackup, part: parts, mode, skipDamaged } = options
-  const target = options.inPlace ? 'in-place' : 'new-instance'
-  const relatedTables = options.relatedTables && options.into === undefined
-  const scope = tables
-    ? { tables, relatedTables }
-    : { parts, into: options.into, mode, ...recoveryTarget, skipDamaged, credentials: options.credentials, ...getServerOptions(options) }
-  return [
-    'restore',
-    { source, repository, asOf, scenario, recoveryPoint, requestedBy, reason, target, confirm, safetyBackup, ...scope },
-  ] as const
+/** Checks a request, and returns the type of its workflow. Conflicts are reported first, with the names of the options. */
+function validateRequest(request: RestoreInput) {
+  const conflict = findRestoreConflict(request, toCommandOption)
+  if (conflict) throw errors.inputInvalid(conflict.message, conflict)
+  const type = selectsBaseBackup(request) ? 'pointInTimeRecovery' : 'restore'
+  validateWorkflowInput(type, request)
+  return type
 }
 
 /**
  * Runs the restore workflow and prints its result. With `--table` and `--into`, also copies the restored rows into a new table in the live
  * database, and then discards the restored instance.
  */
-async function runRestore(context: CommandContext, options: RestoreCommandOptions): Promise<void> {
-  const { source, table: tables, into, requestedBy, credentials } = options
+async function runRestore(context: CommandContext, request: RestoreInput, flags: OfflineFlags): Promise<void> {
+  const { source, tables, into, requestedBy, reason, credentials } = request
   if (source === undefined)
     throw errors.inputInvalid("missing required argument 'source'", { object: 'source', next: 'holdfast restore --help' })
-  const [type, input] = selectRestoreWorkflow(options)
-  const copyBack = { source, tables, into, requestedBy, credentials }
-  // Refuse an invalid copy-back before the restore creates an instance.
-  if (tables && into !== undefined) validateWorkflowInput('copyBack', { ...copyBack, instance: 'pending' })
+  for (const [flag, value] of Object.entries(flags)) if (value) throw refuse(`--${toKebabCase(flag)}`, 'needs --offline', 'add --offline')
+  if (request.repository?.includes(':'))
+    throw refuse(
+      '--repository',
+      'needs --offline',
+      'add --offline, or choose a repository of holdfast.yaml that has replicas of the source',
+    )
+  // A connection string can have a password, which must not enter the history of a workflow.
+  if (isConnectionString(request.server))
+    throw refuse('--server', 'takes the name of a server, unless you add --offline', 'add the connection to servers in holdfast.yaml')
+
+  // An invalid copy-back is refused before the restore creates an instance.
+  const copyBack = tables && into !== undefined ? { source, tables, into, requestedBy, reason, credentials } : undefined
+  const input = copyBack ? { ...request, into: undefined, credentials: undefined, relatedTables: false } : request
+  const type = validateRequest(input)
+  if (copyBack && copyBack.tables.length > 1) throw refuse('--into', 'takes the rows of one table only', 'name one --table')
+  if (copyBack) validateWorkflowInput('copyBack', { ...copyBack, instance: 'pending' })
+
   const restored = await runWorkflow(context, type, input)
-  if (!tables || into === undefined || !restored.tables?.length)
-    return context.output.result(restored, formatWorkflowResult(type, restored))
+  if (!copyBack || !restored.tables?.length) return context.output.result(restored, formatWorkflowResult(type, restored))
 
   const instance = { source, instance: restored.instance, host: restored.host }
   const copied = await runWorkflow(context, 'copyBack', { ...copyBack, ...instance }).catch((error: unknown) => {
-    context.output.note(`to try again: ${restored.tables?.[0]?.copyBack} --into ${quoteShellArg(into)}\n${formatDiscardHint(instance)}`)
+    context.output.note(
+      `to try again: ${restored.tables?.[0]?.copyBack} --into ${quoteShellArg(copyBack.into)}\n${formatDiscardHint(instance)}`,
+    )
     throw error
   })
   await runWorkflow(context, 'discardInstance', instance)
@@ -293,64 +193,38 @@ async function runRestore(context: CommandContext, options: RestoreCommandOption
   context.output.result(result, formatCopyBackResult(result))
 }
 
-async function runOfflineRestore(context: CommandContext, options: RestoreCommandOptions): Promise<number> {
-  const { output } = context
-  const { source, recoveryPoint: point = 'latest', asOf } = options
-
-  // The configuration is read only for what the options leave open, because it may be lost or broken.
-  const isUrl = isRepositoryUrl(options.repository)
-  const isName = options.repository !== undefined && !isUrl
-  const isComplete = isUrl && options.identity && options.publicKey
-  const usesConfig = source && (isName || (!isComplete && (await isAccessiblePath(context.options.config))))
-  const config = usesConfig
-    ? await withServices(context, (services, loaded) => (isUrl ? Promise.resolve(loaded) : includeIfRetired(services, loaded, source)))
-    : undefined
-  const live = source && options.inPlace ? await resolveOfflineInPlace(context, { ...options, source }) : undefined
-  const into = live?.server.database ?? options.into
-  const repository = options.repository ?? (source && config && getSourceConfig(config, source).repository)
-  const { identity: identityFile = config?.encryption.identityFile } = options
-  const publicKeys = options.publicKey ? parsePublicKeys(options.publicKey) : config?.signing.publicKeys
-  if (!source || !repository || !identityFile || !publicKeys) {
-    const next = `holdfast restore --offline --repository ${config ? repository : 'folder:/backups'} --identity identity.txt --public-key <id=base64> --into /srv/restored ${source ?? 'orders'}`
-    throw errors.inputInvalid('--offline needs a source, --repository, --identity, --public-key and --into', { object: '--offline', next })
+/** Refuses the fields of a request that an offline restore would ignore. */
+function refuseOfflineConflicts(request: RestoreInput, { format }: OfflineFlags): void {
+  const used = listUsedFields(request)
+  const exclude = (fields: RestoreField[], other: string) => {
+    for (const field of fields) if (used.has(field)) throw refuse(toCommandOption(field), `cannot be combined with ${other}`)
   }
-  if (!into)
-    throw errors.inputInvalid('--offline needs --into', {
-      object: '--offline',
-      next: 'add --into with a new folder, or with the database for --server',
-    })
+  exclude(['parts', 'mode', 'tables', 'target.sequence'], '--offline, which restores the whole recovery point')
+  exclude(['reason', 'scenario'], '--offline, which writes no audit record')
+  if (request.inPlace) exclude(['into', 'target.endOfLog'], '--offline --in-place')
+  else if (!request.server) exclude(['skipUnrestorable'], 'an offline restore into a folder')
+  if (format) exclude(['inPlace', 'server'], '--format')
+  if (used.has('recoveryPoint')) exclude(['target'], 'both a recovery point and --offline')
+}
 
-  const target = getRecoveryTarget(options)
-  if (target) validateWorkflowInput('pointInTimeRecovery', { source, target })
-  const engineSettings = options.engineSetting && parseNameValuePairs(options.engineSetting, '--engine-setting', 'repo1-path=/mnt/backups')
-  const { server, format } = options
-  const database = server === undefined ? live : await resolveOfflineServer(context, { ...options, source, into, server })
-  await readKeyFile('identity', identityFile)
-  const repositories = openOfflineRepositories({
-    source,
-    config,
-    repository: options.repository,
-    asOf,
-    identityFile,
-    publicKeys,
-    engineSettings,
-  })
-  const onProgress = (progress: Progress) => output.progress(output.live ? formatProgress(progress) : progress.phase)
-  const { repository: _, ...result } = await withInterruptSignal(async (signal) => {
-    const choice = await chooseOfflinePoint(repositories, { recoveryPoint: point, target })
-    return restoreFromAnyCopy(repositories, choice, { signal, onProgress }, async (opened) => {
-      const steps = database ? createServerSteps(database) : createUnpackSteps({ into: resolve(into), format, target: choice.target })
-      const restored = await restoreDirectly(opened, steps)
-      if (choice.note) restored.notes.unshift(choice.note)
-      if (steps.destination.kind === 'in-place') {
-        const repair = toRepair(opened.manifest, {})
-        restored.warnings.push(...(await withServices(context, ({ catalog }, config) => recordRepair({ config, catalog }, source, repair))))
-        restored.next.push(`holdfast backup ${source}`)
-      }
-      return { id: choice.id, ...restored }
-    })
-  }).finally(repositories.close)
+async function runOfflineRestore(context: CommandContext, request: RestoreInput, flags: OfflineFlags): Promise<number> {
+  const { output } = context
+  if (request.source === undefined) throw incompleteOfflineError()
+  refuseOfflineConflicts(request, flags)
+  // The folder of an offline restore takes the place of a new instance.
+  validateRequest(request.server ? request : { ...request, into: undefined })
 
+  const options: Omit<OfflineOptions, 'signal'> = {
+    format: flags.format,
+    identityFile: flags.identity,
+    publicKeys: flags.publicKey && parsePublicKeys(flags.publicKey),
+    engineSettings: flags.engineSetting && parseNameValuePairs(flags.engineSetting, '--engine-setting', 'repo1-path=/mnt/backups'),
+    hasConfig: await isAccessiblePath(context.options.config),
+    withServices: (use) => withServices(context, use),
+    onLimit: (limit) => output.note(`note: ${limit}`),
+    onProgress: (progress) => output.progress(output.live ? formatProgress(progress) : progress.phase),
+  }
+  const result = await withInterruptSignal((signal) => restoreOffline(request, { ...options, signal }))
   output.result(result, [
     `restored ${result.id}`,
     ...[...result.files, ...result.notes].map((line) => `  ${line}`),
@@ -374,52 +248,6 @@ function parsePublicKeys(pairs: string[]): Record<string, string> {
       next: 'copy the id and the key from signing.publicKeys of the worker that signs, like --public-key key-2026=mQ9x…=',
     })
   return parseNameValuePairs(pairs, '--public-key', 'key-2026=mQ9x…=')
-}
-
-/** Resolves `--offline --in-place` to the source's own database, which is reached with the login for restores. */
-function resolveOfflineInPlace(context: CommandContext, options: RestoreCommandOptions & { source: string }): Promise<ServerRequest> {
-  const { source, credentials, confirm } = options
-  return withServices(context, async ({ liveConnection }, config) => {
-    if (!isDump(getSourceConfig(config, source)))
-      throw errors.inputInvalid(`--in-place and --offline cannot be combined: ${source} is not backed up as a PostgreSQL dump`, {
-        object: '--in-place',
-        next: 'use --offline to restore into a folder, or --in-place to replace live data',
-      })
-    const live = await liveConnection(source, { credentials })
-    const { user = '', dbname: database = user } = parseConnection(live)
-    const onLimit = (limit: string) => context.output.note(`note: ${limit}`)
-    onLimit('an offline restore takes no safety backup, and stops no application')
-    const server = { name: formatAddress(live), database, isSource: true }
-    return { ...getServerOptions(options), source, confirm, onLimit, server, connection: toOtherDatabase(live, database) }
-  })
-}
-
-/** A name cannot contain the characters of a connection string, a URL or a secret reference. */
-const isConnectionString = (server: string): boolean => /[=:]/.test(server)
-
-/** Resolves `--server` of an offline restore. A configured name means the same as in a workflow. A connection string always gets a copy. */
-async function resolveOfflineServer(
-  context: CommandContext,
-  options: RestoreCommandOptions & { source: string; server: string; into: string },
-): Promise<ServerRequest> {
-  const { source, server, into, sqlFile, confirm } = options
-  const request = { ...getServerOptions(options), source, confirm, onLimit: (limit: string) => context.output.note(`note: ${limit}`) }
-  if (isConnectionString(server)) {
-    const connection = await selectServer(await resolveArgumentSecret(server), { role: 'primary' })
-    const script = sqlFile && resolve(sqlFile)
-    return { ...request, connection, server: { name: formatAddress(connection), database: into, isSource: false, script } }
-  }
-  return withServices(context, async ({ liveConnection }, config) => {
-    const { destination, roles } = await resolveServerDestination({ config, liveConnection }, options)
-    if (destination.isSource)
-      request.onLimit(`${into} on ${server} is the live database of ${source}, so this is a restore in place, without a safety backup`)
-    return {
-      ...request,
-      connection: await resolveServerConnection(config, server),
-      server: destination,
-      roles: { ...roles, ...request.roles },
-    }
-  })
 }
 
 function addProjectionCommands(program: CliCommand): void {

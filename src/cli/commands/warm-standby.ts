@@ -1,4 +1,5 @@
 /** Implements `warm-standby`, for a database on another server that the backups keep up to date. */
+import { Option } from 'commander'
 import { DETACH_OPTION, REASON_OPTION, SCENARIO_OPTION, byOption } from '../context.ts'
 import { runAndPrint } from '../follow.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
@@ -17,7 +18,9 @@ export function addWarmStandbyCommands(program: CliCommand): void {
     .command('promote <source> [recoveryPoint]')
     .description('open the warm standby to applications, by default with the newest backup')
     .option('--confirm <source>', 'do not ask: repeat the name of the source')
-    .option('--offline', 'promote from this machine, without Temporal or a worker', false)
+    .addOption(
+      new Option('--offline', 'promote from this machine, without Temporal, a worker or an audit record').conflicts(['reason', 'scenario']),
+    )
     .option(...SCENARIO_OPTION)
     .option(...REASON_OPTION)
     .addOption(byOption())

@@ -44,7 +44,7 @@ async function writeObjectFiles(job: RestoreJob<BucketSourceConfig>): Promise<Pi
   // The local index lists only the requested objects. It is the only record of their metadata and tags.
   const requested = createRequestedKeys(job.options.parts)
   const segments = job.manifest.artifacts.filter(({ role }) => role === 'objects')
-  const isDamaged = job.options.skipDamaged ? await scanForDamage(job.artifacts, segments) : undefined
+  const isDamaged = job.options.skipUnrestorable ? await scanForDamage(job.artifacts, segments) : undefined
   const skipped: string[] = []
   const entries = filterItems(streamIndex(job), (entry) => {
     if (!requested.matches(entry.key)) return false

@@ -12,7 +12,7 @@ export const driver: Driver<FilesSourceConfig> = {
   restore,
   verify,
   increments: 'deltas',
-  restoreOptions: ['parts', 'into', 'skipDamaged'],
+  restoreOptions: ['parts', 'into', 'skipUnrestorable'],
   partsHint: 'files or folders, like etc/nginx',
   inPlace,
   programs: ({ git, gpg }) => [

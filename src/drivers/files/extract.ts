@@ -35,7 +35,7 @@ export type TreeReadJob = Omit<RestoreJob<FilesSourceConfig>, 'dir'> & {
 export async function findLostPaths(job: TreeReadJob): Promise<Set<BytePath>> {
   if (requireArtifactByRole(job.manifest, 'tree')['inner'] === 'gpg')
     throw errors.inputInvalid(`Cannot skip the damaged part of ${job.manifest.id}: GPG encrypted it as one message`, {
-      object: 'skipDamaged',
+      object: 'skipUnrestorable',
       next: `restore another recovery point: holdfast point list ${job.source}`,
     })
   const isDamaged = await scanForDamage(

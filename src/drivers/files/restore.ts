@@ -20,7 +20,7 @@ import { commitStagedTree, requireEmpty, resolveMode } from './swap.ts'
 
 /** Restores the files to the scratch directory, or to the directory given by the option `into`. The live tree is never changed. */
 export async function restore(request: RestoreJob<FilesSourceConfig>): Promise<RestoreOutput> {
-  const job = { ...request, lostPaths: request.options.skipDamaged ? await findLostPaths(request) : undefined }
+  const job = { ...request, lostPaths: request.options.skipUnrestorable ? await findLostPaths(request) : undefined }
   const { config, dir, manifest } = job
   const { into } = job.options
   const patterns = compilePatterns(job.options.parts ?? ['*'])

@@ -205,7 +205,7 @@ export function replayFailure(log: ReplayLog, object: string, cause?: unknown): 
       `the archived WAL ends before the target: ${progress}${badRecord ? `; the server logged: ${badRecord}` : ''}`,
       {
         ...options,
-        next: 'check the target; or choose an earlier target, or --end-of-log',
+        next: 'check the target; or choose an earlier target, or --target end-of-log',
       },
     )
   if (log.isInconsistent || DAMAGE.test(fatal))

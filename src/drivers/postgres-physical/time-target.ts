@@ -94,7 +94,10 @@ function toSortableTime(time: string): string {
 const notReachedError = (target: string, missing: string, last: TransactionRecord | undefined) =>
   errors.targetNotReached(
     `the archived WAL ends before the target ${target}: ${last ? `its last transaction is from ${last.time}, and ` : ''}the archive does not have ${missing}`,
-    { object: missing, next: 'choose an earlier target, or --end-of-log, which gives the same state if nothing was committed since' },
+    {
+      object: missing,
+      next: 'choose an earlier target, or --target end-of-log, which gives the same state if nothing was committed since',
+    },
   )
 
 /** Maximum total size of the downloaded segments that are kept for replay. */

@@ -229,7 +229,7 @@ function requireTimeOrLatest(to: ReplayStopTarget): void {
   if (to.time !== undefined || to.endOfLog) return
   throw errors.inputInvalid('Cannot recover to this target: Raft WAL can be replayed only to a time or to its end', {
     object: Object.keys(to)[0] ?? 'target',
-    next: 'use --time, like --time 2026-01-15T12:00:00Z, or --end-of-log',
+    next: 'use --time, like --time 2026-01-15T12:00:00Z, or --target end-of-log',
   })
 }
 
@@ -372,7 +372,7 @@ function requireCompleteUntil({ archive, gap, segments, through, completeUntil }
   const end = segments.length > 0 ? `, last written at ${completeUntil.toISOString()}` : ''
   throw errors.targetNotReached(`the archive ${archive.name} ends with entry ${through}${end}; later writes up to ${time} may be missing`, {
     object: id,
-    next: 'wait until the WAL is archived, choose an earlier time, or use --end-of-log to replay all archived WAL',
+    next: 'wait until the WAL is archived, choose an earlier time, or use --target end-of-log to replay all archived WAL',
   })
 }
 

@@ -6,15 +6,14 @@ import { parseDurationMs } from '../../core/format.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { type Warning, toWarnings } from '../../core/warnings.ts'
 import { getStandbySwitch, getStepHost, getStepType, listSteps } from '../../failover/steps/registry.ts'
-import { recordNote } from '../../storage/record-repair.ts'
 import type { StandbyServices } from '../../storage/update-warm-standby.ts'
 import {
-  PROMOTION_TIMEOUT_SECONDS,
   type PromotionTarget,
   cleanUpPromotion,
   endPromotion,
   openPromotion,
   preparePromotion,
+  recordStandbyPromotion,
 } from '../promote-warm-standby.ts'
 
 /**
@@ -27,18 +26,9 @@ export function promoteDirectly(services: StandbyServices, target: PromotionTarg
   return runPromotionSequence({
     complete: () => preparePromotion(services, target, driver),
     open: (completed) => openPromotion(services, source, completed, driver),
-    async announce({ address, server, database, recoveryPoint, dataTime }) {
-      report(`${address} accepts connections`)
-      const at = new Date().toISOString()
-      const note = { reason: 'offline promotion', at, promotion: { server, database, recoveryPoint, dataTime, at } }
-      const failures = await recordNote(services, source, note, PROMOTION_TIMEOUT_SECONDS)
-      return toWarnings(
-        'not-recorded',
-        ...failures.map(
-          ({ repository, problem }) =>
-            `Cannot record the promotion in ${repository}, so the status may still offer this standby: ${problem}`,
-        ),
-      )
+    announce(opened) {
+      report(`${opened.address} accepts connections`)
+      return recordStandbyPromotion(services, opened)
     },
     cleanUp: (completed) => cleanUpPromotion(services, source, completed, driver),
     runUserSteps: () => runSteps(services.config, source, driver.signal, report),

@@ -63,8 +63,8 @@ export function addDestructiveTools(addTool: AddTool, context: McpContext): void
     operatorAction: 'restore',
     async handle({ source: name, backup_id: recoveryPoint, reason, new_instance, target_path: into }) {
       const source = await resolveBackupSource(context, name, recoveryPoint)
-      const target = new_instance || into !== undefined ? 'new-instance' : 'in-place'
-      const run = await startAndWait(context, 'restore', { source, recoveryPoint, requestedBy: person.name, reason, target, into })
+      const inPlace = !new_instance && into === undefined
+      const run = await startAndWait(context, 'restore', { source, recoveryPoint, requestedBy: person.name, reason, inPlace, into })
       const pending = toPendingRequest(run)
       if (pending) return pending
       const result = unwrapRunResult(run)

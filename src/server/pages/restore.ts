@@ -1,7 +1,7 @@
 /** The restore page of a source: selects a recovery point or a time, and what to restore where. */
 import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
-import { getConfigEntry } from '../../config/lookup.ts'
+import { getConfigEntry, getSourceConfig } from '../../config/lookup.ts'
 import { isPostgres, isDump } from '../../config/schema.ts'
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { formatBytes, formatLocalTime, formatTimeSpan, getLocalTimeZone, plural } from '../../core/format.ts'
@@ -18,7 +18,7 @@ import type { WebContext } from '../api.ts'
 import { hasRole, roleToStart } from '../roles.ts'
 import { sourcePagePath } from '../../contract/urls.ts'
 import { commandSnippet, emptyState, figureList, linkButton, notice, pageHeading, panel, renderTable, renderTime } from './components.ts'
-import { type FormContext, inputField, optionalCredentials, selectField, startForm } from './forms.ts'
+import { type FormContext, inputField, optionalCredentials, selectField, startForm, checkbox } from './forms.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { renderKind, verificationBadge } from './recovery-points.ts'
 import { readTableChoices, renderTablePicker, type TableChoices } from './restore-tables.ts'
@@ -37,6 +37,8 @@ interface RestorePageData {
   isPointInTime?: boolean
   /** A description of the parts of a recovery point that can be restored individually. Absent if the driver cannot restore parts. */
   partsHint?: string | undefined
+  /** True if the driver can leave out damaged files or rejected objects. */
+  canSkip?: boolean
   /** Set if individual tables can be restored and then copied into the live database. */
   tables?: TableChoices | undefined
   /** The names of the servers that the source can be restored to. */
@@ -82,7 +84,8 @@ async function readDriverChoices(context: WebContext, source: string): Promise<P
   const driver = await context.services.repositoryDriver(source, context.config.sources[source]?.host)
   const partsHint = driver.restoreOptions?.includes('parts') ? (driver.partsHint ?? 'names of its parts') : undefined
   const { wal, problem } = await readSourceWindows(context, source)
-  return { partsHint, windows: wal, windowProblem: problem }
+  const canSkip = driver.restoreOptions?.includes('skipUnrestorable') || isDump(getSourceConfig(context.config, source))
+  return { partsHint, canSkip, windows: wal, windowProblem: problem }
 }
 
 const canRestore = ({ person }: FormContext): boolean => hasRole(person, roleToStart('restore'))
@@ -216,7 +219,10 @@ function renderForm(data: RestorePageData, context: FormContext): string {
           'In place',
           'Replaces the live data, after you have confirmed a preview. A safety backup is taken first. A dropped database is created again.',
           false,
-          optionalCredentials(source),
+          optionalCredentials(source) +
+            (hasRole(context.person, 'admin')
+              ? checkbox('safetyBackup', 'Take no safety backup, for example because the live data is corrupt', 'false')
+              : ''),
         ),
   ]
   const timeHint = `A time before the mistake, in ${getLocalTimeZone()}.`
@@ -224,6 +230,7 @@ function renderForm(data: RestorePageData, context: FormContext): string {
     isPointInTime ? inputField('target.time', 'Target time', { type: 'datetime-local', required: true, hint: timeHint }) : '',
     html`<fieldset class="scopes"><legend class="visually-hidden">What to restore</legend>!${choices}</fieldset>`,
     partsHint && !isPointInTime ? inputField('parts[]', 'Parts', { hint: `Optional: ${partsHint}, separated by commas.` }) : '',
+    data.canSkip && !isPointInTime ? checkbox('skipUnrestorable', 'Go on without the items that cannot be restored, and list them') : '',
     inputField('reason', 'Reason', { hint: 'Optional. It is shown with the run and stored in the audit log.' }),
   ].join('')
   const form = isPointInTime
@@ -245,10 +252,10 @@ const renderScope = (value: string, title: string, explanation: string, isSelect
  */
 export function applyRestoreScope({ scope, ...input }: Record<string, unknown>): Record<string, unknown> {
   if (scope === undefined) return input
-  const { tables, relatedTables, proposesPoint, credentials, server, into, parts, ...shared } = input
-  if (scope === 'server') return { ...shared, server, into }
-  if (scope === 'in-place') return { ...shared, parts, target: 'in-place', credentials }
-  if (scope !== 'tables') return parts ? { ...shared, parts } : shared
+  const { tables, relatedTables, proposesPoint, credentials, safetyBackup, skipUnrestorable, server, into, parts, ...shared } = input
+  if (scope === 'server') return { ...shared, server, into, skipUnrestorable }
+  if (scope === 'in-place') return { ...shared, parts, inPlace: true, credentials, safetyBackup, skipUnrestorable }
+  if (scope !== 'tables') return { ...shared, parts, skipUnrestorable }
   if (tables === undefined) throw errors.inputInvalid('No table is selected', { object: 'tables', next: 'go back and select a table' })
   return {
     ...shared,

@@ -117,7 +117,6 @@ const LOCAL_TIME = /^\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d)?$/
  * which the page displays. JSON values come from hidden fields that repeat the input of an earlier run.
  */
 function parseFieldValue(name: string, text: string): unknown {
-  if (name === 'sequence') return Number(text)
   if (text === 'true' || text === 'false') return text === 'true'
   try {
     if (LOCAL_TIME.test(text)) return new Date(text).toISOString()

@@ -162,7 +162,7 @@ function renderFailure(run: RunDescription, context: FormContext): string {
 /** Offers to repeat a failed write to the live system with a privileged login, if the login may have been the cause. */
 function renderCredentialsForm(run: RunDescription, context: FormContext): string {
   const { type, input = {}, failure } = run
-  if (type !== 'copyBack' && type !== 'dropKeptDatabase' && input['target'] !== 'in-place') return ''
+  if (type !== 'copyBack' && type !== 'dropKeptDatabase' && !input['inPlace']) return ''
   if (input['credentials'] === undefined && !failure?.needsLogin) return ''
   const source = String(input['source'])
   const form = renderRestartForm(run, context, 'Try again with this login', credentialsField(source, { required: true }))

@@ -6,6 +6,7 @@ import { mapConcurrently } from '../../concurrency/parallel.ts'
 import { getConfigEntry, getDrillConfig, getSourceConfig, selectRepositories, getWarmStandby } from '../../config/lookup.ts'
 import { type Config, isDump, isPostgres, type SourceConfig } from '../../config/schema.ts'
 import type { ParsedInput, WorkflowType } from '../../contract/inputs.ts'
+import { type RestoreInput, selectsBaseBackup, toDriverOptions } from '../../contract/restore-request.ts'
 import { errors } from '../../core/errors.ts'
 import type { PointSummary } from '../../core/records.ts'
 import { choosePoint, newestFirst, isPointAlias } from '../../core/select-point.ts'
@@ -58,7 +59,7 @@ export async function checkRunRequest(services: CatalogOpener, config: Config, t
   if (type === 'migrate') getConfigEntry('migration', settings.migrations, request.run ?? '')
   // The data directory of a source in a failover group is a setting of its sites.
   const dataDir = retired ? undefined : listSourceNodes(config, source)[0]?.dataDir
-  if (type === 'restore') await requireFittingOptions(source, { ...settings, ...(dataDir && { dataDir }) }, request)
+  if (type === 'restore') await requireFittingOptions(source, { ...settings, ...(dataDir && { dataDir }) }, input)
 
   // The repositories may have had other recovery points at the time of `asOf`.
   const { recoveryPoint = 'latest' } = request
@@ -82,7 +83,7 @@ export async function checkRunRequest(services: CatalogOpener, config: Config, t
     })
 }
 
-const needsLiveSource = ({ target, server, tables }: RunRequest): boolean => (target === 'in-place' && !server) || tables !== undefined
+const needsLiveSource = ({ inPlace, tables }: RunRequest): boolean => inPlace || tables !== undefined
 
 function requireConfiguredNames(config: Config, type: WorkflowType, request: RunRequest): void {
   const references: [noun: string, section: Record<string, unknown>, name: unknown][] = [
@@ -101,24 +102,21 @@ function requireConfiguredNames(config: Config, type: WorkflowType, request: Run
 }
 
 /** Throws INPUT_INVALID if the driver of the source does not support a restore. `time` is left to the run, which may select a dump by it. */
-async function requireFittingOptions(source: string, config: SourceConfig, request: RunRequest): Promise<void> {
-  const { server, target, tables, parts, mode, sequence, endOfLog, skipDamaged, roles, createRoles } = request
-  const { skipUnrestorable, acceptDifferences } = request
+async function requireFittingOptions(source: string, config: SourceConfig, request: Partial<RestoreInput>): Promise<void> {
+  const { server, inPlace = false, tables } = request
   const driver = await loadDriver(config)
   const refuse = (problem: string, next = `restore to a new instance: holdfast restore ${source}`) =>
     errors.inputInvalid(problem, { object: source, next })
 
   if (server !== undefined && !driver.inPlace?.restoreOptions?.includes('server'))
     throw refuse(`Cannot restore ${source} to a server: only the driver postgres-logical makes dumps`)
-  if (target === 'in-place' && !driver.inPlace)
+  if (inPlace && !driver.inPlace)
     throw refuse(`Cannot restore ${source} in place: the driver ${config.driver} does not support it`, driver.inPlaceHint)
   if (tables && !isPostgres(config))
     throw refuse(`Cannot restore a table of ${source}: it is not a PostgreSQL source`, 'choose what to restore with --part')
 
-  // With a server, `into` is the name of the database.
-  const into = server === undefined ? request.into : undefined
-  const options = { parts, into, mode, sequence, endOfLog, skipDamaged, roles, createRoles, skipUnrestorable, acceptDifferences }
-  refuseUnsupportedOptions({ source, config }, driver, options, server !== undefined || target === 'in-place')
+  const options = selectsBaseBackup(request) ? {} : { ...toDriverOptions(request), time: undefined }
+  refuseUnsupportedOptions({ source, config }, driver, options, server !== undefined || inPlace)
 }
 
 type StoredPoint = PointSummary & { catalog: Catalog }

@@ -147,7 +147,7 @@ export async function readStart(
   const schedule = firstText(run.searchAttributes['TemporalScheduledById']?.[0])
   const parent = firstText(run.parentExecution?.workflowId)
   const clientName = !schedule && !parent && started?.identity && `the Temporal client ${started.identity}`
-  const startedBy = firstText(input?.['requestedBy'], input?.['actor'], run.memo?.['startedBy'], clientName)
+  const startedBy = firstText(input?.['requestedBy'], run.memo?.['startedBy'], clientName)
   return { input, origin: { startedBy, reason: firstText(input?.['reason'], input?.['description']), schedule, parent } }
 }
 

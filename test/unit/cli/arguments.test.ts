@@ -91,9 +91,9 @@ describe('invalid arguments', () => {
     [['backup', 'orders', '--kind', 'nope'], 'backup'],
     [['verify', 'orders', '--depth', 'deep'], 'verifyRestore'],
     [['restore', 'orders', '--time', '2026-01-15 12:00'], 'pointInTimeRecovery'],
-    [['restore', 'orders', '--end-of-log', '--xid', '7'], 'pointInTimeRecovery'],
-    [['restore', 'orders', 'latest', '--time', '2026-01-15 12:00'], 'restore'],
-    [['restore', 'orders', '--in-place', '--end-of-log', '--sequence', '7'], 'restore'],
+    [['restore', 'orders', '--target', 'end-of-log', '--target', 'xid=7'], 'pointInTimeRecovery'],
+    [['restore', 'orders', 'ID', '--time', '2026-01-15 12:00'], 'restore'],
+    [['restore', 'orders', '--in-place', '--target', 'end-of-log', '--target', 'sequence=7'], 'restore'],
     [['failover', 'orders', '--reason', 'x', '--failed-at', 'noon'], 'failover'],
   ] as const)('%j are refused before connecting to a server, with a valid example', async (args, type) => {
     const { code, stderr } = await holdfast('--json', ...NOWHERE, ...args)
@@ -115,24 +115,27 @@ describe('invalid arguments', () => {
   it.each([
     [['--offline', '--part', 'x'], '--part cannot be combined with --offline, which restores the whole recovery point'],
     [['--repository', 'folder:/b'], '--repository needs --offline'],
-    [['--timeline', '2'], '--timeline needs --time'],
-    [['--lsn', '0/1', '--in-place'], '--lsn cannot be combined with --in-place'],
-    [['latest', '--end-of-log', '--timeline', '2'], '--timeline cannot be combined with a recovery point'],
-    [['--lsn', '0/1', '--part', 'x'], '--part cannot be combined with --lsn'],
-    [['--xid', '7', '--into', 'x'], '--into cannot be combined with --xid'],
-    [['latest', '--end-of-log', '--table', 'a'], '--end-of-log cannot be combined with both a recovery point and --table'],
-    [['latest', '--end-of-log', '--offline'], '--end-of-log cannot be combined with both a recovery point and --offline'],
-    [['--offline', '--sequence', '0'], '--sequence cannot be combined with --offline, which restores the whole recovery point'],
+    [['--target', 'noon'], '--target cannot be "noon"'],
+    [['--target', 'lsn=0/1', '--in-place'], '--target lsn cannot be combined with --in-place'],
+    [['ID', '--target', 'end-of-log', '--target', 'timeline=2'], '--target timeline cannot be combined with a recovery point'],
+    [['--target', 'lsn=0/1', '--part', 'x'], '--target lsn cannot be combined with --part'],
+    [['--target', 'xid=7', '--into', 'x'], '--target xid cannot be combined with --into'],
+    [['ID', '--target', 'end-of-log', '--table', 'a'], 'a target cannot be combined with both a recovery point and --table'],
+    [['ID', '--target', 'end-of-log', '--offline'], 'a target cannot be combined with both a recovery point and --offline'],
+    [
+      ['--offline', '--target', 'sequence=0'],
+      '--target sequence cannot be combined with --offline, which restores the whole recovery point',
+    ],
+    [['--offline', '--reason', 'INC-42'], '--reason cannot be combined with --offline, which writes no audit record'],
     [['--format', 'plain'], '--format needs --offline'],
     [['--identity', 'i'], '--identity needs --offline'],
     [['--public-key', 'a=YQ=='], '--public-key needs --offline'],
     [['--engine-setting', 'a=b'], '--engine-setting needs --offline'],
     [['--offline', '--mode', 'upsert'], '--mode cannot be combined with --offline, which restores the whole recovery point'],
     [['--server', 'staging'], '--server needs --into'],
-    [['--server', 'staging', '--into', 'copy', '--sql-file', 'mask.sql'], '--sql-file needs --offline and a connection string in --server'],
     [['--confirm', 'abc'], '--confirm needs --in-place or --server'],
     [['--no-safety-backup'], '--no-safety-backup needs --in-place or --server'],
-    [['--credentials', '${file:orders}'], '--credentials needs --in-place, or --table with --into'],
+    [['--credentials', '${file:orders}'], '--credentials needs --in-place'],
     [['--offline', '--confirm', 'abc'], '--confirm needs --in-place or --server'],
     [['--offline', '--in-place', '--into', 'x'], '--into cannot be combined with --offline --in-place'],
   ])('restore with %j is refused instead of ignoring the option', async (args, message) => {
@@ -141,10 +144,11 @@ describe('invalid arguments', () => {
   })
 
   it.each([
-    [['--lsn', 'zz'], '16/B374D848'],
-    [['--xid', 'zz'], 'like 7431'],
-    [['--end-of-log', '--timeline', 'x'], 'a timeline must be a whole number from 1, like 2'],
-    [['--end-of-log', '--timeline', '0'], 'a timeline must be a whole number from 1, like 2'],
+    [['--target', 'timeline=2'], 'specify exactly one of time'],
+    [['--target', 'lsn=zz'], '16/B374D848'],
+    [['--target', 'xid=zz'], 'like 7431'],
+    [['--target', 'end-of-log', '--target', 'timeline=x'], 'a timeline must be a whole number from 1, like 2'],
+    [['--target', 'end-of-log', '--target', 'timeline=0'], 'a timeline must be a whole number from 1, like 2'],
   ])('restore with %j shows the expected format', async (args, looksLike) => {
     const { stderr } = await holdfast('--json', ...NOWHERE, 'restore', 'orders', ...args)
     const { message } = JSON.parse(stderr).error

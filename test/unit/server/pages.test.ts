@@ -64,7 +64,7 @@ describe('the restore page', () => {
     const submit = (scope: string, tables = ['public."a,b"', 'public.c', '']) =>
       parseFormInput('restore', { scope, 'tables[]': tables, credentials: 'ref' })
     expect(submit('tables')).toEqual({ tables: ['public."a,b"', 'public.c'] })
-    expect(submit('in-place')).toEqual({ target: 'in-place', credentials: 'ref' })
+    expect(submit('in-place')).toEqual({ inPlace: true, credentials: 'ref' })
     expect(submit('new-instance')).toEqual({})
     expect(() => submit('tables', [''])).toThrow('No table is selected')
   })

@@ -11,7 +11,7 @@ import { formatWorkflowResult } from '../../../src/temporal/runs/format.ts'
 const AT = '2026-03-10T12:00:00.000Z'
 const operator: Principal = { name: 'op', role: 'operator', by: 'token' }
 const view: RunView = { phase: 'restore', steps: [], paused: false, log: [], isIrreversible: false }
-const input = { source: 'orders', target: 'in-place', requestedBy: 'somebody', confirm: 'ab12' }
+const input = { source: 'orders', inPlace: true, requestedBy: 'somebody', confirm: 'ab12' }
 const render = (run: Partial<RunDescription>) =>
   runPage({ workflowId: 'r', type: 'restore', status: 'RUNNING', startedAt: AT, input, view, ...run }, { person: operator, once: AT })
 
@@ -103,7 +103,7 @@ it.each([
   ['restore', {}, /^Restore of shop to a new instance is/],
   ['restore', { server: 'staging' }, /^Restore of shop to server staging is/],
   ['restore', { tables: ['a', 'b'] }, /^Restore of 2 tables of shop is/],
-  ['restore', { target: 'in-place', time: AT }, /^In-place restore of shop to 1\d Mar, [\d:]+ \S+ is/],
+  ['restore', { inPlace: true, target: { time: AT } }, /^In-place restore of shop to 1\d Mar, [\d:]+ \S+ is/],
   ['pointInTimeRecovery', { target: { time: AT }, tables: [] }, /^Point-in-time recovery of shop to 1\d Mar, [\d:]+ \S+ is/],
 ])('names the kind of a %s with the input %j in its title', (type, more, title) => {
   expect(/<h1>(.*)<\/h1>/.exec(render({ type, input: { source: 'shop', ...more } }))?.[1]).toMatch(title)

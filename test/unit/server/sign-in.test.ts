@@ -146,7 +146,7 @@ describe('roles', () => {
       expect((await sendRequest(`${prefix}/runs/failover%2Fshop/${update}`, { method: 'POST', headers, payload })).status).toBe(400)
   })
 
-  const IN_PLACE = { source: 'orders', recoveryPoint: 'latest', target: 'in-place' }
+  const IN_PLACE = { source: 'orders', recoveryPoint: 'latest', inPlace: true }
   const sendJson = async (token: string, route: string, payload: object) =>
     (await sendRequest(`/api/v1/admin/${route}`, { method: 'POST', headers: bearer(token), payload })).status
 

@@ -98,7 +98,7 @@ function requireValidOptions({ parts, mode, sequence, server, roles, acceptDiffe
     refuse('mode', message, 'add --mode empty, replace or upsert')
   }
   if (parts && sequence !== undefined)
-    refuse('sequence', 'Cannot restore a lens up to an event', 'omit --sequence, or rebuild the lens from the events')
+    refuse('sequence', 'Cannot restore a lens up to an event', 'omit --target, or rebuild the lens from the events')
 }
 
 /** Loads the selected lenses into the live database, and returns a note for the operator about each lens. */

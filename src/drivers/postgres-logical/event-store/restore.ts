@@ -44,7 +44,7 @@ function requireTargetSequence(target: ReplayStopTarget): number {
   const given = Object.keys(target).filter((key) => key !== 'timeline')
   throw errors.inputInvalid(`Cannot recover an event store by ${given.join(', ') || 'nothing'}: the target must be an event number`, {
     object: 'target',
-    next: 'add --sequence, like --sequence 12345; to recover by time, use a source with the driver postgres-physical',
+    next: 'add a target like --target sequence=12345; to recover by time, use a source with the driver postgres-physical',
   })
 }
 
@@ -78,7 +78,7 @@ function requireSettled(manifest: Manifest, sequence: number): void {
   if (manifest.imported)
     throw errors.targetOutOfRange(
       `Cannot restore ${object} up to event ${sequence}: it was imported, and does not record how far its event log is complete`,
-      { object, next: 'restore it without --sequence, or choose a recovery point that Holdfast took' },
+      { object, next: 'restore it without --target, or choose a recovery point that Holdfast took' },
     )
   const { max, settled, inFlightNumbers } = readRecordedLog(manifest)
   if (BigInt(sequence) <= settled) return
@@ -172,7 +172,7 @@ export async function rewindToEvent(
       throw errors.sourceUnfit(`Cannot remove the events after ${target}: ${messageOf(error)}`, {
         object: events.table,
         cause: error,
-        next: 'restore to a new instance without --sequence, and find the rows that reference these events',
+        next: 'restore to a new instance without --target, and find the rows that reference these events',
       })
     }
     await client.query(triggers.on)

@@ -173,10 +173,10 @@ const restoreInPlace = (context: ScenarioContext): Scenario => ({
       source: KEEP_ALL_SOURCE,
       recoveryPoint: id,
       requestedBy: REQUEST.requestedBy,
-      target: 'in-place',
+      inPlace: true,
       confirm,
       safetyBackup: false,
-      endOfLog: true,
+      target: { endOfLog: true },
     }
     return {
       start: workflowStarter(lane, 'restore', input),

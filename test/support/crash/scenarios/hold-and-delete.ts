@@ -14,7 +14,7 @@ function holding(subject: SourceUnderTest, name: string, held: boolean): Scenari
       const id = await ensurePoint(subject)
       const reason = uniqueId('reason')
       return {
-        start: workflowStarter(lane, 'holdRecoveryPoint', { source, recoveryPoint: id, held, actor: 'crash', reason }),
+        start: workflowStarter(lane, 'holdRecoveryPoint', { source, recoveryPoint: id, held, requestedBy: 'crash', reason }),
         async compare(crashed) {
           const holds = await (await lane.services.catalog('hot')).listHolds(source, id)
           const own = holds.filter((entry) => entry.reason === reason)

@@ -92,7 +92,7 @@ export const restoreInPlace = (subject: SourceUnderTest, cluster: Cluster, datab
     await cluster.query(`insert into book select 1 + max(id), 'extra' from (select id from book union all select 2000) b`, database)
     const confirm = await readTargetFingerprint(lane, source)
     return {
-      start: workflowStarter(lane, 'restore', { source, recoveryPoint: id, target: 'in-place', confirm, requestedBy: 'crash' }),
+      start: workflowStarter(lane, 'restore', { source, recoveryPoint: id, inPlace: true, confirm, requestedBy: 'crash' }),
       async compare(crashed) {
         const report = workflowResult<RestoreReport>(crashed)
         const fresh = (await listPointIds(subject)).filter((pointId) => !before.has(pointId))

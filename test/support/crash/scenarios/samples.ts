@@ -65,7 +65,7 @@ function restoreInPlace(subject: SourceUnderTest, sample: SampleSource): Scenari
         start: workflowStarter(lane, 'restore', {
           source,
           recoveryPoint: id,
-          target: 'in-place',
+          inPlace: true,
           ...OVERWRITE_OPTIONS[source],
           confirm,
           requestedBy: 'crash',
