@@ -41,6 +41,7 @@ import { WatchdogInterceptor } from '../activities/runtime/watchdog-interceptor.
 import { viewConfigAsOf } from '../src/config/as-of.ts'
 import type { Config } from '../src/config/schema.ts'
 import { BULK_QUEUE, CONTROL_QUEUE, DATA_QUEUE, hostOfQueue, hostQueue, type LongActivityName } from '../src/contract/queues-and-roles.ts'
+import { splitRunContext } from '../src/contract/run-context.ts'
 import { errors } from '../src/core/errors.ts'
 import type { SiteOutage } from '../src/contract/drills.ts'
 import { logger } from '../src/observability/logger.ts'
@@ -362,7 +363,8 @@ async function buildQueueOptions(
   tracing: Tracing | undefined,
   refreshSources: () => Promise<void>,
 ): Promise<WorkerOptions> {
-  const delegate = (type: string) => async (input: never, outage?: SiteOutage, asOf?: string) => {
+  const delegate = (type: string) => async (argument: never) => {
+    const { input, outage, asOf } = splitRunContext(argument)
     const generation = generations.get(identifyRun(Context.current()))
     const source = outage || asOf ? undefined : findRestoredSource(type, input)
     const { services, activities } = (source && (await generation.selectRetired(source))) || generation.select(outage, asOf)

@@ -18,10 +18,11 @@ import { runTabletopDrill } from './drill-scopes/tabletop.ts'
 import { type Announce, createAnnouncer } from './drill-steps/announce.ts'
 import { awaitStart } from './drill-steps/await-start.ts'
 import { handleDrillUpdate } from './drill-steps/updates.ts'
-import { control, simulateOutage } from './lib/activity-options.ts'
+import { control } from './lib/activity-options.ts'
 import { withAuditRecord } from './lib/audit.ts'
 import { parseInput } from './lib/define-workflow.ts'
 import { getFailureOutcome, rootFailure, workflowFailure } from './lib/failure.ts'
+import { setRunContext } from './lib/run-context.ts'
 import { Run, unlessEmpty } from './lib/run-state.ts'
 import { runWarmStandbyDrill } from './drill-scopes/warm-standby.ts'
 
@@ -138,7 +139,7 @@ async function runWhenDue(job: DrillJob): Promise<DrillFindings> {
   handleDrillUpdate('postpone', () => 'the drill has started, so it can only be cancelled')
   const { settings, outage, untested = [] } = job.resolved
   if (settings.scenario !== undefined && settings.scope !== 'tabletop') await control.checkScenario(settings)
-  simulateOutage(outage)
+  setRunContext('outage', outage)
   const runScope = SCOPES[settings.scope] as ScopeRunner<DrillConfig>
   const findings = await runScope(run, settings, job.request, job).catch((error: unknown) => {
     const { code, reason, details } = rootFailure(error)

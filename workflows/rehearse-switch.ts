@@ -3,8 +3,8 @@ import type { ScratchGroupRef } from '../activities/rehearsal/scratch-steps.ts'
 import { evaluateReadiness } from './evaluate-readiness.ts'
 import { failback } from './failback.ts'
 import { failover } from './failover.ts'
-import { confineToScratchGroup } from './lib/activity-options.ts'
 import { requireParent } from './lib/define-workflow.ts'
+import { setRunContext } from './lib/run-context.ts'
 
 const REHEARSED = { evaluateReadiness, failover, failback }
 
@@ -22,6 +22,6 @@ export function rehearseSwitch({
   input: never
 }): Promise<object> {
   requireParent()
-  confineToScratchGroup(scratch)
+  setRunContext('scratch', scratch)
   return REHEARSED[type](input)
 }

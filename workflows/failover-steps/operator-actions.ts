@@ -15,10 +15,10 @@ import {
 import type { ErrorCode } from '../../src/core/errors.ts'
 import { formatDuration } from '../../src/core/format.ts'
 import { isSamePerson } from '../../src/core/person-names.ts'
-import { isRehearsal } from '../lib/activity-options.ts'
 import { openDecision } from '../lib/await-decision.ts'
 import { getDrillRules } from '../lib/drill-child.ts'
 import { fillAdvice, workflowFailure } from '../lib/failure.ts'
+import { isRehearsal } from '../lib/run-context.ts'
 import type { Run } from '../lib/run-state.ts'
 
 type StepDecision = 'retry' | 'skip' | Continuation

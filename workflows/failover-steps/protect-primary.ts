@@ -2,9 +2,9 @@
 import { CancellationScope, condition, upsertMemo } from '@temporalio/workflow'
 import type { FailoverReport, UnprotectedSource } from '../../src/contract/failover.ts'
 import type { StepId } from '../../src/contract/steps.ts'
-import { isRehearsal } from '../lib/activity-options.ts'
 import { startChildRun } from '../lib/define-workflow.ts'
 import { rootFailure } from '../lib/failure.ts'
+import { isRehearsal } from '../lib/run-context.ts'
 import type { SwitchJob } from './step-runner.ts'
 
 /** How long a failover waits for the backup. A longer backup continues alone, so that the failover can report its result. */

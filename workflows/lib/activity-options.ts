@@ -1,6 +1,6 @@
 /** Typed proxies through which workflows call activities, with the task queue, timeouts and retry policy of each kind of activity. */
 import type { Duration } from '@temporalio/common'
-import { ActivityCancellationType, type ActivityOptions, proxyActivities, proxyLocalActivities, workflowInfo } from '@temporalio/workflow'
+import { ActivityCancellationType, type ActivityOptions, proxyActivities, proxyLocalActivities } from '@temporalio/workflow'
 import type { BackupActivities } from '../../activities/backup/backup.ts'
 import type { ImportActivities } from '../../activities/backup/import.ts'
 import type { SetActivities } from '../../activities/backup/sets.ts'
@@ -35,9 +35,9 @@ import {
   type OperationKind,
   PRIORITY,
 } from '../../src/contract/queues-and-roles.ts'
-import type { SiteOutage } from '../../src/contract/drills.ts'
 import { recordFailedHost, rootFailure, workflowFailure } from './failure.ts'
 import type { WarmStandbyActivities } from '../../activities/restore/warm-standby.ts'
+import { addRunContext, getScratchGroup } from './run-context.ts'
 
 type DataActivities = ApplicationActivities &
   BackupActivities &
@@ -66,37 +66,6 @@ type ActivityProxy<A> = { [K in keyof A]: A[K] extends (...args: infer P) => inf
 /** The activities that a workflow can run on the shared data queue or on the task queue of a host. */
 export type DataWorker = ActivityProxy<DataActivities>
 
-/** The scratch group to which this run is confined, if the run is a switch of a rehearsal. */
-let confinement: ScratchGroupRef | undefined
-
-/** Sends all later activities of this run to the host of a scratch group, which runs them without the production configuration. */
-export function confineToScratchGroup(scratch: ScratchGroupRef): void {
-  confinement = scratch
-}
-
-/** Returns true if this run acts on the scratch group of a rehearsal. */
-export const isRehearsal = (): boolean => confinement !== undefined
-
-let outage: SiteOutage | undefined
-
-/** Makes all later activities of this run and of its children work with a configuration that lacks the site. */
-export function simulateOutage(simulated: SiteOutage | undefined): void {
-  outage = simulated
-}
-
-/** Returns the outage that this run simulates, if any. A child run inherits it through its memo. */
-export const getOutage = (): SiteOutage | undefined => outage ?? (workflowInfo().memo?.['outage'] as SiteOutage | undefined)
-
-let asOf: string | undefined
-
-/** Makes the activities of this run read the repositories as they were at `time`. Children, such as a safety backup, use the present. */
-export function readRepositoriesAsOf(time: string | undefined): void {
-  asOf = time
-}
-
-/** The worker takes the second argument of an activity as the outage to simulate, and the third as the time of the repositories. */
-const toArguments = (input: unknown): unknown[] => (asOf || getOutage() ? [input, getOutage(), asOf] : [input])
-
 /** Temporal runs lower keys first. */
 const toPriorityKey = (work: OperationKind): number => Math.max(1, 1 + PRIORITY.restore - PRIORITY[work])
 
@@ -116,7 +85,7 @@ const DATA_WORKER_WAIT_MS = 30_000
  */
 async function runOnDataWorker(host: string, options: ActivityOptions, name: string, input: unknown): Promise<unknown> {
   const schedule = (scheduleToStartTimeout?: number) =>
-    proxyActivities({ ...options, scheduleToStartTimeout })[name]?.(...toArguments(input))
+    proxyActivities({ ...options, scheduleToStartTimeout })[name]?.(addRunContext(input))
   // The wait doubles, so that a long outage adds little history.
   for (let waitMs = DATA_WORKER_WAIT_MS; ; waitMs *= 2) {
     try {
@@ -140,13 +109,13 @@ function createProxy<A>(options: ActivityOptions, scratchGroup?: ScratchGroupRef
   const cancellationType = ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
   return new Proxy({} as ActivityProxy<A>, {
     get: (_, name: string) => (input: unknown, summary?: string) => {
-      const scratch = scratchGroup ?? confinement
+      const scratch = scratchGroup ?? getScratchGroup()
       const host = hostOfQueue(options.taskQueue ?? '')
       if (!scratch && isDataWorker(host) && !options.scheduleToStartTimeout)
         return runOnDataWorker(host, { ...options, cancellationType, summary }, name, input)
       if (!scratch) {
         const activities = proxyActivities({ ...options, taskQueue: selectQueue(name, options), cancellationType, summary })
-        const result = activities[name]?.(...toArguments(input))
+        const result = activities[name]?.(addRunContext(input))
         // Runs before the caller's handlers, and leaves the type of the failure unchanged.
         if (host && !isDataWorker(host)) result?.catch((error: unknown) => recordFailedHost(error, host))
         return result

@@ -8,8 +8,8 @@ import { type ParsedInput, type WorkflowInput, WORKFLOWS, type WorkflowType } fr
 import { toRestoreScope } from '../../src/contract/restore-scope.ts'
 import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
-import { getOutage, isRehearsal, readRepositoriesAsOf } from './activity-options.ts'
 import { workflowFailure, getFailureOutcome } from './failure.ts'
+import { getOutage, isRehearsal, setRunContext } from './run-context.ts'
 import { type LockOptions, withLocks } from './with-locks.ts'
 import { Run } from './run-state.ts'
 import { withAuditRecord } from './audit.ts'
@@ -41,7 +41,7 @@ export function defineWorkflow<T extends WorkflowType>(workflow: T, { kind, isAu
   return async (rawInput: WorkflowInput<T>): Promise<WorkflowResult<T>> => {
     const input = parseInput(workflow, rawInput)
     const { source, group, set, recoveryPoint, requestedBy, reason, asOf, depth } = input as TextFields
-    readRepositoriesAsOf(asOf)
+    setRunContext('asOf', asOf)
     const run = new Run({ source, group: group ?? set, kind: typeof kind === 'function' ? kind(input) : kind })
     run.trace.restore = toRestoreScope(workflow, input)
     currentRun = run
