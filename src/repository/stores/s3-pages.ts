@@ -15,11 +15,17 @@ export const decodeListedKey = ({ EncodingType }: { EncodingType?: string }, key
 export const hasMoreObjects = ({ IsTruncated, NextContinuationToken }: ListObjectsV2CommandOutput): boolean =>
   IsTruncated ?? Boolean(NextContinuationToken)
 
+/** The SDK parses an empty body or a proxy's HTML page with status 200 as a page without fields, which would look like the last page. */
+function requireListing<Page extends object>(page: Page, createError: (reason: string) => Error): Page {
+  if (Object.entries(page).some(([field, value]) => field !== '$metadata' && value !== undefined)) return page
+  throw createError('its server sent a response that is not a listing')
+}
+
 /**
  * Yields the pages of `ListObjectsV2`. If a truncated page has no continuation token, continues after its last key.
  *
  * @param StartAfter - The key after which the listing begins.
- * @throws The error of `createError` if the listing cannot be continued.
+ * @throws The error of `createError` if a response is not a listing, or if the listing cannot be continued.
  * @see https://github.com/pgbackrest/pgbackrest/issues/1880
  */
 export function readObjectPages({ request, createError }: S3Listing<ListObjectsV2CommandOutput, ObjectPosition>, StartAfter?: string) {
@@ -27,7 +33,7 @@ export function readObjectPages({ request, createError }: S3Listing<ListObjectsV
     first: { StartAfter },
     createError,
     async request(position) {
-      const page = await request(position)
+      const page = requireListing(await request(position), createError)
       const resumedAfter = position.StartAfter === StartAfter ? undefined : position.StartAfter
       if (resumedAfter && page.Contents?.some(({ Key }) => decodeListedKey(page, Key) === resumedAfter))
         throw createError('its server truncates the listing without a continuation token, and ignores start-after')
@@ -45,12 +51,13 @@ export function readObjectPages({ request, createError }: S3Listing<ListObjectsV
 /**
  * Yields the pages of `ListObjectVersions`.
  *
- * @throws The error of `createError` if the listing cannot be continued.
+ * @throws The error of `createError` if a response is not a listing, or if the listing cannot be continued.
  */
-export const readVersionPages = (listing: S3Listing<ListObjectVersionsCommandOutput, VersionPosition>) =>
+export const readVersionPages = ({ request, createError }: S3Listing<ListObjectVersionsCommandOutput, VersionPosition>) =>
   readAllPages<ListObjectVersionsCommandOutput, VersionPosition>({
-    ...listing,
     first: {},
+    createError,
+    request: async (position) => requireListing(await request(position), createError),
     getNext(page) {
       if (!page.IsTruncated) return undefined
       const KeyMarker = decodeListedKey(page, page.NextKeyMarker)
