@@ -4,14 +4,16 @@
  *
  * To add a reason, add its code to {@link REASONS} and yield it from one of the functions that `findReasons` calls.
  */
-import { formatUndeleteCommand, listMissingKeys } from '../contract/expected-records.ts'
+import { formatUndeleteCommand } from '../contract/expected-records.ts'
 import type { IncidentKind } from '../contract/notify.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import { formatDuration, formatTimeSpan, parseDurationSeconds, plural } from '../core/format.ts'
 import { describeViolation } from '../core/page-report.ts'
+import { getWindowEnd } from '../core/pitr-plan.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { acceptShrinkCommand, describeShrink, formatUndoCommand } from '../core/shrink.ts'
 import { describeTakeover } from '../core/takeovers.ts'
+import { listMissingObjectKeys } from '../repository/catalog/layout.ts'
 import { runName } from '../temporal/runs/format.ts'
 import { SCHEDULE_PREFIX } from '../temporal/schedules.ts'
 import { databaseReasons, dropReasons } from './database-reasons.ts'
@@ -172,7 +174,7 @@ const compareHealth = (a: { health: Health }, b: { health: Health }): number => 
 
 /** Formats a health problem as a phrase that names its subject, such as `orders: the last backup failed`. */
 export const formatReasonTitle = ({ isAboutSource, subject, text }: HealthReason): string =>
-  isAboutSource ? `${subject}: ${text.charAt(0).toLowerCase()}${text.slice(1)}` : text
+  isAboutSource ? `${subject}: ${text.replace(/^[A-Z](?![A-Z])/, (initial) => initial.toLowerCase())}` : text
 
 /** Returns true if the problem is an alarm about the primary of a failover group. These problems come before all others. */
 export const isGroupAlarm = ({ code }: HealthReason): boolean => REASONS[code].kind === 'primary'
@@ -216,7 +218,7 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
     for (const alarm of alarms) yield { ...alarm, subject: group, affects: [] }
   const { mismatched = [], missingRecords = [] } = observed
   for (const [name, missing] of Map.groupBy(missingRecords, ({ repository }) => repository)) {
-    const keys = listMissingKeys(missing)
+    const keys = listMissingObjectKeys(missing)
     yield {
       code: 'recordsMissing',
       subject: name,
@@ -342,14 +344,22 @@ function* contentReasons(facts: SourceFacts): Generator<SourceReason> {
 }
 
 function* walReasons({ source, walGaps = 0, window, windowProblem: detail, archiverFailure }: SourceFacts): Generator<SourceReason> {
+  const fullBackup = `holdfast backup ${source} --kind full --verify full`
   if (archiverFailure !== undefined)
     yield { code: 'archiverFailing', text: 'WAL archiving fails', detail: archiverFailure, command: 'holdfast doctor --only sources' }
   if (window?.clusterWithoutBackup !== undefined) {
     const text = `The newest WAL is from a new cluster, ${window.clusterWithoutBackup}, which has no backup`
-    yield { code: 'clusterWithoutBackup', text, command: `holdfast backup ${source} --kind full --verify full` }
+    yield { code: 'clusterWithoutBackup', text, command: fullBackup }
   }
   if (detail !== undefined) yield { code: 'walUnreadable', text: 'The archived WAL cannot be read', detail, command: 'holdfast doctor' }
-  if (walGaps > 0) yield { code: 'walGap', text: `The archived WAL has ${plural(walGaps, 'gap')}`, command: 'holdfast status --window' }
+  if (walGaps === 0) return
+
+  // If the newest window ends at a gap, the WAL that is archived now is useless until the next backup.
+  const text = `The archived WAL has ${plural(walGaps, 'gap')}`
+  const end = window?.windows.toSorted((a, b) => getWindowEnd(a) - getWindowEnd(b)).at(-1)?.to
+  if (end && window?.gaps.some(({ afterWal }) => afterWal === end.wal))
+    yield { code: 'walGap', text, detail: `writes after ${end.time} cannot be recovered without a new backup`, command: fullBackup }
+  else yield { code: 'walGap', text, command: 'holdfast status --window' }
 }
 
 function* replicaReasons({ source, points, replicas = [], notInPrimary }: SourceFacts, now: number): Generator<SourceReason> {

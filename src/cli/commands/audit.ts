@@ -3,6 +3,7 @@ import { randomUUID } from 'node:crypto'
 import { AUDIT_SCOPE, formatUndeleteCommand, listMissingKeys, type MissingRecords } from '../../contract/expected-records.ts'
 import { errors, EXIT, ERRORS } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
+import { listMissingObjectKeys } from '../../repository/catalog/layout.ts'
 import { byOption, type CommandContext, REASON_OPTION, withServices } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 
@@ -41,7 +42,7 @@ async function verifyAuditLog(context: CommandContext): Promise<number> {
 }
 
 function describeLoss([repository, missing]: [string, MissingRecords[]]): string[] {
-  const keys = listMissingKeys(missing)
+  const keys = listMissingObjectKeys(missing)
   return [
     ...keys.map((key) => `PROBLEM ${repository}: ${key} is missing or invalid, and has no signed deletion`),
     missing[0]?.canUndelete

@@ -1,4 +1,5 @@
 /** Builds, parses and lists the object keys of a repository, as specified in docs/format.md. */
+import { AUDIT_SCOPE, type MissingRecords } from '../../contract/expected-records.ts'
 import { errors } from '../../core/errors.ts'
 import { parsePointId, formatKeyTimestamp } from '../../core/ids.ts'
 import { PROBE_ROOT } from '../stores/probe.ts'
@@ -62,6 +63,10 @@ export const TAKEOVERS_PREFIX = 'holdfast/takeovers/v1/'
 export const PROMOTIONS_ROOT = 'holdfast/promotions/v1/'
 /** Returns the object key of a numbered record. The number is padded with zeros, so that keys sort in numeric order. */
 export const numberedKey = (prefix: string, number: number): string => `${prefix}${String(number).padStart(NUMBER_WIDTH, '0')}.json`
+
+/** Returns the object keys of missing records, such as `holdfast/v1/orders/<id>/manifest.json`. */
+export const listMissingObjectKeys = (missing: readonly MissingRecords[]): string[] =>
+  missing.flatMap(({ scope, keys }) => keys.map((key) => (scope === AUDIT_SCOPE ? AUDIT_ROOT + key : `${CATALOG_ROOT}${scope}/${key}`)))
 
 /** Returns the numbers of the numbered records below a prefix, in ascending order. Ignores keys that have another format. */
 export async function listKeyNumbers(store: StoreReader, prefix: string): Promise<number[]> {

@@ -263,3 +263,33 @@ it('links an unverified source to the run whose error says why', () => {
   const { reasons } = assessHealth(observe(source({ verified: undefined, failedVerification })))
   expect(reasons).toMatchObject([{ code: 'neverVerified', run: run.workflowId, command: `holdfast run show ${run.workflowId}` }])
 })
+
+it.each([
+  [{ archiverFailure: 'archive_mode is off' }, 'orders: WAL archiving fails'],
+  [{ failedBackup: 'backup/orders/1' }, 'orders: the last backup failed'],
+])('starts the text after the name of a source in lower case, except for an acronym: %j', (facts, title) => {
+  expect(assessHealth(observe(source(facts))).reasons.map(formatReasonTitle)).toEqual([title])
+})
+
+it.each([
+  ['orders', 'p3/manifest.json', 'holdfast/v1/orders/p3/manifest.json'],
+  ['sets', 's1.json', 'holdfast/v1/sets/s1.json'],
+  ['_audit', 'vm/00000000/000000000014.json', 'holdfast/audit/v1/records/vm/00000000/000000000014.json'],
+])('names a missing record of the scope %s by its path in the repository', (scope, key, detail) => {
+  expect(assessHealth(observe({ missingRecords: [{ repository: 'hot', scope, keys: [key] }] })).reasons).toMatchObject([{ detail }])
+})
+
+it('advises a full backup for a WAL gap, unless a recovery window follows the gap', () => {
+  const windowUntil = (wal: string, time: string) => ({
+    timeline: 1,
+    from: { lsn: '0/0', time, label: 'p' },
+    to: { lsn: '0/0', time, wal },
+  })
+  const gap = { timeline: 1, afterWal: '000000010000000000000008', beforeWal: '00000001000000000000000A', missing: 1 }
+  const [before, after] = [windowUntil(gap.afterWal, minutesLater(-9)), windowUntil(gap.beforeWal, AT)]
+  const assess = (...windows: (typeof before)[]) => assessHealth(observe(source({ walGaps: 1, window: { windows, gaps: [gap] } }))).reasons
+  expect(assess(before)).toMatchObject([
+    { detail: expect.stringContaining(before.to.time), command: 'holdfast backup orders --kind full --verify full' },
+  ])
+  expect(assess(before, after)).toMatchObject([{ command: 'holdfast status --window' }])
+})
