@@ -3,11 +3,13 @@ import { readFileSync } from 'node:fs'
 import { dirname } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { findProgram } from '../../scripts/toolbox/find.ts'
-import type { WorkflowType } from '../../src/contract/inputs.ts'
-import { viewQuery } from '../../src/contract/updates-and-signals.ts'
+import { WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
+import { DRILL_UPDATES, UPDATES, viewQuery } from '../../src/contract/updates-and-signals.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/concurrency/wait.ts'
 import { validateWorkflowInput } from '../../src/temporal/runs/control.ts'
+import { atApproval } from '../support/workflows/operator.ts'
+import { failoverGroupFakes } from '../support/workflows/pair.ts'
 import { sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
@@ -20,18 +22,37 @@ beforeAll(async () => {
 afterAll(() => stage?.close())
 
 /** Runs the first documented command that contains the text, and returns its output. */
-async function runDocumented(text: string): Promise<string> {
+async function runDocumented(text: string, planHash = ''): Promise<string> {
   const command = COMMANDS.find((line) => line.includes(text))
   expect(command, text).toBeDefined()
   const { address: TEMPORAL_ADDRESS, namespace: TEMPORAL_NAMESPACE } = stage.temporal
   const env = { TEMPORAL_ADDRESS, TEMPORAL_NAMESPACE, PATH: `${dirname(findProgram('temporal'))}:${process.env['PATH']}` }
-  return (await run({ program: 'sh', args: ['-c', String(command)], env })).stdout
+  return (await run({ program: 'sh', args: ['-c', String(command).replace('HASH', planHash)], env })).stdout
 }
 
-test('every start command has a valid input', () => {
-  const starts = COMMANDS.flatMap((line) => [...line.matchAll(/ start .*--type (\w+) .*--input '(.*)'/g)])
-  expect(starts.length).toBeGreaterThan(5)
-  for (const [, type, input] of starts) validateWorkflowInput(type as WorkflowType, JSON.parse(String(input)))
+test('every public workflow has a start command with a valid input, and accepts a requester and a reason', () => {
+  const starts = COMMANDS.flatMap((line) => [...line.matchAll(/ start --task-queue holdfast --type (\w+) (?:--workflow-id \S+ )?--input '([^']*)'$/g)])
+  expect(new Set(starts.map(([, type]) => type))).toEqual(new Set(Object.keys(WORKFLOWS)))
+  for (const [, type, input] of starts)
+    for (const requester of [{}, { requestedBy: 'bo', reason: 'INC-42' }])
+      validateWorkflowInput(type as WorkflowType, { ...JSON.parse(String(input)), ...requester })
+})
+
+test.each(Object.entries({ ...UPDATES, ...DRILL_UPDATES }))('the update %s has a command with a valid input', (name, { schema }) => {
+  const pattern = new RegExp(` update execute --workflow-id \\S+ --name ${name} --input '([^']*)'$`, 'm')
+  schema.parse(JSON.parse(pattern.exec(COMMANDS.join('\n'))?.[1] ?? 'null'))
+})
+
+test('reads the steps and the hash of a failover, pauses and resumes it, and approves its plan', async () => {
+  await stage.play({ ...sourceFakes(), ...failoverGroupFakes() }, async () => {
+    await runDocumented('--type failover')
+    const failover = stage.client.workflow.getHandle('failover/shop')
+    await atApproval(failover)
+    const [{ steps, plan }] = JSON.parse(await runDocumented('--name view --output json')).queryResult
+    expect(steps).not.toEqual([])
+    for (const update of ['pause', 'resume', 'approve']) await runDocumented(`--name ${update} `, plan.hash)
+    expect(await failover.result()).toMatchObject({ from: 'east', to: 'west' })
+  })
 })
 
 test('restores to a new instance, and in place after the confirmation, and lists these runs without their locks', async () => {
