@@ -148,3 +148,15 @@ plans in dr: ${POINT} can be decrypted (a, read completely)
     )
   })
 })
+
+test.each([
+  ['backup', 'orders'],
+  ['verify', 'orders'],
+  ['restore', 'orders', '--table', 'public.t', '--time', '2026-01-15T12:00:00Z'],
+])('%s stores the requester and the reason in its audit record', async (...args) => {
+  const reports: object[] = []
+  await stage.play(sourceFakes({ writeAuditRecord: async ({ report }: { report: object }) => void reports.push(report) }), async () => {
+    await holdfast(...args, '--reason', 'INC-42', '--by', 'bo')
+    expect(reports).toContainEqual(expect.objectContaining({ requestedBy: 'bo', reason: 'INC-42' }))
+  })
+})

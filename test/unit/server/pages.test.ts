@@ -69,6 +69,15 @@ describe('the restore page', () => {
     expect(() => submit('tables', [''])).toThrow('No table is selected')
   })
 
+  it('lets only an admin restore in place without a safety backup', () => {
+    const render = (role: 'admin' | 'operator') =>
+      restorePage({ source: 'shop', points: [point], selected }, { ...act, person: { ...act.person, role } })
+    expect(render('admin')).toContain('name="safetyBackup" value="false"')
+    expect(render('operator')).not.toContain('name="safetyBackup"')
+    expect(parseFormInput('restore', { scope: 'in-place', safetyBackup: 'false' })).toEqual({ inPlace: true, safetyBackup: false })
+    expect(parseFormInput('restore', { scope: 'new-instance', safetyBackup: 'false' })).toEqual({})
+  })
+
   it('converts form fields to workflow input', () => {
     const reason = '[INC-4711] east is down'
     expect(parseFormInput('failover', { group: 'shop', reason })).toEqual({ group: 'shop', reason })
