@@ -6,7 +6,7 @@ import { type Config, configSchema, type DrillConfig } from './schema.ts'
 import { listGroupSources } from './sites.ts'
 import { removeSite } from './without-site.ts'
 import { isCredential, mapSettings } from '../schema/setting-kinds.ts'
-import { findWarmStandby } from './lookup.ts'
+import { findWarmStandby, getHostSite, listSourceArchives } from './lookup.ts'
 
 /** Returns the name of the source, set, failover group or scenario that a drill tests. */
 export function getDrillTarget(drill: DrillConfig): string {
@@ -19,14 +19,15 @@ export function getDrillTarget(drill: DrillConfig): string {
 const UNRELATED_SETTINGS = [
   ...['schedule', 'schedules', 'every', 'windows', 'retention', 'pitrWindow', 'replicas', 'autoVerify', 'migrations', 'instanceExpiry'],
   ...['ownedBy', 'service', 'description', 'people', 'ping', 'freshness', 'shrinkThreshold', 'sizeLimit', 'warmStandby'],
-  ...['id', 'limit', 'bandwidth', 'concurrentBackups'],
+  ...['id', 'limit', 'bandwidth', 'concurrentBackups', 'notice', 'channels'],
 ]
 /** The password in a connection string or URL. */
 const INLINE_PASSWORD = /(?<=password=)('(\\.|[^'])*'|\S+)|(?<=:\/\/)[^/@\s]+(?=@)/gi
 
 /**
- * Returns a hash (12 hexadecimal digits) of the settings that determine the recovery which a drill tests: its scenario, and either the
- * failover group with its steps, their applications and its sources, or the restored sources. A source includes its repository and checks.
+ * Returns a hash (12 hexadecimal digits) of the settings that a drill's verdict depends on: the drill's own settings, its scenario, the
+ * server and host that it uses, and either the failover group with its steps, their applications and its sources, or the restored sources.
+ * A source includes its checks, its repository and the repositories of its WAL archives.
  */
 export function hashDrillPlan(fullConfig: Config, drill: DrillConfig): string {
   // Rotating a credential must not invalidate a drill, and a published hash must not help to guess one.
@@ -38,7 +39,12 @@ export function hashDrillPlan(fullConfig: Config, drill: DrillConfig): string {
   const questions = drill.scope === 'tabletop' ? scenario?.questions : undefined
   // Without a site, a recovery depends on the replicas and on the site of each host.
   const isOutage = drill.scope !== 'tabletop' && (scenario?.lose ?? NO_SITE) !== NO_SITE
+  const standby = drill.scope === 'warm-standby' ? findWarmStandby(config.sources[drill.source]) : undefined
+  const server = config.servers[('server' in drill ? drill : standby)?.server ?? '']
+  const hosts = ['host' in drill ? drill.host : undefined, server?.host]
   const plan = {
+    ...{ drill: omitUnrelated(drill), standby, server },
+    sites: isOutage && hosts.map((host) => host && getHostSite(config, host)),
     ...collectTested(isOutage ? removeSite(config, { site: scenario?.lose ?? '' }) : config, drill),
     scenario: scenario && { ...omitUnrelated(scenario), questions },
   }
@@ -48,12 +54,8 @@ export function hashDrillPlan(fullConfig: Config, drill: DrillConfig): string {
 function collectTested(config: Config, drill: DrillConfig): object {
   if (drill.scope === 'tabletop') return {}
   const target = getDrillTarget(drill)
-  if (drill.scope === 'warm-standby') {
-    const standby = findWarmStandby(config.sources[target])
-    return { sources: collectSources(config, [target]), standby, server: standby && config.servers[standby.server] }
-  }
-  if (drill.scope === 'restore') {
-    const set = drill.set === undefined ? undefined : config.sets[target]
+  if (!('group' in drill)) {
+    const set = drill.source === undefined ? config.sets[target] : undefined
     const members = set?.sources.map((member) => (typeof member === 'string' ? member : member.name)) ?? [target]
     return { set: omitUnrelated(set), sources: collectSources(config, members) }
   }
@@ -64,12 +66,16 @@ function collectTested(config: Config, drill: DrillConfig): object {
   return { group: omitUnrelated(group), sources: collectSources(config, members), applications: Object.fromEntries(applications) }
 }
 
-function collectSources({ sources, repositories }: Config, names: readonly string[]): object {
+function collectSources({ sources, repositories, archives }: Config, names: readonly string[]): object {
   const entries = Object.entries(sources).filter(([name]) => names.includes(name))
   return Object.fromEntries(
     entries.map(([name, source]) => {
       const { read: _, restore: __, ...verify } = source.verify
-      return [name, { ...omitUnrelated(source), verify, repository: omitUnrelated(repositories[source.repository]) }]
+      const stored = [source, ...listSourceArchives(source).flatMap((archive) => archives[archive] ?? [])]
+      return [
+        name,
+        { ...omitUnrelated(source), verify, repository: stored.map(({ repository }) => omitUnrelated(repositories[repository])) },
+      ]
     }),
   )
 }

@@ -13,6 +13,19 @@ const { sites } = EXAMPLE.failoverGroups.region
 for (const [name, { nodes, patroni: _, ...site }] of Object.entries<{ nodes: object[]; patroni: object }>(sites))
   sites[name] = { ...site, ...nodes[0] }
 EXAMPLE.drills.rehearsal = { scope: 'rehearsal', group: 'region', scenario: 'region-failure', schedule: { calendar: 'monthly 3 06:00' } }
+EXAMPLE.servers = { dr: { connection: 'host=dr' }, other: { connection: 'host=other' } }
+EXAMPLE.drills['to-server'] = { scope: 'restore', source: 'database-dump', server: 'dr' }
+EXAMPLE.drills.spare = { scope: 'restore', source: 'logs', scenario: 'region-failure', host: 'api-west' }
+EXAMPLE.archives = { wal: { repository: 'primary' } }
+EXAMPLE.sources.base = {
+  driver: 'postgres-physical',
+  engine: 'basebackup',
+  connection: 'host=db',
+  repository: 'primary',
+  wal: { archive: 'wal' },
+  replicas: [{ to: 'dr' }],
+}
+EXAMPLE.drills.base = { scope: 'restore', source: 'base' }
 
 /** Loads the example with one value replaced. `path` has dots between its keys. */
 function loadWith(path: string, value: unknown) {
@@ -77,6 +90,16 @@ describe('the hash of a plan', () => {
     ['restore-database', 'repositories.primary.bucket', 'one', 'two'],
     ['restore-database', 'sources.database.verify.checks', [], [{ sql: 'select true' }]],
     ['tabletop', 'scenarios.region-failure.questions.0.ask', 'Who?', 'When?'],
+    ['tabletop', 'drills.tabletop.answerWithin', '1h', '5m'],
+    ['to-server', 'servers.dr.connection', 'host=one', 'host=two'],
+    ['to-server', 'servers.dr.roles', {}, { app: 'staging' }],
+    ['to-server', 'drills.to-server.server', undefined, 'dr'],
+    ['restore-database', 'drills.restore-database.from', 'newest', 'random-time'],
+    ['failover-test', 'drills.failover-test.stay', '1h', '2h'],
+    ['failover-test', 'drills.failover-test', { scope: 'rehearsal', group: 'region' }, { scope: 'failover', group: 'region' }],
+    ['rehearsal', 'drills.rehearsal.host', 'api-west', 'api-east'],
+    ['spare', 'hosts.api-west.site', 'us-west-2', 'us-east-1'],
+    ['base', 'archives.wal.repository', 'primary', 'dr'],
   ])('of %s depends on %s', (drill, path, before, after) => {
     expect(hashWith(drill, path, before)).not.toBe(hashWith(drill, path, after))
   })
@@ -90,6 +113,10 @@ describe('the hash of a plan', () => {
     ['restore-database', 'sources.database.schedules.full.calendar', 'Sun 02:00', 'Sun 03:00'],
     ['restore-database', 'sources.database.verify.restore', 'weekly', 'monthly'],
     ['restore-database', 'sources.files.ownedBy', 'ana', 'bo'],
+    ['restore-database', 'drills.restore-database.schedule.calendar', 'monthly 1 04:00', 'monthly 2 04:00'],
+    ['failover-test', 'drills.failover-test.notice', '2d', '3d'],
+    ['to-server', 'servers.dr.connection', 'host=dr password=old', 'host=dr password=new'],
+    ['to-server', 'servers.other.connection', 'host=one', 'host=two'],
   ])('of %s does not depend on %s', (drill, path, before, after) => {
     expect(hashWith(drill, path, before)).toBe(hashWith(drill, path, after))
   })
