@@ -54,7 +54,7 @@ export interface Calendar {
 }
 
 const EXAMPLES =
-  '"Sun 02:00", "Mon-Sat 02:00", "Mon,Thu 22:30", "daily 03:30", "weekly", "monthly 1 04:00", "quarterly", "Mar,Sep 15 10:00", "hourly", "hourly :15" or "every 30m"'
+  '"Sun 02:00", "Mon-Sat 02:00", "Mon,Thu 22:30", "daily 03:30", "weekly", "monthly 1 04:00", "quarterly", "Mar,Sep 15 10:00", "hourly", "hourly :15", "every 30m" or "0 2 * * 1-6"'
 const MONTH_ALIASES = new Map([
   ['quarterly', 'jan,apr,jul,oct'],
   ['half-yearly', 'jan,jul'],
@@ -63,12 +63,13 @@ const MONTH_ALIASES = new Map([
 const EVERY_HOUR: StepRange = { start: 0, end: 23, step: 1 }
 
 /**
- * Parses a calendar such as `Mon-Sat 02:00`, `daily 03:30`, `hourly :15`, `monthly 1 04:00`, `Mar,Sep 15 10:00` or `every 30m`.
+ * Parses a calendar such as `Mon-Sat 02:00`, `daily 03:30`, `hourly :15`, `monthly 1 04:00`, `Mar,Sep 15 10:00` or `every 30m`, or an
+ * equivalent cron line such as `0 2 * * 1-6`.
  *
  * @throws CONFIG_INVALID with examples if the text is not a valid calendar.
  */
 export function parseCalendar(text: string): Calendar {
-  const [first = '', ...rest] = text.trim().toLowerCase().split(/\s+/)
+  const [first = '', ...rest] = translateCron(text).toLowerCase().split(/\s+/)
   if (first === 'hourly') return { ...parseHourly(rest, text), comment: text }
   if (first === 'every') return { ...parseEvery(rest, text), comment: text }
   if (first === 'monthly') return { ...parseMonthly(rest, text), comment: text }
@@ -80,6 +81,27 @@ export function parseCalendar(text: string): Calendar {
   const time = atMostOne(rest, text)
   if (time === undefined) throw invalidCalendarError(text, first.includes(':') ? 'it has no day' : 'it has no time')
   return { ...parseTimeOfDay(time, text), dayOfWeek: parseDayRanges(first, text), comment: text }
+}
+
+/**
+ * Rewrites a cron line with five fields as a calendar, and only trims other text. The caller validates the values.
+ *
+ * @throws CONFIG_INVALID if no calendar has the same meaning.
+ * @see https://man7.org/linux/man-pages/man5/crontab.5.html
+ */
+function translateCron(text: string): string {
+  const [, minute = '', hour = '', day, month = '', weekday] = /^([\d*]\S*)\s+(\S+)\s+(\S+)\s+(\S+)\s+(\S+)$/.exec(text.trim()) ?? []
+  if (weekday === undefined) return text.trim()
+  const time = `${hour}:${minute.padStart(2, '0')}`
+  if (day !== '*' && weekday === '*')
+    return `${month === '*' ? 'monthly' : month.replace(/\d+/g, (number) => MONTHS[Number(number) - 1] ?? number)} ${day} ${time}`
+  if (day !== '*' || month !== '*')
+    throw invalidCalendarError(text, 'a cron line needs either a day of the month, or weekdays of every month')
+  // Both 0 and 7 are Sunday, so the range 0-7 is the whole week.
+  if (weekday !== '*')
+    return `${weekday.replace(/(0|sun)-7/i, '0-6').replace(/[0-7]/g, (number) => DAYS[Number(number) % 7] ?? number)} ${time}`
+  if (hour === '*') return /^\*(\/.|$)/.test(minute) ? `every ${minute.slice(2) || 1}m` : `hourly ${time.slice(1)}`
+  return hour.startsWith('*/') && Number(minute) === 0 ? `every ${hour.slice(2)}h` : `daily ${time}`
 }
 
 /** Returns the longest time between two runs of a calendar, in seconds. Clock changes and leap days are ignored. */

@@ -38,7 +38,7 @@ const replicaTargets = z
   .describe('replica repositories of the source. For their retention see retention.repositories')
 
 const schedule = z.strictObject({
-  calendar: z.string().describe('days and time, like "Sun 02:00", "Mon-Sat 02:00", "daily 03:30", "hourly"'),
+  calendar: z.string().describe('days and time, like "Sun 02:00", "Mon-Sat 02:00", "hourly", or the cron line "0 2 * * 0"'),
   timezone,
   ...scheduleRules,
 })

@@ -73,7 +73,7 @@ describe('parseCalendar', () => {
     ['every 60m', 'must divide the hour'],
     ['every 0m', 'must divide the hour'],
     ['every day', 'must divide the hour'],
-    ['0 2 * * 0', 'is unexpected'],
+    ['0 0 2 * * 0', 'is unexpected'],
   ])('refuses [%s] with a reason and a valid example', (text, why) => {
     expect(() => parseCalendar(text)).toThrow(
       expect.objectContaining({
@@ -97,4 +97,31 @@ it.each([
   ['yearly', 365 * 24],
 ])('the longest interval of %s is %d hours', (calendar, hours) => {
   expect(longestInterval(parseCalendar(calendar))).toBe(hours * 3600)
+})
+
+describe('a cron line', () => {
+  it.each([
+    ['0 2 * * 0', 'Sun 02:00', 168],
+    ['0 2 * * 7', 'Sun 02:00', 168],
+    ['0 2 * * 1-6', 'Mon-Sat 02:00', 48],
+    ['0 2 * * 0-7', 'Sun-Sat 02:00', 24],
+    ['30 22 * * MON,4', 'Mon,Thu 22:30', 96],
+    ['0 3 * * *', 'daily 03:00', 24],
+    ['0 * * * *', 'hourly', 1],
+    ['5 * * * *', 'hourly :05', 1],
+    ['*/15 * * * *', 'every 15m', 0.25],
+    ['0 */6 * * *', 'every 6h', 6],
+    ['0 4 1 * *', 'monthly 1 04:00', 31 * 24],
+    ['0 10 15 3,sep *', 'Mar,Sep 15 10:00', 184 * 24],
+  ])('%s means %s', (line, calendar, longestHours) => {
+    expect(parseCalendar(line)).toEqual({ ...parseCalendar(calendar), comment: line })
+    expect(longestInterval(parseCalendar(line))).toBe(longestHours * 3600)
+  })
+
+  it.each([
+    ...['60 2 * * *', '0 24 * * *', '0 2 * * 8', '0 2 31 * *', '0 2 1 13 *', '0 2 * *', '0 0 2 * * *'],
+    ...['0 2 1 * 1', '0 2 * 3 *', '0 * * * 1-5', '*/15 9 * * *', '*/7 * * * *', '0 2,14 * * *', '0 2 * * */2', '0 2 1 1-3 *'],
+  ])('%s is refused instead of being approximated', (line) => {
+    expect(() => parseCalendar(line)).toThrow(`"${line}" is not a calendar`)
+  })
 })
