@@ -123,7 +123,7 @@ async function stopControlPlane(server: Config['temporal'], takeover: Takeover, 
     if (!replacedBy) return
     if ((await deleteActiveSchedules(client, onDeleted)) === 0) return
     log.warn(takeover, summary)
-    report?.(`${summary}\n  next: stop this installation. If the other one is gone: holdfast apply --take-over`)
+    report?.(`${summary}\n  next: stop this installation. If the other one is gone: holdfast take-over --here`)
   }
   await withShortConnection(server, STOP_TIMEOUT_MS, stop)
 }

@@ -217,7 +217,7 @@ async function findCurrentSet(services: Services, records: SetRecord[], reposito
   if (!current)
     throw errors.notFound(`${newest.set} has no recovery set in the current history: ${reason}`, {
       object: newest.set,
-      next: `holdfast set backup ${newest.set}. To use the abandoned data, name its recovery set: ${newest.id}`,
+      next: `holdfast backup --set ${newest.set}. To use the abandoned data, name its recovery set: ${newest.id}`,
     })
   warnings.push({ id: 'point-choice', message: `The recovery set ${newest.id} is newer, but was not used: ${reason}` })
   return current

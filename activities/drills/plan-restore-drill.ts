@@ -78,7 +78,7 @@ async function choosePoint(services: Services, { source = '', from }: RestoreDri
 
 async function chooseSet(services: Services, set: string, from: 'newest' | 'random', sources: string[]): Promise<RestoreDrillPlan> {
   const suggestBackup = (error: unknown) => {
-    throw hasErrorCode(error, 'NOT_FOUND') && error.object === set ? amendError(error, { next: `holdfast set backup ${set}` }) : error
+    throw hasErrorCode(error, 'NOT_FOUND') && error.object === set ? amendError(error, { next: `holdfast backup --set ${set}` }) : error
   }
   const chosen = from === 'newest' ? createSetActivities(services).findSet({ set }) : chooseRandomSet(services, set, sources)
   const record = await chosen.catch(suggestBackup)

@@ -22,7 +22,7 @@ export function createKeptDatabaseActivities(services: Services) {
     if (!kept)
       throw errors.notFound(`Cannot drop ${object}: it does not exist, or no recorded restore of ${source} kept it`, {
         object,
-        next: `holdfast kept-database list ${source}`,
+        next: `holdfast instance list --kept-databases ${source}`,
       })
     if (!kept.canDrop)
       throw errors.sourceUnfit(`Cannot drop ${object}: the login lacks the rights of its owner, ${kept.owner}`, {

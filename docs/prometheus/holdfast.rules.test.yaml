@@ -185,7 +185,7 @@ tests:
         alertname: BackupSizeAnomaly
         exp_alerts:
           - exp_labels: { severity: warning, source: orders }
-            exp_annotations: { summary: "The size of orders has changed by 60% in a day", action: holdfast point stats orders }
+            exp_annotations: { summary: "The size of orders has changed by 60% in a day", action: holdfast point list --stats orders }
       - eval_time: 2h
         alertname: SourceFailing
         exp_alerts:

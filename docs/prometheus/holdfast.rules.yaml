@@ -46,7 +46,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The size of {{ $labels.source }} has changed by {{ $value | humanizePercentage }} in a day"
-          action: "holdfast point stats {{ $labels.source }}"
+          action: "holdfast point list --stats {{ $labels.source }}"
       - alert: SourceFailing
         expr: holdfast_source_health == 0
         for: 10m

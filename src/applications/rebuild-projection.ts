@@ -297,7 +297,10 @@ async function callApi({ name, token, signal }: ProjectionRebuild, url: string, 
   const retryable = TEMPORARY_STATUSES.includes(status)
   throw errors.checkFailed(`Cannot rebuild ${name}: ${method} ${origin}${pathname} returned HTTP ${status}: ${text.slice(0, MAX_QUOTED)}`, {
     object: name,
-    next: retryable || status >= 500 ? "read the application's log, then rebuild again" : `correct projections.${name} or the --set values`,
+    next:
+      retryable || status >= 500
+        ? "read the application's log, then rebuild again"
+        : `correct projections.${name} or the --parameter values`,
     retryable,
   })
 }

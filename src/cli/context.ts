@@ -86,9 +86,8 @@ export class EarlyExit extends Error {
 export class Detached extends EarlyExit {
   constructor(workflowId: string) {
     const follow = `holdfast run follow ${quoteShellArg(workflowId)}`
-    const stop = /^(failover|failback|rebuild-standby|drill)\//.test(workflowId)
-      ? `holdfast run abort ${workflowId} --reason <text>`
-      : `holdfast run cancel ${workflowId}`
+    const needsReason = /^(failover|failback|rebuild-standby|drill)\//.test(workflowId)
+    const stop = `holdfast run cancel ${workflowId}${needsReason ? ' --reason <text>' : ''}`
     const lines = [`${workflowId} continues in the background`, `to watch it: ${follow}`, `to stop it:  ${stop}`]
     super(EXIT.cancelled, { workflowId, detached: true, follow, stop }, lines)
   }

@@ -126,7 +126,7 @@ export function formatSiteLosses(sources: readonly SourceOverview[]): string[] {
   return lines.sort()
 }
 
-/** Formats the output of `holdfast point stats`. */
+/** Formats the output of `holdfast point list --stats`. */
 export function formatSourceStats(source: string, stats: SourceStats): string[] {
   const kinds = Object.entries(stats.by_type).map(([kind, count]) => `${count} ${kind}`)
   const sizes = [stats.total_size_bytes, stats.total_stored_bytes].map(formatBytes)

@@ -2,7 +2,7 @@
  * Builds a command-line program from command groups, with shared error handling and exit codes. Every command loads this module, so keep
  * its imports light.
  */
-import { Command, CommanderError, type OptionValues } from 'commander'
+import { Command, CommanderError, type Option, type OptionValues } from 'commander'
 import { DEFAULT_CONFIG_FILE } from '../config/read-file.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
 import type { WorkflowResult } from '../contract/results.ts'
@@ -44,6 +44,19 @@ export class CliCommand extends Command {
 
   override createCommand(name?: string): CliCommand {
     return new CliCommand(name, this.#runHandler)
+  }
+
+  /**
+   * Checks the options of one form of the command, such as `worker` of `service install`. Options are named like `--port`.
+   *
+   * @returns The options that the user gave.
+   * @throws CommanderError if a required option is missing, or if a given option is in neither list.
+   */
+  checkOptions(form: string, optional: (string | undefined)[], required: string[] = []): Option[] {
+    const given = this.options.filter((option) => this.getOptionValueSource(option.attributeName()) === 'cli')
+    for (const { long } of given) if (![...optional, ...required].includes(long)) this.error(`${long} does not apply to ${form}`)
+    for (const flag of required) if (!given.some(({ long }) => long === flag)) this.error(`${form} needs ${flag}`)
+    return given
   }
 
   /** Sets the function that implements the command. */

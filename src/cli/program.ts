@@ -1,5 +1,6 @@
 /** Assembles the complete command-line program from all command groups. */
 import { buildProgram, type CommandGroups, type Program } from './global-options-and-errors.ts'
+import { addAcceptCommand } from './commands/accept.ts'
 import { addAccessCommands } from './commands/access.ts'
 import { addAuditCommands } from './commands/audit.ts'
 import { addBackupCommands } from './commands/backup-verify-migrate.ts'
@@ -7,9 +8,7 @@ import { addDatabaseCommands } from './commands/databases.ts'
 import { addDrillCommands } from './commands/drill.ts'
 import { addFailoverCommands } from './commands/failover.ts'
 import { addInitCommands } from './commands/init.ts'
-import { addKeptDatabaseCommands } from './commands/kept-databases.ts'
 import { addKeyCommands } from './commands/keys.ts'
-import { addNotifyCommand } from './commands/notify.ts'
 import { addPgbackrestCommands } from './commands/pgbackrest.ts'
 import { addPointCommands } from './commands/points.ts'
 import { addPruneCommand } from './commands/prune.ts'
@@ -40,9 +39,9 @@ const COMMAND_GROUPS: CommandGroups = {
     addWalCommands,
     addPgbackrestCommands,
   ],
-  'Restore:': [addRestoreCommands, addRecoverCommand, addKeptDatabaseCommands],
+  'Restore:': [addRestoreCommands, addRecoverCommand],
   'Failover:': [addFailoverCommands, addWarmStandbyCommands, addTakeOverCommand, addDrillCommands],
-  'Monitoring:': [addStatusCommand, addRunCommands, addReportCommand, addAuditCommands, addNotifyCommand],
+  'Monitoring:': [addStatusCommand, addRunCommands, addReportCommand, addAuditCommands, addAcceptCommand],
 }
 
 /** Creates the `holdfast` program. `streams` defaults to the stdout and stderr of the process. */

@@ -19,7 +19,7 @@ export function listRunCommands(workflowId: string, view: RunView): string[] {
   return actions
     .filter((action) => action !== 'abort' || !isIrreversible)
     .map((action) => {
-      const name = action.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)
+      const name = action === 'abort' ? 'cancel' : action.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)
       const option = action.endsWith('Step') ? quoteShellArg(awaiting?.subject ?? '') : options[action]
       return ['holdfast run', name, id, option, '--reason <text>'].filter(Boolean).join(' ')
     })

@@ -50,4 +50,4 @@ export function advanceGap(points: readonly PointSummary[], createdAt: string, i
 export const describeGap = (source: string, { since, backupDays }: BackupGap, repository?: string): string =>
   `deletion by age waits, because ${source} had no backup for a long time after ${since}, or the clock has jumped. ` +
   `It resumes after backups on ${DAYS_TO_CLOSE - backupDays} more days. ` +
-  `If the clock is right, resume it now: holdfast prune ${source}${repository ? ` --repository ${repository}` : ''} --accept-gap`
+  `If the clock is right, resume it now: holdfast accept gap ${source}${repository ? ` --repository ${repository}` : ''}`

@@ -128,7 +128,7 @@ export const ERRORS = {
     'stop the old primary manually and confirm that with two people (holdfast run attest-fenced), or make its host reachable again',
   ),
   EPOCH_STALE: entry(false, EXIT.refused, 'let the newer run finish; it has taken over this failover group'),
-  TAKEN_OVER: entry(false, EXIT.refused, 'use the other control plane. If it is gone, take over here: holdfast apply --take-over'),
+  TAKEN_OVER: entry(false, EXIT.refused, 'use the other control plane. If it is gone, take over here: holdfast take-over --here'),
   STANDBY_UNHEALTHY: entry(false, EXIT.failed, 'repair the standby, or rebuild it: holdfast standby rebuild <group>'),
   TRAFFIC_UNCONFIRMED: entry(true, EXIT.failed, 'check the DNS record on the authoritative name servers'),
   TRAFFIC_CONFLICT: entry(
@@ -144,8 +144,8 @@ export const ERRORS = {
   UNAUTHENTICATED: entry(false, EXIT.refused, 'send a token as "Authorization: Bearer <token>"; to create one: holdfast token create'),
   PERMISSION_DENIED: entry(false, EXIT.refused, 'ask a user who has the required role'),
   PROVIDER_UNREACHABLE: entry(true, EXIT.unreachable, 'check access.oidc.issuer, or get a one-time link: holdfast sign-in'),
-  RECEIVER_UNREACHABLE: entry(true, EXIT.unreachable, 'check the address of the channel: holdfast notify --test'),
-  MESSAGE_REFUSED: entry(false, EXIT.refused, 'correct the channel in holdfast.yaml, then: holdfast notify --test'),
+  RECEIVER_UNREACHABLE: entry(true, EXIT.unreachable, 'check the address of the channel: holdfast doctor --notify'),
+  MESSAGE_REFUSED: entry(false, EXIT.refused, 'correct the channel in holdfast.yaml, then: holdfast doctor --notify'),
   TEMPORAL_UNREACHABLE: entry(true, EXIT.unreachable, 'check that Temporal is running and that temporal.address is correct'),
   UNEXPECTED: entry(true, EXIT.failed, 'this looks like a bug: read the log of holdfast up or of the worker, then report it'),
 } as const satisfies Record<string, ErrorEntry>

@@ -176,7 +176,7 @@ export function describeShrink(shrink: Shrink): string {
  * before the drop is protected from deletion.
  */
 export const acceptShrinkCommand = (source: string, { heldId }: Pick<Shrink, 'heldId'>): string =>
-  `holdfast point accept-shrink ${source} ${heldId} --reason "…"`
+  `holdfast accept shrink ${source} --point ${heldId} --reason "…"`
 
 /** Returns the warning that a source shrank, including the commands to accept the change and to restore the earlier data. */
 export const shrinkWarning = (source: string, shrink: Shrink): string =>

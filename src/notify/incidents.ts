@@ -116,7 +116,7 @@ const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
   walGap: 'Point-in-time recovery cannot reach a time inside a gap. Later backups are not affected.',
   repositoryUnreachable: 'Backups to this repository and restores from it fail.',
   recordsMissing:
-    'Someone may have the storage key, and a restore may return older data. Replace the key first. If the loss is permanent: holdfast audit accept-loss --help',
+    'Someone may have the storage key, and a restore may return older data. Replace the key first. If the loss is permanent: holdfast accept --help',
   pagesViolated: 'Those deltas are marked as failed. Full backups and later deltas are not affected, because they read every row.',
   recordsUntrusted: 'The records are damaged, or were written without the signing key. Holdfast does not use them.',
   programMissing: 'Those recovery points cannot be restored completely until the software is installed.',
@@ -223,7 +223,7 @@ export function channelIncidents(unsent: readonly { to: string; error: string }[
     text: {
       summary: `${plural(failures.length, 'message')} could not be sent to ${channel}: ${failures[0]?.error}`,
       impact: 'Recipients of this channel are not notified of incidents. Holdfast retries every minute.',
-      commands: [`holdfast notify --test --channel ${channel}`],
+      commands: [`holdfast doctor --notify ${channel}`],
     },
   }))
 }

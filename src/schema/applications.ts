@@ -38,7 +38,7 @@ export type CommandApplicationConfig = z.infer<typeof commands>
 export const projectionSchema = z.strictObject({
   host: taskHost.optional(),
   rebuild: plainUrl.describe('URL that starts the rebuild on a POST request, like http://shop:8000/admin/replay'),
-  body: requestBody.default({}).describe('JSON request body; holdfast projection rebuild --set overrides its values'),
+  body: requestBody.default({}).describe('JSON request body; holdfast projection rebuild --parameter overrides its values'),
   token: secret.optional().describe('bearer token to send'),
   watermark: z
     .strictObject({

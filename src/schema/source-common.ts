@@ -138,7 +138,7 @@ export const commonSourceFields = {
     })
     .optional(),
   autoVerify: z.boolean().default(false).describe('verify each backup immediately, by a full comparison with the source'),
-  sizeLimit: size.optional().describe('total size of all backups above which holdfast point stats warns, like 100GB'),
+  sizeLimit: size.optional().describe('total size of all backups above which holdfast point list --stats warns, like 100GB'),
   stallTimeout: buildStallTimeoutSchema(DEFAULT_STALL_TIMEOUT),
   windows: windowsSchema.optional(),
   applications: z.array(name).default([]).describe('applications to stop, in this order, during a restore in place'),

@@ -8,7 +8,7 @@ const MAX_NAMES = 10
 /** Yields the only problem of a source whose database was dropped, until a person accepts the drop. */
 export function* dropReasons({ source, dropped, points }: SourceFacts) {
   if (!dropped || dropped.isAccepted) return
-  const accept = `holdfast database accept-drop ${source}`
+  const accept = `holdfast accept drop ${source}`
   yield {
     code: 'databaseDropped',
     text: `The database ${printable(dropped.database)} was dropped or renamed`,

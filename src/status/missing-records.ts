@@ -1,4 +1,4 @@
-/** Compares each repository with the records that Temporal expects in it, for the status, `audit verify` and `audit accept-loss`. */
+/** Compares each repository with the records that Temporal expects in it, for the status, `audit verify` and `accept missing-records`. */
 import type { Client } from '@temporalio/client'
 import { listSourceRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'

@@ -296,7 +296,7 @@ function refuseForeignSchedule(schedule: ScheduleDescription, config: Config): v
     `The schedule ${schedule.scheduleId} belongs to another installation. Their workers would take each other's tasks`,
     {
       object: 'temporal.namespace',
-      next: 'give each installation its own temporal.namespace. If the other one is gone: holdfast apply --take-over',
+      next: 'give each installation its own temporal.namespace. If the other one is gone: holdfast take-over --here',
     },
   )
 }

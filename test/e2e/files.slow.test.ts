@@ -81,11 +81,11 @@ async function configOf(source: string): Promise<string> {
   return file
 }
 
-it('the last backup before a folder was emptied is held and reported until accept-shrink is run', async () => {
+it('the last backup before a folder was emptied is held and reported until accept shrink is run', async () => {
   const { id: full } = await stack.run('backup', { source: 'folder', verify: 'full' })
   await stack.samples['folder']?.destroy()
   const { id: empty } = await stack.run('backup', { source: 'folder', verify: 'full', description: 'by hand' })
-  const command = `holdfast point accept-shrink folder ${full}`
+  const command = `holdfast accept shrink folder --point ${full}`
 
   const backup = await cli('backup', 'folder', '--verify', 'full')
   expect(backup).toMatchObject({ code: 3, stdout: expect.stringContaining(command) })
@@ -96,7 +96,7 @@ it('the last backup before a folder was emptied is held and reported until accep
     stdout: expect.stringContaining(command),
   })
 
-  expect(await cli('point', 'accept-shrink', 'folder', full, '--reason', 'moved')).toMatchObject({ code: 0 })
+  expect(await cli('accept', 'shrink', 'folder', '--point', full, '--reason', 'moved')).toMatchObject({ code: 0 })
   const { pruned, warnings } = await stack.run('backup', { source: 'folder', verify: 'full' })
   expect(warnings.map(({ id }) => id)).not.toContain('source-shrank')
   expect(pruned?.[0]?.recoveryPoints.map(({ id }) => id)).toContain(full)

@@ -95,11 +95,11 @@ describe('dumps after a promotion', { timeout: 300_000 }, () => {
     await promote(west)
     await west.query(`insert into orders values ('west'); create table filler as select generate_series(1, 1000); select pg_switch_wal()`)
     await west.query('insert into filler values (0)')
-    await cli('set', 'backup', 'all')
+    await cli('backup', '--set', 'all')
     const promoted = await backUp('ledger')
     await west.stop()
     await east.start()
-    await cli('set', 'backup', 'all')
+    await cli('backup', '--set', 'all')
     const { id, warnings } = await backUp('shop')
     abandoned = id
 

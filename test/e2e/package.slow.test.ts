@@ -178,7 +178,7 @@ describe('holdfast up, without swc to compile workflows', () => {
   })
 
   it('sends email', async () => {
-    await run(asUser(holdfast, ['notify', '--test']))
+    await run(asUser(holdfast, ['doctor', '--notify']))
     expect(mailServer.mails.join()).toContain('Holdfast test message')
   })
 

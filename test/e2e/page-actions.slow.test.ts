@@ -1,4 +1,4 @@
-/** Tests the maintenance actions of the page and `holdfast kept-database`, with a real PostgreSQL server, Temporal and a worker. */
+/** Tests the maintenance actions of the page and the commands for kept databases, with a real PostgreSQL server, Temporal and a worker. */
 import { mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Page } from 'playwright-core'
@@ -114,7 +114,7 @@ describe('a kept database', () => {
   const LOOKALIKE = 'shop_pre_restore_20200101_000000'
   let database: string
   const listDatabases = () => queryColumn(cluster.connection('shop'), `select datname::text from pg_database where datname ~ '^shop'`)
-  const drop = (...args: string[]) => holdfast(['--config', stack.configFile, 'kept-database', 'drop', ...args])
+  const drop = (...args: string[]) => holdfast(['--config', stack.configFile, 'instance', 'discard', '--kept-database', ...args])
   beforeAll(async () => {
     const input = { source: 'shop', recoveryPoint: 'latest', target: 'in-place', requestedBy: 'bo', credentials: '${file:shop}' } as const
     const confirm = await fetchTargetFingerprint(stack.run, input)
@@ -123,7 +123,7 @@ describe('a kept database', () => {
   }, 120_000)
 
   it('is listed, unlike a database with a similar name', async () => {
-    const { stdout } = await holdfast(['--config', stack.configFile, 'kept-database', 'list', 'shop', '--json'])
+    const { stdout } = await holdfast(['--config', stack.configFile, 'instance', 'list', '--kept-databases', 'shop', '--json'])
     expect(JSON.parse(stdout).databases).toMatchObject([{ name: database, owner: 'app' }])
   })
 

@@ -157,7 +157,7 @@ test('a planned switch that is aborted during the fence returns the old cluster 
   const handle = await app.start('failover', { ...REQUEST, mode: 'planned' })
   await awaitOperator(handle)
   expect(await isStartBlocked(leader)).toBe(true)
-  await answer(cli('run', 'abort', handle.workflowId, '--reason', 'one node cannot be fenced', '--by', 'ana'))
+  await answer(cli('run', 'cancel', handle.workflowId, '--reason', 'one node cannot be fenced', '--by', 'ana'))
   await expect(handle.result()).rejects.toMatchObject({ cause: { type: 'ABORTED' } })
   await replica.breakMask(false)
   await commitEverywhere(east)

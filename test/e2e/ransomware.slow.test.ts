@@ -201,7 +201,7 @@ describe('a set with a cluster', () => {
     await cluster.query(`alter system set archive_command = $$${archiveCommand(stack.configFile)}$$`)
     await cluster.query(`select pg_reload_conf(); create table notes as select 'in the backup' as note`)
     await writeFile(join(getLiveFolder(), 'marker'), 'in the set')
-    await answer(withConfig('set backup both'))
+    await answer(withConfig('backup --set both'))
     await archiveNote('in the WAL')
     asOf = await markTime()
     await archiveNote('encrypted')

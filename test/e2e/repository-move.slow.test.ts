@@ -109,7 +109,7 @@ it('moves all history while holdfast up takes a backup', { timeout: 400_000 }, a
   const ssh = await startSsh()
   onTestFinished(() => ssh.stop())
   await mkdir(join(dir, 'remote'))
-  const settings = ['--set', `identityFile=${ssh.identityFile}`, '--set', `knownHostsFile=${ssh.knownHostsFile}`]
+  const settings = ['--setting', `identityFile=${ssh.identityFile}`, '--setting', `knownHostsFile=${ssh.knownHostsFile}`]
   await answer(['repository', 'move', 'hot', `ssh://${ssh.user}@${ssh.host}:${ssh.port}${dir}/remote`, ...settings, ...config], 3)
   await checkHistory()
 })

@@ -48,7 +48,7 @@ afterAll(async () => {
 
 test('is refused with the next command if there is nothing to restore', async () => {
   expect(await refusal(drill('shop-logical'))).toMatchObject({ code: 'NOT_FOUND', next: 'holdfast backup shop-logical' })
-  expect(await refusal(drill('everything'))).toMatchObject({ code: 'NOT_FOUND', next: 'holdfast set backup everything' })
+  expect(await refusal(drill('everything'))).toMatchObject({ code: 'NOT_FOUND', next: 'holdfast backup --set everything' })
   await answer(on('backup', 'shop-logical'))
   const noWal = await refusal(drill('shop-logical', '--from', 'random-time'))
   expect(noWal).toMatchObject({ code: 'TARGET_OUT_OF_RANGE', next: expect.stringContaining('--from random shop-logical') })
@@ -66,7 +66,7 @@ test('compares a restored dump with its manifest, and fails if the dump is older
 })
 
 test('restores a set with all its archived WAL, and does not make the live server archive more', async () => {
-  await holdfast(on('set', 'backup', 'everything'))
+  await holdfast(on('backup', '--set', 'everything'))
   const backedUpAt = Date.now()
   await stack.pair.primary.query('insert into writes values (2)')
   await stack.client.workflow.execute('walSwitch', { taskQueue: 'holdfast', workflowId: 'switch', args: [{ source: 'shop' }] })

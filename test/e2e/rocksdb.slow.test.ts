@@ -136,7 +136,7 @@ describe('a RocksDB source', { timeout: 300_000 }, () => {
   })
 
   it('is summarized by stats, and listed by kind and verification status', async () => {
-    expect(await cli('point', 'stats', 'store')).toMatchObject({
+    expect(await cli('point', 'list', '--stats', 'store')).toMatchObject({
       total_backups: 4,
       by_type: { manual: 1, scheduled: 1, pre_migration: 1, incremental: 1 },
       verified_count: 4,

@@ -100,13 +100,13 @@ describe('a server source', { timeout: 240_000 }, () => {
   })
 
   it('raises one incident for a dropped database, keeps its recovery points, and resumes if it comes back', async () => {
-    expect((await holdfast(cli('database', 'accept-drop', 'shop'))).code).toBe(2)
+    expect((await holdfast(cli('accept', 'drop', 'shop'))).code).toBe(2)
     await cluster.query('drop database shop with (force)', 'postgres')
     await triggerDiscovery()
     await expect.poll(listProblems, WAIT).toEqual(['databaseDropped shop'])
     await expect.poll(async () => (await listScheduled()).filter((id) => id.startsWith('holdfast/shop/')), WAIT).toEqual([])
 
-    await answer(cli('database', 'accept-drop', 'shop', '--reason', 'retired'))
+    await answer(cli('accept', 'drop', 'shop', '--reason', 'retired'))
     expect(await listProblems()).toEqual([])
     await restoreOffline('shop', 'shop')
     expect(await cluster.query('select from orders', 'shop')).toHaveLength(10)

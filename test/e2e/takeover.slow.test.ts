@@ -72,7 +72,7 @@ const listIds = async (machine: Machine) => (await answer<PointListing>(machine(
 const listReasons = async (machine: Machine) =>
   (JSON.parse((await holdfast(machine('status', '--json'))).stdout) as Overview).reasons.map(({ code }) => code)
 
-describe('apply --take-over', { timeout: 300_000 }, () => {
+describe('take-over --here', { timeout: 300_000 }, () => {
   let installation: Installation
   let old: Machine
   let next: Machine
@@ -91,7 +91,7 @@ describe('apply --take-over', { timeout: 300_000 }, () => {
 
   it('keeps a control plane that cannot see the record from deleting the backups of the new one', async () => {
     const { dir } = installation
-    expect(await answer(next('apply', '--take-over'))).toMatchObject({
+    expect(await answer(next('take-over', '--here'))).toMatchObject({
       takeover: { number: 1, address: installation.west.address },
       repositories: [{ repository: 'hot' }, { repository: 'dr' }],
     })
@@ -133,7 +133,7 @@ describe('apply --take-over', { timeout: 300_000 }, () => {
     expect(await listReasons(old)).toContain('takenOver')
     expect(await listReasons(old)).not.toContain('scheduleMissing')
     expect(await listReasons(next)).not.toContain('takenOver')
-    expect(await refusal(old('apply'))).toMatchObject({ code: 'TAKEN_OVER', next: expect.stringContaining('apply --take-over') })
+    expect(await refusal(old('apply'))).toMatchObject({ code: 'TAKEN_OVER', next: expect.stringContaining('take-over --here') })
 
     const { instance } = await answer<{ instance: string }>(old('restore', 'uploads'))
     expect(await readdir(join(tmpdir(), instance), { recursive: true })).toContainEqual(expect.stringContaining('invoice.txt'))
@@ -148,7 +148,7 @@ describe('apply --take-over', { timeout: 300_000 }, () => {
   })
 
   it('goes back with a higher number, and then refuses deletions by the other control plane', async () => {
-    expect(await answer(old('apply', '--take-over'))).toMatchObject({ takeover: { number: 2 } })
+    expect(await answer(old('take-over', '--here'))).toMatchObject({ takeover: { number: 2 } })
     const ids = await listIds(next)
     const file = next().at(-1) ?? ''
     await writeFile(file, (await readFile(file, 'utf8')).replace('keepLast: 50', 'keepLast: 1'))
@@ -171,7 +171,7 @@ it('keeps holdfast up in charge after it has lost its state, but not after a tak
   const machine = await addMachine('single', temporal)
   const startUp = async () => keep(await startServer(machine('up', '--port', '0')))
   const first = await startUp()
-  await answer(machine('apply', '--take-over'))
+  await answer(machine('take-over', '--here'))
   await first.stop('SIGTERM')
   await rm(join(dir, 'single/state'), { recursive: true })
 
@@ -179,7 +179,7 @@ it('keeps holdfast up in charge after it has lost its state, but not after a tak
   await expect.poll(() => call(temporal, readOwnership), WAIT).toMatchObject({ own: { number: 1 }, replacedBy: undefined })
   await expect.poll(() => listSchedules(temporal), WAIT).toContain('holdfast/uploads/scheduled')
 
-  await answer((await addMachine('other', { address: west.address }))('apply', '--take-over'))
+  await answer((await addMachine('other', { address: west.address }))('take-over', '--here'))
   await second.waitFor('has stopped its schedules, retention and notifications')
   await expect.poll(() => listSchedules(temporal), WAIT).toEqual([])
   expect(await second.stop('SIGTERM')).toBe(0)

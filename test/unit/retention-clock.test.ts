@@ -35,7 +35,7 @@ it('deletes nothing by age after a jump of a year, until backups were taken on s
   const { ids, backUpAfter, prune, plan } = await open()
   skipDays(365)
   expect(await prune()).toEqual(ids)
-  expect((await plan()).suspended).toContain(`holdfast prune ${source} --accept-gap`)
+  expect((await plan()).suspended).toContain(`holdfast accept gap ${source}`)
   for (const days of [0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 1, 1, 1]) await backUpAfter(days)
   expect(await prune()).toEqual(expect.arrayContaining(ids))
   await backUpAfter(1)

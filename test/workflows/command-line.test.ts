@@ -3,6 +3,7 @@ import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
+import { viewQuery } from '../../src/contract/updates-and-signals.ts'
 import { EXIT } from '../../src/core/errors.ts'
 import { toWarnings } from '../../src/core/warnings.ts'
 import { holdfast as program } from '../unit/cli/support.ts'
@@ -74,9 +75,30 @@ test('cancel stops a running backup, rejects a finished run, and suggests abort 
   await stage.play(failoverGroupFakes({ approvals: { count: 1, withinMs: 60_000 } }), async () => {
     const run = await start('failover', 'failover/shop', { group: 'shop', mode: 'planned', reason: 'drill', requestedBy: 'ana' })
     const refused = await holdfast('run', 'cancel', 'failover/shop')
-    expect(refused).toMatchObject({ code: EXIT.usage, stderr: expect.stringContaining('holdfast run abort failover/shop') })
-    await run.terminate()
+    expect(refused).toMatchObject({ code: EXIT.usage, stderr: expect.stringContaining('holdfast run cancel failover/shop --reason') })
+    await expect.poll(async () => (await run.query(viewQuery)).decision?.kind, { timeout: 60_000 }).toBe('approval')
+    expect(await holdfast('run', 'cancel', 'failover/shop', '--reason', 'false alarm', '--by', 'bo')).toMatchObject({ code: EXIT.ok })
+    await expect(run.result()).rejects.toMatchObject({ cause: { type: 'ABORTED', message: expect.stringContaining('false alarm') } })
   })
+})
+
+test('cancel records the actor and the reason in the history of a run that needs no reason', async () => {
+  await stage.play(sourceFakes(), async () => {
+    const run = await start('dropKeptDatabase', 'unwanted', { source: 'orders', database: 'old', requestedBy: 'ana' })
+    expect(await holdfast('run', 'cancel', 'unwanted', '--reason', 'typo', '--by', 'bo')).toMatchObject({ code: EXIT.ok })
+    await expect(run.result()).rejects.toThrow()
+    const requests = (await run.fetchHistory()).events?.flatMap((event) => event.workflowExecutionCancelRequestedEventAttributes ?? [])
+    expect(requests).toMatchObject([{ identity: 'bo', cause: 'typo' }])
+  })
+})
+
+test('accept gap records the person who confirmed the clock', async () => {
+  const accepted: unknown[] = []
+  const planRetention = async () => ({ source: 'orders', keep: [], delete: [], locked: [], held: [] })
+  await stage.play(sourceFakes({ planRetention, acceptGap: async (input: unknown) => void accepted.push(input) }), async () => {
+    expect(await holdfast('accept', 'gap', 'orders', '--by', 'bo')).toMatchObject({ code: EXIT.ok })
+  })
+  expect(accepted).toEqual([{ source: 'orders', actor: 'bo' }])
 })
 
 test('prune and follow exit with 3 if a source has an unresolved failed verification', async () => {

@@ -135,8 +135,8 @@ describe('a scheduled drill', () => {
       expect((await postpone('2099-01-01T09:00:00+09:00')).stdout).toContain('to 2099-01-01 09:00 (Asia/Tokyo)')
       await expect.poll(() => listMessages()).toHaveLength(2)
       expect((await holdfast('drill', 'list')).stdout).toContain('the drill starts at 2099-01-01 09:00')
-      expect(await holdfast('drill', 'cancel', 'spring')).toMatchObject({ code: EXIT.usage })
-      await holdfast('drill', 'cancel', 'spring', '--reason', 'outage', '--by', 'cy')
+      expect(await holdfast('run', 'cancel', 'drill/spring')).toMatchObject({ code: EXIT.usage })
+      await holdfast('run', 'cancel', 'drill/spring', '--reason', 'outage', '--by', 'cy')
       expect(await failureOf(stage.client.workflow.getHandle(id).result())).toMatchObject({ code: 'ABORTED' })
     })
     expect(listMessages()).toEqual([
@@ -158,13 +158,13 @@ describe('a scheduled drill', () => {
     const handle = stage.client.schedule.getHandle('holdfast/early/drill')
     const [next = new Date(0)] = (await handle.describe()).info.nextActionTimes
     await stage.play(fakes, async () => {
-      expect((await holdfast('drill', 'cancel', 'early', '--reason', 'freeze')).stderr).toContain('add --next')
+      expect((await holdfast('run', 'cancel', 'drill/early', '--reason', 'freeze')).stderr).toContain('add --next')
       const tooEarly = await holdfast('drill', 'postpone', 'early', '--reason', 'typo', '--next', '--until', '2020-01-01T00:00:00Z')
       expect(tooEarly.stderr).toContain('choose a time after')
       const unknown = await holdfast('drill', 'run', 'orders')
       expect(unknown.stderr).toMatch(/^NOT_FOUND.*holdfast drill run --scope restore orders/s)
       expect(await listOpenDrills(stage.client)).toEqual([])
-      expect(await holdfast('drill', 'cancel', 'early', '--reason', 'freeze', '--next')).toMatchObject({ code: EXIT.ok })
+      expect(await holdfast('run', 'cancel', 'drill/early', '--reason', 'freeze', '--next')).toMatchObject({ code: EXIT.ok })
       await expect.poll(() => listOpenDrills(stage.client)).toEqual([])
       await fire('early', next)
       const { action } = await until(async () => (await handle.describe()).info.recentActions[0], { ...WAIT, label: 'the scheduled run' })

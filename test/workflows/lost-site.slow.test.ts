@@ -37,7 +37,7 @@ test('a planned switch whose old host is cut off continues as an unplanned failo
     const commands = [
       'holdfast run continue-unplanned failover/shop --accept-loss --reason <text>',
       'holdfast run retry-step failover/shop fenceOldPrimary --reason <text>',
-      'holdfast run abort failover/shop --reason <text>',
+      'holdfast run cancel failover/shop --reason <text>',
     ]
     expect(listRunCommands(run.workflowId, parked)).toEqual(commands)
     const next = commands.join('; or ')

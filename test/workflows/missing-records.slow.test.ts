@@ -68,7 +68,7 @@ test('a hidden recovery point is a P1, fails audit verify and makes a restore wa
   expect(unreachable.state.threads.find(({ id }) => id === 'loss/hot')).not.toHaveProperty('endedAt')
   await rename(`${hot}-away`, hot)
 
-  const accept = (count: string) => cli('audit', 'accept-loss', 'hot', '--confirm', count, '--reason', 'lost')
+  const accept = (count: string) => cli('accept', 'missing-records', 'hot', '--confirm', count, '--reason', 'lost')
   expect((await accept('1')).stderr).toContain('lacks 2 records')
   expect(await accept('2')).toMatchObject({ code: 0 })
   expect(await listMissing()).toEqual([])
@@ -128,7 +128,7 @@ test('finds a hidden recovery set, and a restore of the newest set warns, until 
   const findSet = () => createSetActivities(services).findSet({ set: 'all' })
   expect(await listMissing()).toEqual([`${newest}.json`])
   expect(await findSet()).toMatchObject({ id: older, warnings: [{ message: expect.stringContaining(`${newest}.json is missing`) }] })
-  expect(await cli('audit', 'accept-loss', 'hot', '--confirm', '1', '--reason', 'lost')).toMatchObject({ code: 0 })
+  expect(await cli('accept', 'missing-records', 'hot', '--confirm', '1', '--reason', 'lost')).toMatchObject({ code: 0 })
   expect(await listMissing()).toEqual([])
   expect(await findSet()).not.toHaveProperty('warnings')
 })

@@ -257,7 +257,7 @@ describe('reconcileSchedules', { timeout: 300_000 }, () => {
     })
     await reconcileSchedules(client, first, { dryRun: false })
     await listed(['holdfast/orders/full', 'holdfast/orders/retention'])
-    const refusal = { code: 'CONFIG_INVALID', next: expect.stringContaining('--take-over') }
+    const refusal = { code: 'CONFIG_INVALID', next: expect.stringContaining('take-over --here') }
     await expect(reconcileSchedules(client, withKeys('a'), { dryRun: false })).rejects.toMatchObject(refusal)
     expect((await reconcileSchedules(client, first, { dryRun: true })).unchanged).toHaveLength(2)
 

@@ -99,7 +99,7 @@ async function testSource(drill: RestoreDrill, choice: DrillChoice, liveServerHi
   let attempted = restoreCheck
   if (id === undefined && !moment) {
     if (choice.isOptional) skipped.push(`${source} was not restored: the recovery set has no recovery point of this optional source`)
-    else checks.push({ ...attempted, ok: false, found: `no recovery point in the set. Next: holdfast set backup ${drill.settings.set}` })
+    else checks.push({ ...attempted, ok: false, found: `no recovery point in the set. Next: holdfast backup --set ${drill.settings.set}` })
     return
   }
   const test = async () => {

@@ -28,7 +28,7 @@ export async function awaitStart(run: Run, settings: DrillConfig, dueAt: string,
   // The Swedish locale writes dates in the ISO 8601 order.
   const formatTime = (at: number) => `${new Date(at).toLocaleString('sv-SE', { timeZone }).slice(0, 16)} (${timeZone})`
   const id = workflowInfo().workflowId
-  const commands = [`holdfast drill postpone ${id} --until <time> --reason <text>`, `holdfast drill cancel ${id} --reason <text>`]
+  const commands = [`holdfast drill postpone ${id} --until <time> --reason <text>`, `holdfast run cancel ${id} --reason <text>`]
   const announceStart = (summary: string) => announce({ summary, impact: describeImpact(settings), commands })
   const postponements: string[] = []
   let startAt = Date.parse(dueAt)

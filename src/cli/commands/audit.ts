@@ -1,22 +1,16 @@
-/** Implements `audit verify`, which checks the audit log and the set of records, and `audit accept-loss`. */
+/** Implements `audit verify`, which checks the audit log and the set of records, and the acceptance of missing records. */
 import { randomUUID } from 'node:crypto'
+import type { OptionValues } from 'commander'
 import { AUDIT_SCOPE, formatUndeleteCommand, listMissingKeys, type MissingRecords } from '../../contract/expected-records.ts'
 import { errors, EXIT, ERRORS } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
-import { byOption, type CommandContext, REASON_OPTION, withServices } from '../context.ts'
+import { type CommandContext, withServices } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 
 /** Registers the `audit` commands. */
 export function addAuditCommands(program: CliCommand): void {
   const audit = program.command('audit').description('check the audit log')
   audit.command('verify').description('check the signed chains, and find changed and missing records').handle(verifyAuditLog)
-  audit
-    .command('accept-loss <repository>')
-    .description('sign the deletion of permanently lost records, which ends the alarm')
-    .requiredOption('--confirm <count>', 'number of missing records, as audit verify shows it')
-    .requiredOption(...REASON_OPTION)
-    .addOption(byOption())
-    .handle(acceptLoss)
 }
 
 async function verifyAuditLog(context: CommandContext): Promise<number> {
@@ -47,13 +41,16 @@ function describeLoss([repository, missing]: [string, MissingRecords[]]): string
     missing[0]?.canUndelete
       ? `To recover hidden objects: ${formatUndeleteCommand(repository)}`
       : 'To recover them, copy the files back from a replica or a snapshot of the storage.',
-    `If the loss is permanent: holdfast audit accept-loss ${repository} --confirm ${keys.length} --reason "…"`,
+    `If the loss is permanent: holdfast accept missing-records ${repository} --confirm ${keys.length} --reason "…"`,
   ]
 }
 
-type LossOptions = { repository: string; confirm: string; reason: string }
-
-function acceptLoss(context: CommandContext, { repository, confirm, reason }: LossOptions): Promise<void> {
+/**
+ * Signs the deletion of the records that the repository `name` has permanently lost, which ends the alarm.
+ *
+ * @throws CONFIRM_MISMATCH unless `confirm` is the number of missing records, which `audit verify` prints.
+ */
+export function acceptMissingRecords(context: CommandContext, { name: repository, confirm, reason }: OptionValues): Promise<void> {
   return withServices(context, async (services, config) => {
     const catalog = await services.catalog(repository)
     await catalog.checkRepositoryId()

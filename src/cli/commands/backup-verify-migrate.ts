@@ -2,7 +2,7 @@
 import type { OptionValues } from 'commander'
 import { getSourceConfig } from '../../config/lookup.ts'
 import { VERIFICATION_DEPTHS } from '../../contract/queues-and-roles.ts'
-import type { BackupResult, MigrationResult, VerificationResult } from '../../contract/results.ts'
+import type { BackupResult, BackupSetResult, MigrationResult, VerificationResult } from '../../contract/results.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import type { PointSummary, VerificationDepth } from '../../core/records.ts'
@@ -32,10 +32,11 @@ const DEPTHS = VERIFICATION_DEPTHS.join(', ')
 
 /** Registers `backup`, `verify` and `migrate`. */
 export function addBackupCommands(program: CliCommand): void {
-  program
-    .command('backup [source]')
+  const backup = program.command('backup [source]')
+  backup
     .description('create a recovery point of a source')
     .option('--all', 'back up every source, one after another, and continue after a failure', false)
+    .option('--set <name>', 'back up all sources of this set at the same time')
     .option('-k, --kind <kind>', 'kind of backup, such as full, incremental or pre_migration', 'manual')
     .option('-t, --tag <tag>', 'add a tag; repeatable', collectRepeated)
     .option('-d, --description <text>', 'description of the recovery point')
@@ -43,7 +44,14 @@ export function addBackupCommands(program: CliCommand): void {
     .option('--verify <depth>', `verify the new recovery point: ${DEPTHS}`)
     .option('--repository <name>', 'store the backup only in this repository of the source')
     .option(...DETACH_OPTION)
-    .handle(runBackup)
+    .handle(async (context, values) => {
+      const { set, source, detach } = values
+      if (set === undefined) return runBackup(context, values)
+      if (source) backup.error('--set cannot be combined with a source')
+      backup.checkOptions('a set', ['--set', '--detach'])
+      await runAndPrint(context, 'backupSet', { set }, { detach, format: formatBackupSetResult })
+      return EXIT.ok
+    })
   program
     .command('verify <source> [recovery-point]')
     .description('test a recovery point by restoring it: an ID, "random", or by default the newest')
@@ -111,6 +119,14 @@ async function backUpAllSources(context: CommandContext, options: OptionValues):
     `Backed up ${backups.length} of ${plural(sources.length, 'source')}`,
   ])
   return failed[0]?.exitCode ?? EXIT.ok
+}
+
+function formatBackupSetResult({ id, members, warnings }: BackupSetResult): string[] {
+  return [
+    id,
+    ...members.map(({ source, id: point, problem }) => `  ${source}  ${point ?? `FAILED ${problem}`}`),
+    ...formatWarnings(warnings),
+  ]
 }
 
 async function selectOnlyMigration(context: CommandContext, source: string): Promise<string> {

@@ -1,18 +1,17 @@
 /** Implements the commands that check and apply a configuration: `doctor` and `apply`. */
 import type { Client } from '@temporalio/client'
-import type { OptionValues } from 'commander'
+import { Option, type OptionValues } from 'commander'
 import { listDefaultRetentionRules } from '../../config/merge-retention-settings.ts'
 import type { Config } from '../../config/schema.ts'
 import { listWrittenSources } from '../../config/server-sources.ts'
 import { discoverDatabases } from '../../storage/discover-databases.ts'
-import { claimRepositories } from '../../temporal/repository-ownership.ts'
-import { formatClaim } from './take-over.ts'
+import { testChannels } from './notify.ts'
 import { EXIT, errors } from '../../core/errors.ts'
 import { readNotices, writeNotice } from '../../temporal/notices.ts'
 import { listUpcomingClockChanges, reconcileSchedules } from '../../temporal/schedules.ts'
 import { registerSearchAttributes } from '../../temporal/search-attributes.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { collectRepeated, type CommandContext, getCurrentUser, loadCommandConfig, withServices, withTemporalClient } from '../context.ts'
+import { collectRepeated, type CommandContext, loadCommandConfig, withServices, withTemporalClient } from '../context.ts'
 import { DOCTOR_AREAS, type DoctorArea, type DoctorCheck, formatDoctorReport } from '../../doctor/report.ts'
 import { resolveStateDir } from '../../process/state-lock.ts'
 import { runChecks } from '../../doctor/doctor.ts'
@@ -26,13 +25,22 @@ export function addSetupCommands(program: CliCommand): void {
     .option('--all', 'also print the checks that passed, and hints', false)
     .option('--bare', 'list only what a recovery from a total loss needs, and what is missing', false)
     .option('--only <area>', `one of ${DOCTOR_AREAS.join(', ')}`, collectRepeated)
-    .handle((context, { bare, only, all }) => (bare ? checkPrerequisites(context) : checkInstallation(context, all, only)))
+    .addOption(
+      new Option('--notify [channel]', 'only send a test message through each notification channel, or through one').conflicts([
+        'all',
+        'bare',
+        'only',
+      ]),
+    )
+    .handle((context, { bare, only, all, notify }) => {
+      if (notify) return testChannels(context, notify === true ? undefined : notify)
+      return bare ? checkPrerequisites(context) : checkInstallation(context, all, only)
+    })
   program
     .command('apply')
     .description('create and update the Temporal schedules from the configuration')
     .option('--dry-run', 'show what would change', false)
     .option('--no-schedules', 'create only the search attributes, as after a total loss')
-    .option('--take-over', 'claim the repositories and the schedules; the former control plane stops', false)
     .handle(applyConfig)
 }
 
@@ -67,27 +75,26 @@ async function discover({ wiring }: CommandContext, config: Config) {
   return discoverDatabases(config, services).finally(() => services.close())
 }
 
-async function claimFor({ wiring }: CommandContext, client: Client, config: Config) {
-  const services = await wiring.openServices(config)
-  return claimRepositories({ ...services, config, client }, { person: getCurrentUser() }).finally(() => services.close())
-}
-
-function applyConfig(context: CommandContext, { dryRun, schedules, takeOver }: OptionValues): Promise<void> {
+/** Applies the configuration to Temporal. With `takeOver`, first claims the repositories, and also replaces the schedules of another installation. */
+export function applyConfig(
+  context: CommandContext,
+  { dryRun, schedules }: OptionValues,
+  takeOver?: (client: Client, config: Config) => Promise<{ claim: object; lines: string[] }>,
+): Promise<void> {
   return withTemporalClient(context, async (client, loaded) => {
     const { config, problems } =
       schedules && !dryRun && loaded.serverSources ? await discover(context, loaded) : { config: loaded, problems: [] }
     const searchAttributes = await registerSearchAttributes(client, { dryRun })
-    const claim = takeOver && !dryRun ? await claimFor(context, client, config) : undefined
-    context.isDegraded = claim?.repositories.some(({ problem }) => problem !== undefined)
+    const { claim, lines = [] } = (await takeOver?.(client, config)) ?? {}
     const changes = schedules
-      ? await reconcileSchedules(client, config, { dryRun, takeOver })
+      ? await reconcileSchedules(client, config, { dryRun, takeOver: Boolean(takeOver) })
       : { create: [], update: [], delete: [], unchanged: [] }
     const hasAcknowledgedStateLoss = schedules && !dryRun && Boolean((await readNotices(client)).stateLost)
     if (hasAcknowledgedStateLoss) await writeNotice(client, 'stateLost', '')
     const byDefault = listDefaultRetentionRules(config)
     const clockChanges = schedules ? listUpcomingClockChanges(config, Date.now()) : []
     context.output.result({ searchAttributes, ...changes, byDefault, clockChanges, discoveryProblems: problems, ...claim }, [
-      ...(claim ? formatClaim(claim.takeover, claim.repositories) : []),
+      ...lines,
       ...problems.map((problem) => `warning: cannot look for new databases of ${problem}`),
       ...searchAttributes.map((name) => `create    search attribute ${name}`),
       ...(['create', 'update', 'delete', 'unchanged'] as const).flatMap((kind) => changes[kind].map((id) => `${kind.padEnd(9)} ${id}`)),

@@ -21,6 +21,9 @@ import { formatRunPhase, runAndPrint } from '../follow.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { formatColumns } from '../output.ts'
 
+/** The `--next` option, for commands that change a drill before its notice. */
+export const NEXT_OPTION = ['--next', 'if the drill is neither announced nor running, apply this to its next due time', false] as const
+
 /** Registers `drill` and its subcommands. */
 export function addDrillCommands(program: CliCommand): void {
   const drill = program.command('drill').description('test a restore or a failover, or hold a tabletop exercise')
@@ -40,16 +43,16 @@ export function addDrillCommands(program: CliCommand): void {
     .handle(runDrill)
   drill.command('list').description('list the drills with their last result, their next due time and their open runs').handle(listDrills)
 
-  const addChange = (name: string, update: 'postpone' | 'abort') =>
-    drill
-      .command(`${name} <name>`)
-      .description(DRILL_UPDATES[update].description)
-      .option('--next', 'if the drill is neither announced nor running, apply this to its next due time', false)
-      .requiredOption(...REASON_OPTION)
-      .addOption(byOption())
-      .handle((context, { name, next, requestedBy: actor, ...input }) => updateDrill(context, { name, next }, update, { ...input, actor }))
-  addChange('postpone', 'postpone').requiredOption('--until <time>', 'the new start, like 2026-01-15T12:00:00+01:00')
-  addChange('cancel', 'abort')
+  drill
+    .command('postpone <name>')
+    .description(DRILL_UPDATES.postpone.description)
+    .requiredOption('--until <time>', 'the new start, like 2026-01-15T12:00:00+01:00')
+    .option(...NEXT_OPTION)
+    .requiredOption(...REASON_OPTION)
+    .addOption(byOption())
+    .handle((context, { name, next, requestedBy: actor, ...input }) =>
+      updateDrill(context, { name, next }, 'postpone', { ...input, actor }),
+    )
   drill
     .command('answer <name> <question> <text>')
     .description(DRILL_UPDATES.answer.description)
@@ -77,7 +80,7 @@ async function runDrill(context: CommandContext, { name, detach, ...options }: O
 }
 
 /** Sends an update to the open run of a drill. `next` is undefined for a command without the option `--next`. */
-function updateDrill(
+export function updateDrill(
   context: CommandContext,
   { name, next }: { name: string; next?: boolean },
   update: keyof typeof DRILL_UPDATES,

@@ -24,8 +24,8 @@ import { formatColumns } from '../output.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 
-const SET_OPTION = [
-  '--set <key=value>',
+const SETTING_OPTION = [
+  '--setting <key=value>',
   'further setting of the new repository, like checksums=false; repeatable',
   collectRepeated,
 ] as const
@@ -39,7 +39,7 @@ export function addInitCommands(program: CliCommand): void {
     .option('--restore-connection <string>', "login for restores in place and copy-backs, as 'user=… password=…'")
     .option('--no-connection', 'write a template, without looking for a server')
     .option('--repository <url>', 'where to store the backups, like s3://bucket/prefix (default: a new folder)')
-    .option(...SET_OPTION)
+    .option(...SETTING_OPTION)
     .option('--keys <folder>', 'new folder for the keys (default: "keys" next to the configuration)')
     .option('--frequent', 'back up every 15 minutes, and verify once a day (default: ask on a terminal)')
     .option('--no-frequent', 'back up once a day, and verify every backup')
@@ -60,7 +60,7 @@ export function addInitCommands(program: CliCommand): void {
   repository
     .command('move <name> <url>')
     .description('move all history to an s3://, azure://, ssh:// or folder: URL')
-    .option(...SET_OPTION)
+    .option(...SETTING_OPTION)
     .option('--no-wait', 'switch without waiting for running backups, which then fail')
     .handle(runMove)
   repository
@@ -74,7 +74,7 @@ export function addInitCommands(program: CliCommand): void {
 interface InitOptions {
   keys?: string
   repository?: string
-  set?: string[]
+  setting?: string[]
   /** False if the user passed `--no-connection`. */
   connection?: string | false
   restoreConnection?: string
@@ -84,10 +84,10 @@ interface InitOptions {
 }
 
 async function runInit(context: CommandContext, options: InitOptions): Promise<void> {
-  const { keys, connection, restoreConnection, frequent, repository, set } = options
-  if (set && repository === undefined)
-    throw errors.inputInvalid('--set needs --repository', { object: '--set', next: 'add --repository <url>' })
-  const location = repository === undefined ? undefined : parseNewLocation(repository, set)
+  const { keys, connection, restoreConnection, frequent, repository, setting } = options
+  if (setting && repository === undefined)
+    throw errors.inputInvalid('--setting needs --repository', { object: '--setting', next: 'add --repository <url>' })
+  const location = repository === undefined ? undefined : parseNewLocation(repository, setting)
   const files = await planInitPaths({ config: context.options.config, keys })
   let server = connection === false ? undefined : await findServer({ connection: connection && (await readConnectionOption(connection)) })
   if (restoreConnection !== undefined) {

@@ -3,11 +3,12 @@ import { Option, type OptionValues } from 'commander'
 import { getSourceConfig } from '../../config/lookup.ts'
 import { includeIfRetired } from '../../storage/retired-sources.ts'
 import type { ListedInstance } from '../../contract/instances.ts'
-import { EXIT } from '../../core/errors.ts'
-import { formatDuration } from '../../core/format.ts'
+import { errors, EXIT } from '../../core/errors.ts'
+import { formatBytes, formatDuration } from '../../core/format.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { formatHostSuffix, formatWarnings } from '../../temporal/runs/format.ts'
 import { byOption, collectRepeated, type CommandContext, REASON_OPTION, withServices, withTemporalClient } from '../context.ts'
+import { runAndPrint } from '../follow.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 
 /** The `--credentials` option, for commands that write to the live system. */
@@ -40,7 +41,11 @@ export function addInstanceCommands(program: CliCommand): void {
       review: !yes,
       dependents: onlyDependents ? 'only' : withDependents && 'with',
     }))
-  instances.command('list [source]').description('list the restored instances of all hosts, and when they expire').handle(printInstances)
+  instances
+    .command('list [source]')
+    .description('list the restored instances of all hosts, and when they expire')
+    .option('--kept-databases', 'list the old databases that restores in place of the source have kept')
+    .handle((context, values) => (values['keptDatabases'] ? printKeptDatabases : printInstances)(context, values))
   instances
     .command('keep <source> <instance>')
     .description('keep a restored instance until it is discarded')
@@ -50,9 +55,27 @@ export function addInstanceCommands(program: CliCommand): void {
     .startsWorkflow('keepInstance')
   instances
     .command('discard <source> <instance>')
-    .description('stop and delete an instance that a restore created')
+    .description('stop and delete an instance that a restore created, or a kept database')
     .option(...HOST_OPTION)
-    .startsWorkflow('discardInstance')
+    .option('--instance', 'discard', '--kept-database the old database with this name, which a restore in place has kept')
+    .option('--confirm <database>', 'do not ask: repeat the name of the database')
+    .option(...CREDENTIALS_OPTION)
+    .option(...REASON_OPTION)
+    .addOption(byOption())
+    .handle(async (context, { keptDatabase, instance, requestedBy, ...input }) => {
+      if (keptDatabase) await runAndPrint(context, 'dropKeptDatabase', { ...input, requestedBy, database: instance }, {})
+      else await runAndPrint(context, 'discardInstance', { ...input, instance }, {})
+    })
+}
+
+async function printKeptDatabases(context: CommandContext, { source }: OptionValues): Promise<void> {
+  if (!source) throw errors.inputInvalid('--kept-databases needs a source', { next: 'holdfast instance list --help' })
+  const { listKeptDatabases } = await import('../../status/kept-databases.ts')
+  const databases = await withServices(context, (services, config) =>
+    listKeptDatabases(services, config, source, () => services.liveConnection(source)),
+  )
+  const lines = databases.map(({ name, bytes, keptAt }) => `${name}  kept at ${keptAt}  ${bytes === null ? '' : formatBytes(bytes)}`)
+  context.output.result({ databases }, lines.length > 0 ? lines : [`${source} has no kept databases`])
 }
 
 async function printInstances(context: CommandContext, { source }: OptionValues): Promise<number> {

@@ -28,7 +28,7 @@ import { type NewLocation, parseNewLocation, storeCredentials } from '../init/ne
 interface MoveRequest {
   name: string
   url: string
-  set?: string[]
+  setting?: string[]
   /** False if the user passed `--no-wait`. */
   wait: boolean
 }
@@ -38,11 +38,11 @@ const WRITING_WORKFLOWS: WorkflowType[] = ['backup', 'backupSet', 'verifyRestore
 
 /** Moves a repository, and switches the configuration to the new store. Returns exit code 3 (degraded) if the user has to act. */
 export async function runMove(context: CommandContext, request: MoveRequest): Promise<number> {
-  const { name, url, set } = request
+  const { name, url, setting } = request
   const file = context.options.config
   const config = await loadConfig(file)
   const old = getConfigEntry('repository', config.repositories, name)
-  const location = parseNewLocation(url, set)
+  const location = parseNewLocation(url, setting)
   // The endpoint is meant for the new store, but the AWS SDK would also apply it to an old bucket at AWS.
   for (const variable of ['AWS_ENDPOINT_URL', 'AWS_ENDPOINT_URL_S3']) delete process.env[variable]
   const from = formatRepositoryLocation(old)

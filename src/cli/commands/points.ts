@@ -1,5 +1,5 @@
 /** Implements `point`, which inspects and manages recovery points. */
-import type { OptionValues } from 'commander'
+import { Option, type OptionValues } from 'commander'
 import type { Config } from '../../config/schema.ts'
 import type { ImportResult, ReplicationReport } from '../../contract/results.ts'
 import { describePages } from '../../core/page-report.ts'
@@ -56,14 +56,21 @@ export function addPointCommands(program: CliCommand): void {
     .option('-t, --tag <tag>', 'only recovery points with this tag')
     .option('--signed-by <key>', 'only recovery points with a record that this key signed')
     .option(...AS_OF_OPTION)
-    .handle(listPoints)
+    .addOption(
+      new Option('--stats', 'show the totals and alerts of a source; exits with 3 if it has an alert').conflicts([
+        'kind',
+        'verified',
+        'tag',
+        'signedBy',
+      ]),
+    )
+    .handle((context, values) => (values['stats'] ? showStats : listPoints)(context, values))
   point
     .command('show <source> <recovery-point>')
     .description('show the contents, verifications and holds of a recovery point, or of "latest"')
     .option('--repository <name>', 'show the replica in this repository')
     .option(...AS_OF_OPTION)
     .handle(showPoint)
-  point.command('stats <source>').description('show the number, size, age and verification of recovery points').handle(showStats)
   addDiffCommand(point)
   addHistoryCommand(point)
   point
@@ -77,17 +84,6 @@ export function addPointCommands(program: CliCommand): void {
       'holdRecoveryPoint',
       (_, { release, recoveryPoint }) => [`${release ? 'released' : 'held'} ${recoveryPoint}`],
       ({ release, requestedBy, ...input }) => ({ ...input, held: !release, actor: requestedBy }),
-    )
-  point
-    .command('accept-shrink <source> <recovery-point>')
-    .description('accept that a source shrank, and release the recovery point that was held for it')
-    .requiredOption(...REASON_OPTION)
-    .option('--repository <name>', 'accept it only for the replicas in this repository')
-    .addOption(byOption())
-    .startsWorkflow(
-      'holdRecoveryPoint',
-      (_, { source, recoveryPoint }) => [`Accepted the current size of ${source}. The shrink guard no longer holds ${recoveryPoint}`],
-      ({ requestedBy, ...input }) => ({ ...input, acceptShrink: true, actor: requestedBy }),
     )
   point
     .command('replicate <source>')
@@ -173,6 +169,7 @@ function showPoint(context: CommandContext, { source, recoveryPoint, repository:
 }
 
 async function showStats(context: CommandContext, { source }: OptionValues): Promise<number> {
+  if (!source) throw errors.inputInvalid('--stats needs a source', { next: 'holdfast point list --help' })
   const { points, problems, config } = await loadPointListing(context, source)
   const stats = computeSourceStats(points, config.sources[source])
   context.output.result({ ...stats, problems }, [...formatSourceStats(source, stats), ...formatUntrustedRecords(problems)])

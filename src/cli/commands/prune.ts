@@ -12,7 +12,6 @@ export function addPruneCommand(program: CliCommand): void {
     .description('delete the recovery points and WAL that the retention rules do not keep')
     .option('--dry-run', 'show what would be deleted', false)
     .option('--repository <name>', 'prune the replicas in this repository, by its own rules')
-    .option('--accept-gap', 'confirm the clock after a long time without a backup')
     .startsWorkflow('retention', (reports, { dryRun }) => reports.flatMap((report) => formatRetentionReport(report, dryRun)))
 }
 

@@ -407,7 +407,7 @@ function addProjectionCommands(program: CliCommand): void {
     .description('rebuild a projection from its events')
     .command('rebuild <projection>')
     .description('rebuild a projection through the admin API of its application')
-    .option('--set <key=value>', 'override a value of the configured body, such as from_sequence=0; repeatable', collectRepeated)
+    .option('--parameter <key=value>', 'override a value of the configured body, such as from_sequence=0; repeatable', collectRepeated)
     .addOption(byOption())
     .option(...DETACH_OPTION)
     .startsWorkflow(
@@ -416,7 +416,7 @@ function addProjectionCommands(program: CliCommand): void {
         `${warnings ? 'not confirmed:' : 'rebuilt'} ${projection}: ${JSON.stringify(response)}`,
         ...formatWarnings(warnings),
       ],
-      ({ set = [], ...input }) => ({ ...input, parameters: Object.fromEntries(set.map(parseParameter)) }),
+      ({ parameter = [], ...input }) => ({ ...input, parameters: Object.fromEntries(parameter.map(parseParameter)) }),
     )
 }
 
@@ -424,7 +424,10 @@ function addProjectionCommands(program: CliCommand): void {
 function parseParameter(text: string): [string, unknown] {
   const at = text.indexOf('=')
   if (at < 1)
-    throw errors.inputInvalid(`"${text}" is not a parameter`, { object: '--set', next: 'write name=value, like --set from_sequence=0' })
+    throw errors.inputInvalid(`"${text}" is not a parameter`, {
+      object: '--parameter',
+      next: 'write name=value, like --parameter from_sequence=0',
+    })
   const value = text.slice(at + 1)
   try {
     return [text.slice(0, at), JSON.parse(value)]

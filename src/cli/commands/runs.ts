@@ -12,6 +12,7 @@ import { formatWarnings, formatWorkflowResult } from '../../temporal/runs/format
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { byOption, type CommandContext, REASON_OPTION, withTemporalClient } from '../context.ts'
 import { followRun, formatRunCommands, formatRunPhase, formatStep } from '../follow.ts'
+import { NEXT_OPTION, updateDrill } from './drill.ts'
 
 /** Registers `run show`, `run follow`, `run confirm`, `run cancel`, and one subcommand per workflow update, such as `run approve`. */
 export function addRunCommands(program: CliCommand): void {
@@ -26,11 +27,11 @@ export function addRunCommands(program: CliCommand): void {
     .handle(confirmAndFollow)
   runs
     .command('cancel <run>')
-    .description('stop a run and roll back its steps; for a failover, use abort')
-    .handle(async (context, { run }) => {
-      await withTemporalClient(context, (client) => cancelRun(client, run))
-      context.output.result({ workflowId: run, cancelRequested: true }, [`${run} is stopping. To watch it: holdfast run follow ${run}`])
-    })
+    .description('stop a run and roll back its steps; drill/NAME selects the open run of a drill')
+    .option(REASON_OPTION[0], 'required for a failover, failback, standby rebuild or drill')
+    .option(...NEXT_OPTION)
+    .addOption(byOption())
+    .handle(stopRun)
 
   const addUpdate = (update: keyof typeof UPDATES, usage: string) =>
     runs
@@ -40,12 +41,20 @@ export function addRunCommands(program: CliCommand): void {
       .addOption(byOption())
       .handle((context, values) => sendUpdate(context, update, values))
   addUpdate('approve', 'approve <run>').option('--plan <hash>', 'approve only this plan (default: the current plan)')
-  for (const update of ['reject', 'pause', 'resume', 'abort'] as const) addUpdate(update, `${update} <run>`)
+  for (const update of ['reject', 'pause', 'resume'] as const) addUpdate(update, `${update} <run>`)
   addUpdate('retryStep', 'retry-step <run> <step>')
   addUpdate('skipStep', 'skip-step <run> <step>')
   addUpdate('completeStep', 'complete-step <run> <step>')
   addUpdate('attestFenced', 'attest-fenced <run>').requiredOption('--second <name>', 'name of the second person')
   addUpdate('continueUnplanned', 'continue-unplanned <run>').option('--accept-loss', 'continue even if the standby may lack writes')
+}
+
+async function stopRun(context: CommandContext, { run, next, reason, requestedBy: actor }: OptionValues): Promise<void> {
+  const name = /^drill\/([^/]+)$/.exec(run)?.[1]
+  if (name) return updateDrill(context, { name, next }, 'abort', { actor, reason })
+  if (next) throw errors.inputInvalid('--next needs drill/NAME instead of a run', { next: 'holdfast run cancel --help' })
+  await withTemporalClient(context, (client) => cancelRun(client, run, reason && { actor, reason }))
+  context.output.result({ workflowId: run, cancelRequested: true }, [`${run} is stopping. To watch it: holdfast run follow ${run}`])
 }
 
 function sendUpdate(context: CommandContext, update: keyof typeof UPDATES, values: OptionValues): Promise<void> {

@@ -27,17 +27,16 @@ const INHERITED_VARIABLES = ['PATH', 'TMPDIR', 'HOLDFAST_CACHE', 'LANG']
 /** Registers `service install` and `service uninstall`. */
 export function addServiceCommands(program: CliCommand): void {
   const service = program.command('service').description('run Holdfast under systemd, also after a reboot')
-  const install = service.command('install').description('install and start a service, by default up; uses sudo if you are not root')
-  for (const name of COMMANDS) {
-    const command = ADD_SERVER_OPTIONS[name](install.command(name, { isDefault: name === 'up' }))
-    command
-      .description(`run holdfast ${name} as the service ${UNIT_NAMES[name]}`)
-      .handle(async (context, values) => runInstall(context, await defineService(context, command, values)))
-  }
+  const argument = new Argument('[command]', 'command that the service runs').choices(COMMANDS).default('up')
+  const install = ADD_SERVER_OPTIONS.worker(ADD_SERVER_OPTIONS.up(service.command('install')))
+  install
+    .description('run up (default), worker or serve as a service; uses sudo if you are not root')
+    .addArgument(argument)
+    .handle(async (context, values) => runInstall(context, await defineService(context, install, values)))
   service
     .command('uninstall')
     .description('stop and remove a service; keeps the configuration, the state and all backups')
-    .addArgument(new Argument('[command]', 'command that the service runs').choices(COMMANDS).default('up'))
+    .addArgument(argument)
     .handle<{ command: ServiceCommand }>(async ({ output }, { command }) => {
       const unit = UNIT_NAMES[command]
       const removed = await uninstallService(command)
@@ -50,14 +49,16 @@ export function addServiceCommands(program: CliCommand): void {
 }
 
 async function defineService({ options }: CommandContext, cliCommand: CliCommand, values: OptionValues): Promise<ServiceDefinition> {
-  const command = cliCommand.name() as ServiceCommand
+  const command: ServiceCommand = values['command']
+  const allowed = ADD_SERVER_OPTIONS[command](cliCommand.createCommand()).options.map(({ long }) => long)
+  const given = cliCommand.checkOptions(command, allowed)
   const configFile = resolve(options.config)
   const config = await loadCommandConfig({ options })
   if (command !== 'worker') parseListenOptions(values)
   const roles = command === 'up' ? listRequiredQueues(config).map((queue) => queue.roles) : [values['roles']]
   return {
     command,
-    args: listGivenOptions(cliCommand),
+    args: given.flatMap((option) => [option.long, ...(option.required ? [values[option.attributeName()]] : [])]),
     // The launcher, so that the service follows an upgrade to another version of Node.
     executable: fileURLToPath(new URL('../../../scripts/holdfast', import.meta.url)),
     configFile,
@@ -67,13 +68,6 @@ async function defineService({ options }: CommandContext, cliCommand: CliCommand
     hasHostRole: roles.join().includes('host:'),
     environment: Object.fromEntries(INHERITED_VARIABLES.flatMap((name) => (process.env[name] ? [[name, process.env[name]]] : []))),
   }
-}
-
-/** Returns the options that the user gave, as arguments for the service's command. */
-function listGivenOptions(command: CliCommand): string[] {
-  return command.options
-    .filter((option) => command.getOptionValueSource(option.attributeName()) === 'cli')
-    .flatMap((option) => [option.long, ...(option.required ? [command.getOptionValue(option.attributeName())] : [])])
 }
 
 /** Returns the owner of the configuration. Its commands run as the service's user, so a more privileged user would be an escalation. */

@@ -1,6 +1,5 @@
 /** Implements `set`, for sets of sources that are backed up and restored together. */
 import { getConfigEntry } from '../../config/lookup.ts'
-import type { BackupSetResult } from '../../contract/results.ts'
 import type { SetRecord } from '../../core/sets.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
@@ -9,14 +8,9 @@ import { formatColumns } from '../output.ts'
 import { EXIT, messageOf } from '../../core/errors.ts'
 import type { Warning } from '../../core/warnings.ts'
 
-/** Registers `set backup`, `set restore` and `set list`. */
+/** Registers `set restore` and `set list`. */
 export function addSetCommands(program: CliCommand): void {
-  const sets = program.command('set').description('back up and restore several sources together')
-  sets
-    .command('backup <set>')
-    .description('back up all sources of a set at the same time')
-    .option(...DETACH_OPTION)
-    .startsWorkflow('backupSet', formatBackupSetResult)
+  const sets = program.command('set').description('list and restore the backups of several sources that belong together')
   sets
     .command('restore <set> [recovery-set]')
     .description('restore a set in place after a total loss; by default the newest complete one')
@@ -32,14 +26,6 @@ export function addSetCommands(program: CliCommand): void {
     .description('list recovery sets, newest first')
     .option(...AS_OF_OPTION)
     .handle(listRecoverySets)
-}
-
-function formatBackupSetResult({ id, members, warnings }: BackupSetResult): string[] {
-  return [
-    id,
-    ...members.map(({ source, id: point, problem }) => `  ${source}  ${point ?? `FAILED ${problem}`}`),
-    ...formatWarnings(warnings),
-  ]
 }
 
 async function listRecoverySets(context: CommandContext, { set }: { set?: string }): Promise<number> {

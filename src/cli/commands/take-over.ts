@@ -6,14 +6,14 @@ import { loadConfig } from '../../config/load.ts'
 import type { Config } from '../../config/schema.ts'
 import { WATCH_GROUPS } from '../../contract/group-watch.ts'
 import { CONTROL_QUEUE } from '../../contract/queues-and-roles.ts'
-import { errors, EXIT, hasErrorCode, messageOf } from '../../core/errors.ts'
+import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { selectNewestTakeover, type Takeover } from '../../core/takeovers.ts'
 import { resolveStateDir } from '../../process/state-lock.ts'
 import { listRuns, typesQuery, VISIBLE_TYPES } from '../../status/read-temporal.ts'
 import { loadInventories } from '../../storage/load-inventories.ts'
-import { claimRepositories, type RecordedTakeover } from '../../temporal/repository-ownership.ts'
+import { claimRepositories } from '../../temporal/repository-ownership.ts'
 import { ignoreMissingWorkflow, readGroupObservations } from '../../temporal/group-watch.ts'
 import { readOwnership } from '../../temporal/notices.ts'
 import { reconcileSchedules, requireOwnNamespace } from '../../temporal/schedules.ts'
@@ -23,11 +23,13 @@ import { byOption, type CommandContext, withClientOf } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { openKit, PASSPHRASE_OPTION, readPassphrase } from '../kit/kit-file.ts'
 import { unpackKit } from '../kit/unpack.ts'
+import { applyConfig } from './doctor-and-apply.ts'
 
 interface TakeOverOptions {
   kit?: string
   into?: string
   passphraseFile?: string
+  here?: boolean
   back: boolean
   worker: boolean
   requestedBy: string
@@ -41,27 +43,42 @@ const ROLES = 'control,data'
 
 /** Registers `take-over`. */
 export function addTakeOverCommand(program: CliCommand): void {
-  program
-    .command('take-over [kit]')
+  const command = program.command('take-over [kit]')
+  command
     .description('move the control plane to the standby Temporal, and run a worker until stopped')
+    .option('--here', 'move it to the Temporal in use, as after a total loss, and run no worker')
     .option('--back', 'move it back to temporal.address, whose own workers then serve it', false)
     .option('--no-worker', 'exit after the takeover, because a control worker runs already')
     .option('--into <folder>', "folder for the kit's configuration and keys (default: the current one)")
     .option(...PASSPHRASE_OPTION)
     .addOption(byOption())
-    .handle(takeOver)
+    .handle<TakeOverOptions>((context, options) => {
+      if (!options.here) return takeOver(context, options)
+      if (options.kit) command.error('--here cannot be combined with a kit')
+      command.checkOptions('--here', ['--here', '--by'])
+      return applyConfig(context, { schedules: true, dryRun: false }, (client, config) =>
+        claimFor(context, client, config, { person: options.requestedBy }),
+      )
+    })
 }
 
-/** Formats which repositories have the record of a takeover. */
-export const formatClaim = (takeover: Takeover, repositories: readonly RecordedTakeover[]): string[] => [
-  `The Temporal at ${takeover.address} now owns the repositories (takeover ${takeover.number}).`,
-  ...repositories.map(({ repository, problem }) =>
-    problem === undefined ? `  ${repository}: recorded` : `  ${repository}: NOT recorded; a control worker keeps trying. ${problem}`,
-  ),
-]
+/** Claims the repositories, and describes which of them have the record. The command is degraded if any repository lacks it. */
+async function claimFor(context: CommandContext, client: Client, config: Config, options: Parameters<typeof claimRepositories>[1]) {
+  const services = await context.wiring.openServices(config)
+  const claim = await claimRepositories({ ...services, config, client }, options).finally(() => services.close())
+  const { takeover, repositories } = claim
+  context.isDegraded = repositories.some(({ problem }) => problem !== undefined)
+  const lines = [
+    `The Temporal at ${takeover.address} now owns the repositories (takeover ${takeover.number}).`,
+    ...repositories.map(({ repository, problem }) =>
+      problem === undefined ? `  ${repository}: recorded` : `  ${repository}: NOT recorded; a control worker keeps trying. ${problem}`,
+    ),
+  ]
+  return { claim, lines }
+}
 
-async function takeOver(context: CommandContext, options: TakeOverOptions): Promise<number> {
-  const { output, wiring } = context
+async function takeOver(context: CommandContext, options: TakeOverOptions): Promise<void> {
+  const { output } = context
   // Imported here, because other commands start faster without Temporal's client.
   const { readSeenTakeover, saveSeenTakeover, swapServers } = await import('../../temporal/control-plane.ts')
   const configFile = await findConfigFile(context, options)
@@ -70,7 +87,7 @@ async function takeOver(context: CommandContext, options: TakeOverOptions): Prom
   if (!written.temporal.standby)
     throw errors.configInvalid(`Cannot take over: ${configFile} names no standby Temporal`, {
       object: 'temporal.standby',
-      next: 'set temporal.standby.address on all hosts, and restart their workers (docs/two-regions.md). With holdfast up: holdfast apply --take-over',
+      next: 'set temporal.standby.address on all hosts, and restart their workers (docs/two-regions.md). With holdfast up: holdfast take-over --here',
     })
   const temporal = options.back ? written.temporal : swapServers(written.temporal)
   await requireServer(temporal, options.back ? 'temporal.address' : 'temporal.standby.address')
@@ -92,22 +109,19 @@ async function takeOver(context: CommandContext, options: TakeOverOptions): Prom
     const isInUse = newest ? newest === own : options.back
     const terminated = isInUse ? [] : await terminateRuns(client)
 
-    const services = await wiring.openServices(config)
-    const claim = { person: options.requestedBy, known, keepsOwn: true }
-    const { takeover, repositories } = await claimRepositories({ ...services, config, client }, claim).finally(() => services.close())
+    const { claim, lines } = await claimFor(context, client, config, { person: options.requestedBy, known, keepsOwn: true })
     // The workers of this machine also learn of the takeover from Temporal.
-    await saveSeenTakeover(stateDir, takeover).catch(() => {})
+    await saveSeenTakeover(stateDir, claim.takeover).catch(() => {})
     const { create, update, unchanged } = await reconcileSchedules(client, config, { dryRun: false })
 
     const schedules = create.length + update.length + unchanged.length
-    output.result({ takeover, repositories, schedules, terminated, config: configFile }, [
-      ...formatClaim(takeover, repositories),
+    output.result({ ...claim, schedules, terminated, config: configFile }, [
+      ...lines,
       `Applied ${plural(schedules, 'schedule')}. Runs in progress and pauses of schedules stay with the former Temporal.`,
       terminated.length > 0 ? `Terminated the runs that were open when this Temporal was last in use: ${terminated.join(', ')}` : undefined,
       'Running workers follow within seconds. No database was changed or fenced.',
     ])
     if (options.worker && !options.back) await runWorker(context, client, config, configFile)
-    return repositories.every(({ problem }) => problem === undefined) ? EXIT.ok : EXIT.degraded
   })
 }
 

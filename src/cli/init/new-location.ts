@@ -37,7 +37,7 @@ const SECRET_VARIABLES: Record<string, Record<string, string>> = {
  */
 export function parseNewLocation(url: string, pairs: string[] = []): NewLocation {
   const parsed = parseRepository(url)
-  const extra = Object.entries(parseNameValuePairs(pairs, '--set', 'checksums=false')).map(([key, value]) => [key, parse(value)])
+  const extra = Object.entries(parseNameValuePairs(pairs, '--setting', 'checksums=false')).map(([key, value]) => [key, parse(value)])
   const variables = Object.entries(SECRET_VARIABLES[parsed.type] ?? {})
   const hasOwnSecrets = variables.some(([key]) => extra.some(([given]) => given === key))
   // Azure takes only one of its two secrets.
@@ -50,7 +50,7 @@ export function parseNewLocation(url: string, pairs: string[] = []): NewLocation
     const problems = error?.issues.map(({ path, message }) => [...path, message].join(': ')).join('; ') ?? 'id cannot be set'
     throw errors.inputInvalid(`Cannot use ${url}: ${problems}`, {
       object: url,
-      next: 'correct --set or the environment; see docs/config.md',
+      next: 'correct --setting or the environment; see docs/config.md',
     })
   }
   const isDefault = (key: string) => {

@@ -258,6 +258,6 @@ function formatNextSteps(file: string, waiting: string[]): string[] {
     'To run Holdfast again, once the old installation is stopped:',
     `  cd ${quoteShellArg(dirname(file))} && ${holdfast} up${option}`,
     `The status then says that Temporal started empty, as expected. To acknowledge that, and to stop the old installation`,
-    `if it ever returns: ${holdfast} apply --take-over${option}`,
+    `if it ever returns: ${holdfast} take-over --here${option}`,
   ]
 }

@@ -202,13 +202,14 @@ export async function confirmRun(
 }
 
 /**
- * Requests the cancellation of a run.
+ * Stops a run. With a `request`, a failover, failback, standby rebuild or drill gets the update `abort`, which the run may refuse. Other
+ * runs are cancelled, and their history records the actor and the reason.
  *
  * @throws NOT_FOUND if the run has ended or is not a Holdfast run.
- * @throws INPUT_INVALID for a failover, failback, standby rebuild or drill, which must be aborted with a reason instead.
+ * @throws INPUT_INVALID for a failover, failback, standby rebuild or drill without a `request`.
  * @throws PAST_NO_RETURN if the run reports that it has begun to replace or delete data.
  */
-export async function cancelRun(client: Client, run: string): Promise<void> {
+export async function cancelRun(client: Client, run: string, request?: { actor: string; reason: string }): Promise<void> {
   const handle = client.workflow.getHandle(run)
   const { status, type } = await handle.describe()
   requireHoldfastRun(type, run)
@@ -217,16 +218,20 @@ export async function cancelRun(client: Client, run: string): Promise<void> {
       object: run,
       next: `holdfast run show ${quoteShellArg(run)}`,
     })
+  if (request && needsAbort(type)) return void (await updateRun(client, run, 'abort', request))
   const { view } = await describeRun(client, run)
   if (view?.isCancellable) return void (await handle.cancel())
   if (needsAbort(type))
-    throw errors.inputInvalid(`Cannot cancel a ${type}: it must be aborted, with a reason`, {
+    throw errors.inputInvalid(`Cannot cancel a ${type} without a reason`, {
       object: run,
-      next: view?.isIrreversible ? formatRunAdvice(run, view) : `holdfast run abort ${quoteShellArg(run)} --reason <text>`,
+      next: view?.isIrreversible ? formatRunAdvice(run, view) : `holdfast run cancel ${quoteShellArg(run)} --reason <text>`,
     })
   if (view?.isIrreversible)
     throw errors.pastNoReturn(`Cannot cancel ${run}: it has begun to change live data`, { object: run, next: 'let the run finish' })
-  await handle.cancel()
+  if (!request) return void (await handle.cancel())
+  const { namespace } = client.options
+  const { actor: identity, reason } = request
+  await client.workflowService.requestCancelWorkflowExecution({ namespace, workflowExecution: { workflowId: run }, identity, reason })
 }
 
 /** True for the workflow types that are stopped with the update `abort` instead of a cancellation. */

@@ -124,7 +124,7 @@ describe('a table that shrinks', () => {
     expect((await db.status()).tableShrinks).toMatchObject([{ table: 'public.orders', heldId: good, before: 5069, after: 15 }])
     expect(await db.held()).toEqual([good])
     expect(listWarningIds(await db.latest())).toEqual(['source-shrank'])
-    await expect(db.retention.holdPoint(db.request(good))).rejects.toMatchObject({ next: expect.stringContaining('accept-shrink') })
+    await expect(db.retention.holdPoint(db.request(good))).rejects.toMatchObject({ next: expect.stringContaining('accept shrink') })
     await db.accept(good)
     expect(await db.held()).toEqual([])
     await db.run(2, () => ({ orders: 15 }))

@@ -36,7 +36,7 @@ describe('the shrink guard', () => {
     await expect(accept(first)).rejects.toMatchObject({
       code: 'CONFIRM_MISMATCH',
       message: expect.stringContaining('from 410 to 0 keys'),
-      next: expect.stringContaining(`holdfast point accept-shrink orders ${beforeSecondLoss}`),
+      next: expect.stringContaining(`holdfast accept shrink orders --point ${beforeSecondLoss}`),
     })
     expect(await shrink()).toMatchObject({ heldId: first })
     await accept(beforeSecondLoss)
@@ -139,7 +139,7 @@ describe('the shrink guard', () => {
     const { backUp, retention, request, accept } = openRepository()
     const id = await backUp(10)
     const empty = await backUp(0)
-    const next = `holdfast point accept-shrink orders ${id} --reason "…"`
+    const next = `holdfast accept shrink orders --point ${id} --reason "…"`
     await expect(retention.checkDeletable({ source, id })).rejects.toMatchObject({ code: 'POINT_PROTECTED', next })
     await expect(retention.holdPoint(request(id))).rejects.toMatchObject({ code: 'POINT_PROTECTED', next })
     await expect(accept(empty)).rejects.toMatchObject({ code: 'NOT_FOUND', next })

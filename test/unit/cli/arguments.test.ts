@@ -54,7 +54,7 @@ describe('--help', () => {
 
   it('has a command for every workflow update', () => {
     const verbs = commands.map((command) => command.name().replace(/-(.)/g, (_, letter: string) => letter.toUpperCase()))
-    for (const update of Object.keys(UPDATES)) expect(verbs).toContain(update)
+    for (const update of Object.keys(UPDATES)) expect(verbs).toContain(update === 'abort' ? 'cancel' : update)
   })
 })
 
@@ -77,6 +77,18 @@ describe('invalid arguments', () => {
     [['point', 'hold', 'orders', 'x'], /--reason/],
     [['failover', 'orders'], /--reason/],
     [['run', 'attest-fenced', 'run', '--reason', 'gone'], /--second/],
+    [['run', 'cancel', 'drill/monthly/1', '--next'], /--next needs drill\/NAME/],
+    [['accept', 'shrink', 'orders', '--point', 'x'], /shrink needs --reason/],
+    [['accept', 'shrink', 'orders', '--reason', 'x'], /shrink needs --point/],
+    [['accept', 'missing-records', 'hot', '--reason', 'x'], /missing-records needs --confirm/],
+    [['accept', 'drop', 'orders', '--repository', 'hot'], /--repository does not apply to drop/],
+    [['backup', 'orders', '--set', 'all'], /--set cannot be combined with a source/],
+    [['backup', '--set', 'all', '--kind', 'full'], /--kind does not apply to a set/],
+    [['point', 'list', '--stats'], /--stats needs a source/],
+    [['instance', 'list', '--kept-databases'], /--kept-databases needs a source/],
+    [['service', 'install', 'worker', '--port', '80'], /--port does not apply to worker/],
+    [['service', 'install', '--roles', 'data'], /--roles does not apply to up/],
+    [['take-over', '--here', '--back'], /--back does not apply to --here/],
   ])('%j are refused with exit code 2', async (args, message) => {
     const plain = await holdfast(...args)
     expect(plain).toMatchObject({ code: EXIT.usage, stdout: '' })

@@ -46,7 +46,7 @@ it('changes only the location in the configuration, and can be repeated from the
 it('refuses bad input before it changes anything', async () => {
   await run('init', '--no-connection')
   const [text, files] = [await readFile(file, 'utf8'), await readdir(dir, { recursive: true })]
-  for (const args of [['bucket'], ['s3://'], ['s3://b', '--set', 'colour=red'], ['s3://b', '--set', 'storageClass=GLACIER']])
+  for (const args of [['bucket'], ['s3://'], ['s3://b', '--setting', 'colour=red'], ['s3://b', '--setting', 'storageClass=GLACIER']])
     expect(await move(...(args as [string])), args.join(' ')).toMatchObject({ code: 2 })
   expect([await readFile(file, 'utf8'), await readdir(dir, { recursive: true })]).toEqual([text, files])
   expect((await loadConfig(file)).repositories['hot']).toMatchObject({ type: 'folder', path: join(dir, 'repository') })

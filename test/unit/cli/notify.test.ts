@@ -39,11 +39,11 @@ afterAll(async () => {
   await rm(folder, { recursive: true, force: true })
 })
 
-const notify = (...args: string[]) => holdfast('--config', join(folder, 'holdfast.yaml'), 'notify', ...args)
+const notify = (...args: string[]) => holdfast('--config', join(folder, 'holdfast.yaml'), 'doctor', '--notify', ...args)
 
-describe('holdfast notify --test', () => {
+describe('holdfast doctor --notify', () => {
   it('reports the result of each channel, and exits with 3 if one failed', async () => {
-    const { code, stdout } = await notify('--test')
+    const { code, stdout } = await notify()
     expect(stdout.trim().split('\n').sort()).toEqual([
       expect.stringMatching(/^FAILED {2}chat: 127\.0\.0\.1:\d+ responded with status 404: no_service$/),
       'sent    ops',
@@ -54,13 +54,13 @@ describe('holdfast notify --test', () => {
   })
 
   it('names the setting that allows a private address', async () => {
-    const { stdout } = await holdfast('--config', join(folder, 'public.yaml'), 'notify', '--test', '--channel', 'chat')
+    const { stdout } = await holdfast('--config', join(folder, 'public.yaml'), 'doctor', '--notify', 'chat')
     expect(stdout).toMatch(/^FAILED {2}chat: .*notifications\.allowPrivateAddresses/)
   })
 
   it('resolves the test incident that it triggers', async () => {
     pager.received.length = 0
-    expect(await notify('--test', '--channel', 'pager')).toMatchObject({ code: 0 })
+    expect(await notify('pager')).toMatchObject({ code: 0 })
     expect(pager.received.map(({ body }) => [body.event_action, body.dedup_key])).toEqual([
       ['trigger', expect.any(String)],
       ['resolve', pager.received[0]?.body.dedup_key],
@@ -68,11 +68,11 @@ describe('holdfast notify --test', () => {
   })
 
   it('lists the channels if the name is unknown, and refers to the docs if none is configured', async () => {
-    expect(await notify('--test', '--channel', 'ops-mail')).toMatchObject({
+    expect(await notify('ops-mail')).toMatchObject({
       code: 6,
       stderr: expect.stringContaining('choose one of chat, pager, ops'),
     })
-    const none = await holdfast('--config', join(folder, 'none.yaml'), 'notify', '--test')
+    const none = await holdfast('--config', join(folder, 'none.yaml'), 'doctor', '--notify')
     expect(none).toMatchObject({ code: 6, stderr: expect.stringContaining('docs/notifications.md') })
   })
 })

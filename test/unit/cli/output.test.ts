@@ -102,7 +102,7 @@ describe('a detached run', () => {
   })
 
   it.each(['failover/shop', 'failback/shop', 'rebuild-standby/shop'])('suggests abort instead of cancel for %s', (id) => {
-    expect(new Detached(id).value).toMatchObject({ stop: `holdfast run abort ${id} --reason <text>` })
+    expect(new Detached(id).value).toMatchObject({ stop: `holdfast run cancel ${id} --reason <text>` })
   })
 })
 
