@@ -50,15 +50,15 @@ const SCOPES: { [Scope in DrillScope]: ScopeRunner<Extract<DrillConfig, { scope:
  * Runs a drill. The result has the verdict `passed`, `failed` or `interrupted`. A refused or cancelled drill throws. In all these cases,
  * the audit record has the drill's identity, and any findings.
  *
- * @throws NOT_FOUND if the drill or its target is not configured. No audit record is written then.
+ * @throws NOT_FOUND if the drill or its subject is not configured. No audit record is written then.
  */
 export async function drill(rawInput: WorkflowInput<'drill'>): Promise<WorkflowResult<'drill'>> {
   const { requestedBy, reason, dueAt: requestedAt, ...selection } = parseInput('drill', rawInput)
   const resolved = await control.resolveDrill(selection)
-  const { settings, target } = resolved
+  const { settings, subject } = resolved
   const { dueAt, isTakenOver } = (await findScheduledDrill(selection.drill)) ?? { dueAt: requestedAt, isTakenOver: false }
-  const subject = 'source' in settings && settings.source ? { source: target } : { group: target }
-  const run = new Run({ ...subject, kind: settings.scope })
+  const labels = 'source' in settings && settings.source ? { source: subject } : { group: subject }
+  const run = new Run({ ...labels, kind: settings.scope })
   if (isTakenOver) {
     run.showOutcome('skipped')
     throw workflowFailure('ABORTED', `The drill that is due at ${dueAt} was already postponed or cancelled`, {
@@ -68,7 +68,7 @@ export async function drill(rawInput: WorkflowInput<'drill'>): Promise<WorkflowR
   const report: DrillJob['report'] = { drill: selection.drill, ...identifyPlan(resolved), verdict: 'failed', dueAt }
   const announce = createAnnouncer(run, formatDrillName(report), resolved)
   const job = { run, selection, request: { requestedBy, reason }, resolved, announce, report }
-  const audited = { workflow: 'drill', ...subject, requestedBy, reason, details: report } as const
+  const audited = { workflow: 'drill', ...labels, requestedBy, reason, details: report } as const
   const result = await withAuditRecord(run, audited, () => runAndAnnounce(job))
   if (report.verdict === 'failed') run.showOutcome('failed')
   return result as WorkflowResult<'drill'>
@@ -80,8 +80,8 @@ async function findScheduledDrill(drill: string | undefined) {
   return control.findDueDrill({ drill, scheduledAt: scheduledAt.toISOString() })
 }
 
-function identifyPlan({ settings: { scope, scenario }, target, planHash, outage }: ResolvedDrill) {
-  return { scope, target, scenario, planHash, lose: outage?.site }
+function identifyPlan({ settings: { scope, scenario }, subject, planHash, outage }: ResolvedDrill) {
+  return { scope, subject, scenario, planHash, lose: outage?.site }
 }
 
 async function runAndAnnounce(job: DrillJob): Promise<object> {

@@ -1,5 +1,5 @@
 /** Chooses the recovery points or the moment that a restore drill restores. The workflow history records the random choices. */
-import { getDrillTarget } from '../../src/config/drill-plan.ts'
+import { getDrillSubject } from '../../src/config/drill-plan.ts'
 import { getSourceConfig } from '../../src/config/lookup.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
 import type { DrillConfig } from '../../src/config/schema.ts'
@@ -132,13 +132,13 @@ async function chooseMoment(
       return { source, points, ranges: listRestorableRanges(points, windows[source]) }
     }),
   )
-  const target = getDrillTarget(drill)
+  const subject = getDrillSubject(drill)
   const shared = members.map(({ ranges }): TimeRange[] => ranges).reduce(intersectRanges)
   const at = Object.keys(windows).length > 0 ? pickRandomTime(shared) : undefined
   if (at === undefined)
-    throw errors.targetOutOfRange(`Cannot restore ${target} to a random moment: it has no archived WAL after its backups`, {
-      object: target,
-      next: `test a random recovery point: holdfast drill run --scope restore --from random ${target}; or check the WAL archiving: holdfast doctor`,
+    throw errors.targetOutOfRange(`Cannot restore ${subject} to a random moment: it has no archived WAL after its backups`, {
+      object: subject,
+      next: `test a random recovery point: holdfast drill run --scope restore --from random ${subject}; or check the WAL archiving: holdfast doctor`,
     })
   const time = new Date(at).toISOString()
   const choices = members.map(({ source, points, ranges }): DrillChoice => {

@@ -1,7 +1,7 @@
 /** Resolves the request for a drill against the configuration. */
 import { z } from 'zod'
-import { getDrillTarget, hashDrillPlan } from '../../src/config/drill-plan.ts'
-import { getConfigEntry, getDrillConfig, getWarmStandby } from '../../src/config/lookup.ts'
+import { getDrillSubject, hashDrillPlan } from '../../src/config/drill-plan.ts'
+import { classifyDrillSubject, getConfigEntry, getDrillConfig } from '../../src/config/lookup.ts'
 import { canAnnounceDrills, type Config, type DrillConfig, drillSchema } from '../../src/config/schema.ts'
 import { getTakeoverRunId } from '../../src/contract/drills.ts'
 import type { ParsedInput } from '../../src/contract/inputs.ts'
@@ -17,13 +17,13 @@ import { describeCoverage, requireTestableScenario, type ScenarioCoverage } from
 /** Workflows import this type from here, because they may not import the configuration. */
 export type { DrillConfig }
 
-/** The name of a configured drill, or the scope, target and settings of a drill without an entry. */
+/** The name of a configured drill, or the scope, subject and settings of a drill without an entry. */
 export type DrillSelection = Omit<ParsedInput<'drill'>, 'requestedBy' | 'reason' | 'dueAt'>
 
 /** A drill with the configuration that its workflow needs. */
 export interface ResolvedDrill extends ScenarioCoverage {
   settings: DrillConfig
-  target: string
+  subject: string
   /** The hash of the configuration that the drill tests. */
   planHash: string
   /** The channels for its notice and questions. */
@@ -45,7 +45,7 @@ export function createDrillActivities(services: Services) {
     /**
      * Looks up a drill in the configuration.
      *
-     * @throws NOT_FOUND if the drill, its target or its scenario is not configured.
+     * @throws NOT_FOUND if the drill, its subject or its scenario is not configured.
      * @throws INPUT_INVALID if a setting does not apply to the scope.
      */
     async resolveDrill({ drill: name, ...request }: DrillSelection): Promise<ResolvedDrill> {
@@ -59,7 +59,7 @@ export function createDrillActivities(services: Services) {
         channels: to.flatMap((person) => scenario?.people?.[person] ?? []),
       }))
       const planHash = hashDrillPlan(config, settings)
-      return { settings, target: getDrillTarget(settings), planHash, channels, pageUrl, questions, ...describeCoverage(config, settings) }
+      return { settings, subject: getDrillSubject(settings), planHash, channels, pageUrl, questions, ...describeCoverage(config, settings) }
     },
 
     /** See {@link requireTestableScenario}. */
@@ -94,21 +94,13 @@ function computeDueTime({ schedule, notice }: DrillConfig, scheduledAt: number):
 /** The activities of the workflow `drill`. */
 export type DrillActivities = ReturnType<typeof createDrillActivities>
 
-function buildSettings(config: Config, { target = '', ...options }: Omit<DrillSelection, 'drill'>): DrillConfig {
+function buildSettings(config: Config, { subject = '', ...options }: Omit<DrillSelection, 'drill'>): DrillConfig {
   const { scope, scenario } = options
-  const { sources, sets, scenarios, failoverGroups } = config
-  if (scenario !== undefined) getConfigEntry('scenario', scenarios, scenario)
-  if (scope === 'restore') getConfigEntry('source or set', { ...sources, ...sets }, target)
-  else if (scope === 'warm-standby') getWarmStandby(config, target)
-  else if (scope === 'tabletop') getConfigEntry('scenario', scenarios, target)
-  else getConfigEntry('failover group', failoverGroups, target)
-
-  const restored = Object.hasOwn(sources, target) ? 'source' : 'set'
-  const targetKey = scope === 'restore' || scope === 'warm-standby' ? restored : scope === 'tabletop' ? 'scenario' : 'group'
-  const { data, error } = drillSchema.safeParse({ ...options, [targetKey]: target })
+  if (scenario !== undefined) getConfigEntry('scenario', config.scenarios, scenario)
+  const { data, error } = drillSchema.safeParse({ ...options, [classifyDrillSubject(config, scope, subject)]: subject })
   if (data) return data
-  throw errors.inputInvalid(`Cannot start a ${scope} drill of ${target}:\n${z.prettifyError(error)}`, {
-    object: target,
+  throw errors.inputInvalid(`Cannot start a ${scope} drill of ${subject}:\n${z.prettifyError(error)}`, {
+    object: subject,
     next: 'holdfast drill run --help',
   })
 }

@@ -1,5 +1,5 @@
 /** Decides whether a drill can test its scenario, and lists the parts of the scenario that it does not test. */
-import { getDrillTarget } from '../../src/config/drill-plan.ts'
+import { getDrillSubject } from '../../src/config/drill-plan.ts'
 import { getHostSite, getSourceConfig, listSourceArchives, listSourceRepositories, getWarmStandby } from '../../src/config/lookup.ts'
 import type { Config, DrillConfig } from '../../src/config/schema.ts'
 import { listSiteNames } from '../../src/config/sites.ts'
@@ -20,7 +20,7 @@ export interface ScenarioCoverage {
 function listRestoredSources(config: Config, drill: DrillConfig): string[] {
   if (drill.scope === 'rehearsal') return [config.failoverGroups[drill.group]?.source ?? []].flat()
   if (drill.scope !== 'restore') return []
-  return drill.set === undefined ? [getDrillTarget(drill)] : listSetMembers(config, drill.set).map(({ name }) => name)
+  return drill.set === undefined ? [getDrillSubject(drill)] : listSetMembers(config, drill.set).map(({ name }) => name)
 }
 
 /** Returns an empty object for a tabletop exercise, and for a restore drill in an installation without sites. */

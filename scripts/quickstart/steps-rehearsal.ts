@@ -7,7 +7,7 @@ import { type QuickstartSession, runWorkflow } from './session.ts'
 export function startRehearsal(session: QuickstartSession) {
   if (!session.rehearsal) {
     session.say('rehearsing a failover on a clone of shop, in the background')
-    const input = { scope: 'rehearsal', target: 'shop', requestedBy: 'quickstart', reason: 'practise before the real crash' } as const
+    const input = { scope: 'rehearsal', subject: 'shop', requestedBy: 'quickstart', reason: 'practise before the real crash' } as const
     session.rehearsal = runWorkflow(session, 'drill', input)
     // `finishRehearsal` reports a failure.
     session.rehearsal.catch(() => {})

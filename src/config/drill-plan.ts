@@ -9,7 +9,7 @@ import { isCredential, mapSettings } from '../schema/setting-kinds.ts'
 import { findWarmStandby, getHostSite, listSourceArchives } from './lookup.ts'
 
 /** Returns the name of the source, set, failover group or scenario that a drill tests. */
-export function getDrillTarget(drill: DrillConfig): string {
+export function getDrillSubject(drill: DrillConfig): string {
   if (drill.scope === 'restore') return drill.source ?? drill.set ?? ''
   if (drill.scope === 'warm-standby') return drill.source
   return drill.scope === 'tabletop' ? drill.scenario : drill.group
@@ -53,14 +53,14 @@ export function hashDrillPlan(fullConfig: Config, drill: DrillConfig): string {
 
 function collectTested(config: Config, drill: DrillConfig): object {
   if (drill.scope === 'tabletop') return {}
-  const target = getDrillTarget(drill)
+  const subject = getDrillSubject(drill)
   if (!('group' in drill)) {
-    const set = drill.source === undefined ? config.sets[target] : undefined
-    const members = set?.sources.map((member) => (typeof member === 'string' ? member : member.name)) ?? [target]
+    const set = drill.source === undefined ? config.sets[subject] : undefined
+    const members = set?.sources.map((member) => (typeof member === 'string' ? member : member.name)) ?? [subject]
     return { set: omitUnrelated(set), sources: collectSources(config, members) }
   }
-  const group = config.failoverGroups[target]
-  const members = listGroupSources(config, target)
+  const group = config.failoverGroups[subject]
+  const members = listGroupSources(config, subject)
   const groupJson = JSON.stringify(group ?? {})
   const applications = Object.entries(config.applications).filter(([name]) => groupJson.includes(`"application":"${name}"`))
   return { group: omitUnrelated(group), sources: collectSources(config, members), applications: Object.fromEntries(applications) }

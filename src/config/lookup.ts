@@ -195,3 +195,16 @@ export function getWarmStandby(config: Config, name: string) {
       : 'only a source with the driver postgres-logical can have one',
   })
 }
+
+/**
+ * Returns the key under which an entry of `drills` with this scope names its subject.
+ *
+ * @throws NOT_FOUND if the configuration has no such subject for the scope.
+ */
+export function classifyDrillSubject(config: Config, scope: string | undefined, subject: string): 'source' | 'set' | 'scenario' | 'group' {
+  if (scope === 'tabletop') return getConfigEntry('scenario', config.scenarios, subject) && 'scenario'
+  if (scope === 'warm-standby') return getWarmStandby(config, subject) && 'source'
+  if (scope !== 'restore') return getConfigEntry('failover group', config.failoverGroups, subject) && 'group'
+  getConfigEntry('source or set', { ...config.sources, ...config.sets }, subject)
+  return Object.hasOwn(config.sources, subject) ? 'source' : 'set'
+}

@@ -87,7 +87,7 @@ export interface DrillIdentity {
   drill?: string
   scope: DrillScope
   /** The tested source, set, failover group or, for a tabletop exercise, scenario. */
-  target: string
+  subject: string
   scenario?: string
   /** The site that the drill was not allowed to use. */
   lose?: string
@@ -125,5 +125,5 @@ export const getTakeoverRunId = (drill: string, dueAt: string): string => `drill
 export const isPartOfDrill = (type: string, workflowId = ''): boolean => type !== 'drill' && workflowId.startsWith('drill/')
 
 /** Returns the name of a drill for people, such as `Failover drill "half-yearly" of shop`. */
-export const formatDrillName = ({ drill, scope, target }: Pick<DrillIdentity, 'drill' | 'scope' | 'target'>): string =>
-  `${capitalize(scope.replace('-', ' '))} drill ${drill === undefined ? '' : `"${drill}" `}of ${target}`
+export const formatDrillName = ({ drill, scope, subject }: Pick<DrillIdentity, 'drill' | 'scope' | 'subject'>): string =>
+  `${capitalize(scope.replace('-', ' '))} drill ${drill === undefined ? '' : `"${drill}" `}of ${subject}`

@@ -347,7 +347,7 @@ export const WORKFLOWS = {
         .strictObject({
           drill: z.string().min(1).optional().describe('the name of an entry in drills of holdfast.yaml'),
           scope: z.enum(DRILL_SCOPES).optional().describe('run a drill without an entry; the settings below apply only then'),
-          target: z.string().min(1).optional().describe('the source, set, failover group or, for a tabletop exercise, scenario'),
+          subject: z.string().min(1).optional().describe('the source, set, failover group or, for a tabletop exercise, scenario'),
           scenario: z.string().min(1).optional().describe('the scenario whose objectives apply'),
           from: z.enum(['newest', 'random', 'random-time']).optional().describe('restore: the recovery point or moment to restore'),
           server: z.string().min(1).optional().describe('restore: the server that PostgreSQL dumps are restored to'),
@@ -359,9 +359,9 @@ export const WORKFLOWS = {
           reason: reason.default('drill'),
         })
         .refine(
-          ({ drill, scope, target, scenario, from, server, host, stay, answerWithin }) =>
-            drill ? !(scope ?? target ?? scenario ?? from ?? server ?? host ?? stay ?? answerWithin) : scope && target,
-          { error: 'specify either the name of a configured drill without other settings, or a scope and a target', path: ['drill'] },
+          ({ drill, scope, subject, scenario, from, server, host, stay, answerWithin }) =>
+            drill ? !(scope ?? subject ?? scenario ?? from ?? server ?? host ?? stay ?? answerWithin) : scope && subject,
+          { error: 'specify either the name of a configured drill without other settings, or a scope and a subject', path: ['drill'] },
         )
     },
     example: { requestedBy: 'ana', drill: 'monthly-restore' },

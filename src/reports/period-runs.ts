@@ -137,7 +137,7 @@ export function listRecoveries(runs: readonly PeriodRun[]) {
   return recoveries
     .filter(({ workflowId }) => !hasListedParent(workflowId))
     .map(({ at, workflow, subject, drill, scope, target, trace, host, requestedBy, verdict, result, runId }) => ({
-      ...{ at: toIsoTime(at), workflow, subject: workflow === 'drill' ? target : subject, drill, scope, host, requestedBy, runId },
+      ...{ at: toIsoTime(at), workflow, subject, drill, scope, host, requestedBy, runId },
       // A failed restore has its target only in the trace.
       target: workflow === 'restore' ? (target ?? trace?.kind?.replace('restore ', '')) : undefined,
       result: verdict ?? result,

@@ -44,7 +44,8 @@ export function buildRunReport(run: RecordedRun, gaps: string[] = []): RunReport
   const { runId, workflowId, workflow, repository, writer, number, trace } = run
   const { requestedBy, reason, code, warnings = [] } = run.report
   const { startedAt, schedule, plan = run.children[0]?.trace.plan } = trace
-  const drill = workflow === 'drill' ? (run.report as DrillIdentity) : undefined
+  // The report in an early record has no `subject`, but its trace always has one.
+  const drill = workflow === 'drill' ? ({ subject: trace.subject, ...run.report } as DrillIdentity) : undefined
   const { followUps, ...findings } = collectFindings(run)
   const timeline = buildTimeline(run)
   const skippedSteps = timeline
@@ -53,7 +54,7 @@ export function buildRunReport(run: RecordedRun, gaps: string[] = []): RunReport
   const report: RunReport = {
     title: formatTitle(run, drill),
     verdict: drill?.verdict ?? findVerdict(run, findings),
-    ...{ runId, workflowId, workflow, subject: drill?.target ?? trace.subject },
+    ...{ runId, workflowId, workflow, subject: drill?.subject ?? trace.subject },
     drill: drill && { name: drill.drill, scope: drill.scope, planHash: drill.planHash, dueAt: drill.dueAt },
     scenario: drill?.scenario ?? findings.recoveries[0]?.measurement.scenario,
     ...{ startedAt, endedAt: run.at, seconds: secondsUntilEnd(run, startedAt), requestedBy, schedule, reason, plan },
@@ -79,7 +80,7 @@ const DRILL_TITLES = {
 }
 
 function formatTitle({ workflow, trace: { subject, kind, restore } }: RecordedRun, drill: DrillIdentity | undefined): string {
-  if (drill?.scope) return `${DRILL_TITLES[drill.scope]} ${drill.target}`
+  if (drill?.scope) return `${DRILL_TITLES[drill.scope]} ${drill.subject}`
   if (workflow === 'failover' && kind) return `${capitalize(kind)} failover of ${subject}`
   return runName({ type: workflow, subject, restore, isInPlace: kind === 'restore in-place' })
 }

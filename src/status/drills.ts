@@ -1,5 +1,5 @@
 /** Decides whether each configured drill still counts. Reads the audit log, because drills are rarer than Temporal's retention period. */
-import { getDrillTarget, hashDrillPlan } from '../config/drill-plan.ts'
+import { getDrillSubject, hashDrillPlan } from '../config/drill-plan.ts'
 import type { Config, DrillConfig } from '../config/schema.ts'
 import type { DrillIdentity, DrillScope, DrillVerdict } from '../contract/drills.ts'
 import { formatTimeSpan, parseDurationSeconds } from '../core/format.ts'
@@ -32,7 +32,7 @@ export type DrillState = 'passed' | 'failed' | 'planChanged' | 'overdue' | 'notR
 export interface DrillStatus {
   drill: string
   scope: DrillScope
-  target: string
+  subject: string
   state: DrillState
   /** The newest run that passed or failed. */
   last?: DrillRun
@@ -60,7 +60,7 @@ function assessDrill(
   const lastPassed = runs.find(({ verdict }) => verdict === 'passed')
   const [firstAt] = [runs.at(-1)?.at, firstStartedAt].filter((at) => at !== undefined).sort()
   const overdueAt = findOverdueTime(settings, lastPassed?.at, firstAt)
-  const status = { drill, scope: settings.scope, target: getDrillTarget(settings), last, lastPassed, overdueAt }
+  const status = { drill, scope: settings.scope, subject: getDrillSubject(settings), last, lastPassed, overdueAt }
   if (last?.verdict === 'failed') return { ...status, state: 'failed' }
   if (overdueAt !== undefined && now > Date.parse(overdueAt)) return { ...status, state: 'overdue' }
   if (!lastPassed) return { ...status, state: 'notRun' }

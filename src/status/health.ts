@@ -478,13 +478,18 @@ function* groupReasons({ groups }: Observations): Generator<ScopedReason> {
 }
 
 function* drillReasons({ drills }: Observations): Generator<ScopedReason> {
-  for (const { drill, target, state, last } of drills) {
+  for (const { drill, subject, state, last } of drills) {
     const scope = { subject: drill, command: `holdfast drill run ${drill}`, affects: [] }
     if (state === 'failed')
       yield { ...scope, code: 'drillFailed', text: `The drill ${drill} failed`, command: `holdfast report ${last?.runId}` }
     const detail = last ? `it last passed on ${last.at.slice(0, 10)}` : 'it has never passed'
     if (state === 'overdue') yield { ...scope, code: 'drillOverdue', text: `The drill ${drill} is overdue`, detail }
     if (state === 'planChanged')
-      yield { ...scope, code: 'drillPlanChanged', text: `The drill ${drill} has not tested the current configuration of ${target}`, detail }
+      yield {
+        ...scope,
+        code: 'drillPlanChanged',
+        text: `The drill ${drill} has not tested the current configuration of ${subject}`,
+        detail,
+      }
   }
 }

@@ -94,7 +94,7 @@ test('runs succeed and leave nothing behind if one of three data workers is kill
     startAll(
       'drill',
       () => 'verifyInstance',
-      (target) => ({ scope: 'restore', target, requestedBy: 'ana', reason: 'test' }),
+      (subject) => ({ scope: 'restore', subject, requestedBy: 'ana', reason: 'test' }),
     ),
   ])
   await expect.poll(() => holds.filter((file) => !existsSync(`${file}.held`)), POLLING).toEqual([])

@@ -14,7 +14,7 @@ beforeAll(async () => {
 }, 600_000)
 afterAll(() => stack?.close())
 
-const drill = (target: string) => stack.run('drill', { scope: 'restore', target, requestedBy: 'ana', reason: 'test' })
+const drill = (subject: string) => stack.run('drill', { scope: 'restore', subject, requestedBy: 'ana', reason: 'test' })
 
 test('restores and checks every source of a set, except one that would need its live server', { timeout: 900_000 }, async () => {
   await stack.run('backupSet', { set: 'everything' })

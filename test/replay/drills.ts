@@ -6,7 +6,7 @@ import type { Fakes, Scenario } from '../support/workflows/stage.ts'
 
 const drillFakes = (settings: object, questions: object[] = []): Fakes => ({
   ...switchingGroupFakes(),
-  resolveDrill: async () => ({ settings, target: 'shop', planHash: '0123456789ab', channels: ['chat'], questions }),
+  resolveDrill: async () => ({ settings, subject: 'shop', planHash: '0123456789ab', channels: ['chat'], questions }),
   sendMessage: async () => ({}),
 })
 

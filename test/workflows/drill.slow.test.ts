@@ -193,7 +193,7 @@ describe('a failover drill', () => {
     const { fakes, audited } = await install()
     let version = 0
     const settings = { scope: 'failover', group: 'shop', stay }
-    const resolveDrill = async () => ({ settings, target: 'shop', planHash: `plan ${++version}`, channels: [], questions: [] })
+    const resolveDrill = async () => ({ settings, subject: 'shop', planHash: `plan ${++version}`, channels: [], questions: [] })
     await stage.play({ ...own, ...fakes, resolveDrill }, act)
     return audited
   }
@@ -207,7 +207,7 @@ describe('a failover drill', () => {
       expect(message).toMatch(/archive: it is behind.*holdfast standby check shop/s)
       expect(stage.ran).not.toContain('fenceOldPrimary')
     })
-    expect(audited).toMatchObject([{ scope: 'failover', target: 'shop', verdict: 'failed', code: 'NOT_READY' }])
+    expect(audited).toMatchObject([{ scope: 'failover', subject: 'shop', verdict: 'failed', code: 'NOT_READY' }])
   })
 
   test('needs an approval if it is scheduled, ends without one, and records the plan that was current at its start', async () => {

@@ -41,7 +41,7 @@ const runDrill = (scope: string, scenario: string) =>
   stack.client.workflow.execute('drill', {
     taskQueue: 'holdfast',
     workflowId: `drill/${randomUUID()}`,
-    args: [{ scope, target: 'shop', scenario, requestedBy: 'ana' }],
+    args: [{ scope, subject: 'shop', scenario, requestedBy: 'ana' }],
   }) as Promise<DrillReport & { runId: string }>
 
 test('a machine with an unrelated pgBackRest configuration shows the window of the database host, or none', async () => {

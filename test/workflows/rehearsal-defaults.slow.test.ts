@@ -8,7 +8,7 @@ test('rehearses a failover and a failback of a group with the default settings',
   onTestFinished(() => stack.destroy())
   const report = await stack.served(ALL_ROLES, async () => {
     await stack.run('backup', { source: 'shop' })
-    return stack.run<DrillReport>('drill', { scope: 'rehearsal', target: 'shop', requestedBy: 'ana', reason: 'test' })
+    return stack.run<DrillReport>('drill', { scope: 'rehearsal', subject: 'shop', requestedBy: 'ana', reason: 'test' })
   })
   expect(report.checks.filter(({ ok }) => !ok)).toEqual([])
   expect(report).toMatchObject({ verdict: 'passed', cleanup: { ok: true } })

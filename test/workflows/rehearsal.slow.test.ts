@@ -75,7 +75,7 @@ const startRehearsal = (): Promise<WorkflowHandle> =>
     stack.client.workflow.start('drill', {
       taskQueue: 'holdfast',
       workflowId: `drill/${randomUUID()}`,
-      args: [{ scope: 'rehearsal', target: 'shop', requestedBy: 'ana', reason: 'test' }],
+      args: [{ scope: 'rehearsal', subject: 'shop', requestedBy: 'ana', reason: 'test' }],
     }),
   )
 

@@ -12,14 +12,14 @@ afterAll(async () => stage?.close())
 
 let count = 0
 const start = () => {
-  const args = [{ scope: 'restore', target: 'all', requestedBy: 'ana', reason: 'test' }]
+  const args = [{ scope: 'restore', subject: 'all', requestedBy: 'ana', reason: 'test' }]
   return stage.client.workflow.start('drill', { taskQueue: 'holdfast', workflowId: `drill-${++count}`, args })
 }
 const PASSED = { checks: [], passed: 1, total: 1, location: 'here' }
 
 const drillFakes = (own: Fakes, choice: object = { id: POINT }) =>
   sourceFakes({
-    resolveDrill: async () => ({ settings: { scope: 'restore', set: 'all', from: 'newest' }, target: 'all', planHash: 'abc' }),
+    resolveDrill: async () => ({ settings: { scope: 'restore', set: 'all', from: 'newest' }, subject: 'all', planHash: 'abc' }),
     listDrillSources: async () => ({ sources: ['orders', 'users'], objectives: {} }),
     inspectRestoreOptions: async () => ({ windows: [] }),
     planRestoreDrill: async () => ({ description: 'a set', choices: ['orders', 'users'].map((source) => ({ source, ...choice })) }),

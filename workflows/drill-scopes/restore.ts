@@ -41,7 +41,7 @@ interface RestoreDrill {
  * @throws SOURCE_UNFIT if no source can be restored without its live server.
  */
 export async function runRestoreDrill(run: Run, settings: RestoreDrillConfig, request: RestoreDrill['request']): Promise<DrillFindings> {
-  const target = settings.source ?? settings.set ?? ''
+  const subject = settings.source ?? settings.set ?? ''
   run.phase('check')
   const { sources, objectives } = await control.listDrillSources(settings)
   const plan = await run.step('choosePoint', () => planDrill(settings, sources), { describe: (plan) => plan.description })
@@ -56,14 +56,14 @@ export async function runRestoreDrill(run: Run, settings: RestoreDrillConfig, re
   const { checks, skipped, measurements, hosts, removed, abandoned, cleanupProblems, interruptedBy } = drill
   const isPassing = !run.isCancelled && !interruptedBy && checks.every(({ ok }) => ok)
   if (isPassing && measurements.size === 0)
-    checks.push({ name: `${target}: restored sources`, ok: false, expected: 'at least one', found: 'none' })
+    checks.push({ name: `${subject}: restored sources`, ok: false, expected: 'at least one', found: 'none' })
   const removals = [
     ...(removed.length > 0 ? [`Removed ${plural(removed.length, 'scratch instance')}: ${removed.join(', ')}`] : []),
     ...abandoned.map((instance) => `${instance} is removed when that worker returns`),
   ]
   const removal = removals.join('; ') || 'No instance remained'
   return {
-    summary: `Tested the restore of ${target} from ${plan.description}; ${measurements.size} of ${plural(sources.length, 'source')} restored.`,
+    summary: `Tested the restore of ${subject} from ${plan.description}; ${measurements.size} of ${plural(sources.length, 'source')} restored.`,
     recoveries: listRecoveries(drill, sources, objectives),
     checks,
     skipped: [...skipped, 'No live data was replaced and no application was stopped or started: the drill uses scratch instances'],
@@ -82,11 +82,11 @@ async function planDrill(drill: RestoreDrillConfig, sources: string[]) {
     if (found.windows.length > 0) windows[source] = found.windows
     if (found.liveServerHint) liveServerHints.set(source, found.liveServerHint)
   }
-  const target = drill.source ?? drill.set
+  const subject = drill.source ?? drill.set
   if (liveServerHints.size === sources.length)
-    throw workflowFailure('SOURCE_UNFIT', `Cannot test the restore of ${target}: it would write to the live server`, {
-      object: target,
-      next: `${[...liveServerHints.values()][0]}; then run: holdfast drill run --scope restore ${target}`,
+    throw workflowFailure('SOURCE_UNFIT', `Cannot test the restore of ${subject}: it would write to the live server`, {
+      object: subject,
+      next: `${[...liveServerHints.values()][0]}; then run: holdfast drill run --scope restore ${subject}`,
     })
   return { ...(await control.planRestoreDrill({ drill, sources, windows })), liveServerHints }
 }

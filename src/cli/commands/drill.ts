@@ -74,7 +74,7 @@ async function runDrill(context: CommandContext, { name, detach, ...options }: O
     `Report: ${pageUrl}${reportPagePath(result.runId)}`,
     `    or: holdfast report ${result.runId}`,
   ]
-  const input = { ...options, [options['scope'] ? 'target' : 'drill']: name }
+  const input = { ...options, [options['scope'] ? 'subject' : 'drill']: name }
   const result = await runAndPrint(context, 'drill', input, { detach, format })
   return VERDICT_EXIT_CODES[result?.verdict ?? 'passed']
 }
@@ -117,12 +117,12 @@ function listDrills(context: CommandContext): Promise<void> {
     }
     const open = await Promise.all((await listOpenDrills(client)).map(describeOpen))
     const rows = drills.map((entry) => {
-      const { drill, scope, target, nextDueAt, notice = '-' } = entry
-      return [drill, scope, target, describeDrillState(entry, now), nextDueAt ? formatLocalTime(nextDueAt) : 'on request', notice]
+      const { drill, scope, subject, nextDueAt, notice = '-' } = entry
+      return [drill, scope, subject, describeDrillState(entry, now), nextDueAt ? formatLocalTime(nextDueAt) : 'on request', notice]
     })
     context.output.result({ drills, open }, [
       ...(rows.length > 0
-        ? formatColumns([['DRILL', 'SCOPE', 'TARGET', 'LAST RESULT', 'NEXT DUE', 'NOTICE'], ...rows])
+        ? formatColumns([['DRILL', 'SCOPE', 'SUBJECT', 'LAST RESULT', 'NEXT DUE', 'NOTICE'], ...rows])
         : ['No drill is configured. To add one, see docs/drills.md']),
       ...open.flatMap(({ workflowId, progress }) => ['', `Open: ${workflowId}`, `  ${progress}`]),
     ])

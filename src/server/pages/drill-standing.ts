@@ -23,21 +23,24 @@ const EFFECTS: Record<DrillScope, string> = {
   tabletop: 'Asks the participants the questions of the scenario. They reply with holdfast drill answer.',
 }
 
-/** Renders the button that starts a configured drill or, without `drill`, a drill of this scope and target. */
-export function drillDialog({ drill, scope, target }: { drill?: string; scope: DrillScope; target: string }, context: FormContext): string {
+/** Renders the button that starts a configured drill or, without `drill`, a drill of this scope and subject. */
+export function drillDialog(
+  { drill, scope, subject }: { drill?: string; scope: DrillScope; subject: string },
+  context: FormContext,
+): string {
   const isLive = scope === 'failover'
   const reason = inputField('reason', 'Reason', { required: isLive })
-  const form = startForm(context, 'drill', 'Start the drill', drill ? { drill } : { scope, target }, reason, isLive ? 'danger' : 'primary')
-  return formDialog(`drill-${drill ?? target}`, 'Run a drill', formatDrillName({ drill, scope, target }), EFFECTS[scope], form)
+  const form = startForm(context, 'drill', 'Start the drill', drill ? { drill } : { scope, subject }, reason, isLive ? 'danger' : 'primary')
+  return formDialog(`drill-${drill ?? subject}`, 'Run a drill', formatDrillName({ drill, scope, subject }), EFFECTS[scope], form)
 }
 
 /** Renders nothing if no drill is configured. `now` is in epoch milliseconds. */
 export function drillStandingPanel(drills: readonly DrillStatus[], now: number, context: FormContext): string {
   const rows = drills.map((status) => {
-    const { drill, scope, target, state, last } = status
+    const { drill, scope, subject, state, last } = status
     const description = describeDrillState(status, now)
     return [
-      html`<b>${drill}</b><small class="quiet">${scope} of ${target}</small>`,
+      html`<b>${drill}</b><small class="quiet">${scope} of ${subject}</small>`,
       badge(...STATE_BADGES[state]),
       last ? html`<a href="${reportPagePath(last.runId)}">${description}</a>` : html`${description}`,
       actionBar(drillDialog(status, context)),

@@ -55,7 +55,7 @@ export function runPage(run: RunDescription, context: FormContext, temporal?: { 
     input?.['source'] ??
     input?.['group'] ??
     input?.['set'] ??
-    (type === 'drill' ? input?.['target'] : undefined)
+    (type === 'drill' ? input?.['subject'] : undefined)
   )?.toString()
   const restore = input && toRestoreScope(type, input)
   const title = `${runName({ type, subject, workflowId, restore })} ${phrase}`

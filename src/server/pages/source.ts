@@ -129,7 +129,7 @@ function renderActions({ source, newest, reasons, warmStandby }: SourceOverview,
   const canPromote = warmStandby && !warmStandby.state?.isPromoted
   // Omit the backup button if the first reason already shows it.
   return [
-    restore && drillDialog({ scope: 'restore', target: source }, context),
+    restore && drillDialog({ scope: 'restore', subject: source }, context),
     canPromote ? startForm(context, 'promoteWarmStandby', 'Promote the standby…', { source }, '', 'second') : '',
     reasons[0]?.remedy?.type === 'backup' ? '' : backUp,
     restore,

@@ -3,7 +3,14 @@
  * the API, the web UI and MCP all use it. The run checks everything again, so a check that cannot be made here is skipped.
  */
 import { mapConcurrently } from '../../concurrency/parallel.ts'
-import { getConfigEntry, getDrillConfig, getSourceConfig, selectRepositories, getWarmStandby } from '../../config/lookup.ts'
+import {
+  classifyDrillSubject,
+  getConfigEntry,
+  getDrillConfig,
+  getSourceConfig,
+  selectRepositories,
+  getWarmStandby,
+} from '../../config/lookup.ts'
 import { type Config, isDump, isPostgres, type SourceConfig } from '../../config/schema.ts'
 import type { ParsedInput, WorkflowType } from '../../contract/inputs.ts'
 import { errors } from '../../core/errors.ts'
@@ -23,7 +30,7 @@ type CatalogOpener = { catalog(repository: string): Promise<Catalog> }
 
 /** The fields of all workflow inputs that are checked. */
 type RunRequest = Partial<Omit<ParsedInput<'restore'>, 'target'>> &
-  Partial<Record<'group' | 'set' | 'drill' | 'projection' | 'to' | 'run' | 'scope', string>> & { target?: unknown }
+  Partial<Record<'group' | 'set' | 'drill' | 'projection' | 'to' | 'run' | 'scope' | 'subject', string>> & { target?: unknown }
 
 /** The time that all requests to the repositories may take together. A recovery must not wait for a silent repository. */
 const TIME_LIMIT_MS = 3_000
@@ -93,10 +100,7 @@ function requireConfiguredNames(config: Config, type: WorkflowType, request: Run
     ['projection', config.projections, request.projection],
   ]
   if (request.drill !== undefined) getDrillConfig(config, request.drill)
-  else if (request.scope === 'restore') references.push(['source or set', { ...config.sources, ...config.sets }, request.target])
-  else if (request.scope === 'warm-standby') getWarmStandby(config, String(request.target))
-  else if (request.scope === 'tabletop') references.push(['scenario', config.scenarios, request.target])
-  else if (type === 'drill') references.push(['failover group', config.failoverGroups, request.target])
+  else if (type === 'drill' && request.subject) classifyDrillSubject(config, request.scope, request.subject)
   for (const [noun, section, name] of references) if (typeof name === 'string') getConfigEntry(noun, section, name)
 }
 

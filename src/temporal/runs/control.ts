@@ -97,9 +97,9 @@ export function validateWorkflowInput(type: WorkflowType, input: unknown): void 
 }
 
 function buildWorkflowId(type: WorkflowType, input: Record<string, unknown>, key?: string): string {
-  const { source, group, set, projection, drill, target, dueAt } = input
+  const { source, group, set, projection, drill, dueAt } = input
   if (drill && dueAt) return getTakeoverRunId(String(drill), new Date(String(dueAt)).toISOString())
-  const subject = String(source ?? group ?? set ?? projection ?? drill ?? target ?? 'all')
+  const subject = String(source ?? group ?? set ?? projection ?? drill ?? input['subject'] ?? 'all')
   const singletonPrefix = SINGLETON_ID_PREFIXES[type]
   return singletonPrefix ? `${singletonPrefix}/${subject}` : `${type}/${subject}/${key ?? new Date().toISOString()}`
 }

@@ -8,7 +8,7 @@ import { findNextDueTime, parseCalendar } from '../../core/schedule-calendar.ts'
 import { until } from '../../concurrency/wait.ts'
 import { isRunOpen, startRun } from './control.ts'
 
-/** Returns the workflow IDs of all running drills. Each has the form `drill/<name or target>/…`. */
+/** Returns the workflow IDs of all running drills. Each has the form `drill/<name or subject>/…`. */
 export async function listOpenDrills(client: Client): Promise<string[]> {
   const listed = await Array.fromAsync(client.workflow.list({ query: "WorkflowType = 'drill' AND ExecutionStatus = 'Running'" }))
   // The listing is eventually consistent, and may include runs that have just ended.
@@ -23,7 +23,7 @@ export const findNextDrillTime = ({ schedule }: DrillConfig, now = Date.now()): 
 /**
  * Returns the workflow ID of a drill's open run, or undefined if it has none.
  *
- * @param drill - A workflow ID, the name of a drill, or the target of a drill without an entry.
+ * @param drill - A workflow ID, the name of a drill, or the subject of a drill without an entry.
  * @throws INPUT_INVALID if several runs of the drill are open.
  */
 export async function findOpenDrill(client: Client, drill: string): Promise<string | undefined> {

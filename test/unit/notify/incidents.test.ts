@@ -82,7 +82,7 @@ describe('a failed run', () => {
       runOf('restore', { workflowId: `drill/${name}/x/orders` }),
       runOf('drill', { workflowId: `drill/${name}/x` }),
     ])
-    const drills = [{ drill: 'strict', scope: 'restore' as const, target: 'orders', state: 'failed' as const }]
+    const drills = [{ drill: 'strict', scope: 'restore' as const, subject: 'orders', state: 'failed' as const }]
     expect(failedRuns(overviewOf({ runs, drills })).map(({ workflowId }) => workflowId)).toEqual(['drill/orders/x'])
   })
 

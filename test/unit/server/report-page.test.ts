@@ -11,7 +11,7 @@ import { createMemoryStore } from '../../support/memory-store.ts'
 
 const { writer: _, number: __, ...FAILOVER } = SAMPLE_FAILOVER_RECORD
 const DRILL: DrillReport = {
-  ...{ drill: 'half-yearly', scope: 'failover', target: 'shop', planHash: 'abc', verdict: 'failed', summary: 'Failed over.' },
+  ...{ drill: 'half-yearly', scope: 'failover', subject: 'shop', planHash: 'abc', verdict: 'failed', summary: 'Failed over.' },
   recoveries: [
     { kind: 'switch', name: 'failover', measurement: { rto: { objectiveSeconds: 60, waitingSeconds: 0, basis: '' }, rpo: { basis: '' } } },
   ],
@@ -110,4 +110,11 @@ it('formats durations precisely enough to compare them with an objective', () =>
     '2 h 1 min',
     '1 day 1 h',
   ])
+})
+
+it('names the subject of a drill whose record calls it target', async () => {
+  const { subject, ...drill } = DRILL
+  const report = { ...drill, target: subject, trace: { ...FAILOVER.report.trace, subject } }
+  await catalogOn(store).appendAuditRecord('host', { ...FAILOVER, workflow: 'drill', runId: 'd0', report })
+  expect((await get('/reports/d0')).body).toContain('Failover drill of shop')
 })

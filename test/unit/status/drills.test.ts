@@ -38,7 +38,7 @@ it.each([
   const { config, record } = await createDrill()
   for (const [at, verdict] of Object.entries(verdicts)) await record(at, verdict)
   await record('2026-04-01', 'passed', 'another')
-  expect(await createInspector(config)(Date.parse('2026-04-02'))).toMatchObject([{ drill: 'monthly', target: 'orders', state }])
+  expect(await createInspector(config)(Date.parse('2026-04-02'))).toMatchObject([{ drill: 'monthly', subject: 'orders', state }])
 })
 
 it('reports a drill as overdue whose first scheduled run has never ended', async () => {

@@ -24,7 +24,7 @@ type State = Partial<Observations>
 const source = (facts: Partial<SourceFacts>): State => ({ sources: [{ ...well, ...facts }] })
 const schedule = (facts: object): State => ({ schedules: [{ schedule: 'orders/daily', sources: ['orders'], ...facts }] })
 const fill = (state: 'warn' | 'full'): State => ({ repositories: [{ repository: 'hot', points: 1, usedBytes: 9, maxBytes: 9, state }] })
-const drill = (state: DrillState): State => ({ drills: [{ drill: 'monthly', scope: 'restore', target: 'orders', state }] })
+const drill = (state: DrillState): State => ({ drills: [{ drill: 'monthly', scope: 'restore', subject: 'orders', state }] })
 const checked = { at: AT, ready: false, primary: 'east', standby: 'west', lag: '0', failing: [] }
 const SHRINK = { id: 'p2', at: AT, heldId: 'p1', unit: 'rows', before: 1000, after: 0 }
 const STANDBY = { server: 'dr', database: 'orders', recoveryPoint: 'p1', dataTime: AT }
