@@ -199,6 +199,8 @@ export const AS_OF_OPTION = ['--as-of <time>', 'use the objects that an S3 bucke
 
 /** The `--scenario` option, for recoveries that are measured against objectives. */
 export const SCENARIO_OPTION = ['--scenario <name>', 'measure the recovery against the objectives of this scenario'] as const
+/** The `--confirm` option, for commands that otherwise show a preview and ask. */
+export const CONFIRM_OPTION = ['--confirm <fingerprint>', 'do not ask: the fingerprint that the preview prints'] as const
 /** The `--reason` option, for actions that the audit log records. */
 export const REASON_OPTION = ['--reason <text>', 'reason, for the audit log'] as const
 

@@ -31,6 +31,7 @@ export const credentials = z
   )
   .optional()
   .describe("privileged login for this run instead of restore.connection: a file in the worker's credentials folder, like ${file:orders}")
+export const confirm = z.string().optional().describe('do not wait for a confirmation: the fingerprint that the preview prints')
 /** The fields of a request that a person may have to confirm. */
 export const confirmable = {
   reason: reason.optional().describe('why the run is started; shown to the person who confirms it, and stored in the audit log'),

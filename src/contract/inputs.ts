@@ -6,6 +6,7 @@ import { z } from 'zod'
 import { DRILL_SCOPES } from './drills.ts'
 import {
   asOf,
+  confirm,
   confirmable,
   credentials,
   duration,
@@ -214,7 +215,7 @@ export const WORKFLOWS = {
           .optional()
           .describe('the id of a recovery set, like 20251018_214530_everything; by default the newest complete one'),
         requestedBy: person,
-        confirm: z.string().optional().describe('restore without a preview: the fingerprint that an earlier preview showed'),
+        confirm,
         asOf,
         scenario,
         ...confirmable,
@@ -267,7 +268,7 @@ export const WORKFLOWS = {
       return z.strictObject({
         source,
         database: z.string().min(1, 'use the name that the restore printed, like orders_pre_restore_20260115_120000'),
-        confirm: z.string().optional().describe('drop without a preview: repeat the name of the database'),
+        confirm,
         ...confirmable,
         credentials,
         requestedBy: person,
@@ -405,7 +406,7 @@ export const WORKFLOWS = {
         source,
         recoveryPoint: pointRef,
         repository,
-        confirm: z.string().optional().describe('delete without a preview: repeat the id of the recovery point'),
+        confirm,
         ...confirmable,
         requestedBy: person.default('unknown'),
       })

@@ -138,14 +138,16 @@ describe('a kept database', () => {
   })
 
   it('stays without a matching confirmation, without the rights of its owner, and while it is in use', async () => {
-    expect(await drop('shop', database)).toMatchObject({ code: 9, stdout: expect.stringContaining(`Drop the database ${database}`) })
+    const preview = await drop('shop', database)
+    const fingerprint = /Fingerprint: (\S+)/.exec(preview.stdout)?.[1] ?? ''
+    expect(preview).toMatchObject({ code: 9, stdout: expect.stringContaining(`Drop the database ${database}`) })
     expect((await drop('shop', database, '--confirm', 'yes')).stderr).toContain('the confirmation names another database')
-    const asGuest = await drop('shop', database, '--confirm', database, '--credentials', '${file:shop.guest}')
+    const asGuest = await drop('shop', database, '--confirm', fingerprint, '--credentials', '${file:shop.guest}')
     expect(asGuest.stderr).toContain('lacks the rights of its owner, app')
     await cluster.query(`alter database ${database} allow_connections true`)
     const session = await connect(cluster.connection(database))
     onTestFinished(() => session.end())
-    expect((await drop('shop', database, '--confirm', database)).stderr).toContain('is being accessed by other users')
+    expect((await drop('shop', database, '--confirm', fingerprint)).stderr).toContain('is being accessed by other users')
     expect(await listDatabases()).toContain(database)
   })
 

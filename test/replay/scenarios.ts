@@ -161,7 +161,7 @@ function recoveries(): Scenario[] {
     {
       name: 'dropKeptDatabase',
       type: 'dropKeptDatabase',
-      input: { ...source, database: 'old', confirm: 'old', requestedBy: 'ana' },
+      input: { ...source, database: 'old', confirm: 'old/1', requestedBy: 'ana' },
       fakes: sourceFakes(),
     },
     { name: 'keepInstance', type: 'keepInstance', input: { ...source, instance: 'pitr-1', requestedBy: 'ana' }, fakes: sourceFakes() },

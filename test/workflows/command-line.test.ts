@@ -92,6 +92,16 @@ test('cancel records the actor and the reason in the history of a run that needs
   })
 })
 
+test('a kept database is dropped only with the fingerprint that its preview prints', async () => {
+  const drop = (...args: string[]) => holdfast('instance', 'discard', 'orders', 'old', '--kept-database', ...args)
+  await stage.play(sourceFakes(), async () => {
+    const { workflowId, preview } = JSON.parse((await drop('--json')).stdout)
+    await stage.client.workflow.getHandle(workflowId).terminate()
+    expect(await drop('--confirm', 'old')).toMatchObject({ code: EXIT.refused })
+    expect(await drop('--confirm', preview.fingerprint)).toMatchObject({ code: EXIT.ok })
+  })
+})
+
 test('accept gap records the person who confirmed the clock', async () => {
   const accepted: unknown[] = []
   const planRetention = async () => ({ source: 'orders', keep: [], delete: [], locked: [], held: [] })

@@ -7,7 +7,15 @@ import { errors, EXIT } from '../../core/errors.ts'
 import { formatBytes, formatDuration } from '../../core/format.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { formatHostSuffix, formatWarnings } from '../../temporal/runs/format.ts'
-import { byOption, collectRepeated, type CommandContext, REASON_OPTION, withServices, withTemporalClient } from '../context.ts'
+import {
+  byOption,
+  collectRepeated,
+  type CommandContext,
+  CONFIRM_OPTION,
+  REASON_OPTION,
+  withServices,
+  withTemporalClient,
+} from '../context.ts'
 import { runAndPrint } from '../follow.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 
@@ -58,7 +66,7 @@ export function addInstanceCommands(program: CliCommand): void {
     .description('stop and delete an instance that a restore created, or a kept database')
     .option(...HOST_OPTION)
     .option('--instance', 'discard', '--kept-database the old database with this name, which a restore in place has kept')
-    .option('--confirm <database>', 'do not ask: repeat the name of the database')
+    .option(...CONFIRM_OPTION)
     .option(...CREDENTIALS_OPTION)
     .option(...REASON_OPTION)
     .addOption(byOption())

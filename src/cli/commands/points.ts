@@ -31,6 +31,7 @@ import {
   byOption,
   loadCommandConfig,
   type CommandContext,
+  CONFIRM_OPTION,
   DETACH_OPTION,
   oneOf,
   REASON_OPTION,
@@ -102,7 +103,7 @@ export function addPointCommands(program: CliCommand): void {
   point
     .command('delete <source> <recovery-point>')
     .description('delete a recovery point, unless it is needed or on hold')
-    .option('--confirm <id>', 'do not ask: repeat the ID of the recovery point')
+    .option(...CONFIRM_OPTION)
     .option(...REASON_OPTION)
     .option('--repository <name>', "delete the replica in this repository (default: only the source's own copy)")
     .addOption(byOption())

@@ -3,7 +3,16 @@ import { getConfigEntry } from '../../config/lookup.ts'
 import type { SetRecord } from '../../core/sets.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { AS_OF_OPTION, byOption, type CommandContext, DETACH_OPTION, REASON_OPTION, SCENARIO_OPTION, withServices } from '../context.ts'
+import {
+  AS_OF_OPTION,
+  byOption,
+  type CommandContext,
+  CONFIRM_OPTION,
+  DETACH_OPTION,
+  REASON_OPTION,
+  SCENARIO_OPTION,
+  withServices,
+} from '../context.ts'
 import { formatColumns } from '../output.ts'
 import { EXIT, messageOf } from '../../core/errors.ts'
 import type { Warning } from '../../core/warnings.ts'
@@ -14,7 +23,7 @@ export function addSetCommands(program: CliCommand): void {
   sets
     .command('restore <set> [recovery-set]')
     .description('restore a set in place after a total loss; by default the newest complete one')
-    .option('--confirm <fingerprint>', 'do not ask: overwrite the systems that a preview listed with this fingerprint')
+    .option(...CONFIRM_OPTION)
     .option(...AS_OF_OPTION)
     .option(...SCENARIO_OPTION)
     .option(...REASON_OPTION)
