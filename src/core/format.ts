@@ -41,9 +41,13 @@ export function parseSizeBytes(size: string): number {
   return Number(found[1]) * (BYTES_PER_UNIT[found[2] ?? ''] ?? 1)
 }
 
-/** Formats bytes in the units of the configuration (powers of 1024) with at most one decimal: 16,777,216 becomes `16MB`. */
+/**
+ * Formats bytes in the units of the configuration (powers of 1024) with at most one decimal: 16,777,216 becomes `16MB`. A whole number of
+ * megabytes is never rounded, so that a configured `1500GB` stays `1500GB`.
+ */
 export function formatConfigSize(bytes: number): string {
-  const [unit, size] = Object.entries(BYTES_PER_UNIT).findLast(([, size]) => bytes >= size) ?? ['B', 1]
+  const isWhole = bytes % 1024 ** 2 === 0
+  const [unit, size] = Object.entries(BYTES_PER_UNIT).findLast(([, size]) => bytes >= size && (!isWhole || bytes % size === 0)) ?? ['B', 1]
   return `${Number((bytes / size).toFixed(1))}${unit}`
 }
 

@@ -3,7 +3,7 @@ import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { listReplicaTargets } from '../../config/lookup.ts'
 import type { Config, RepositoryConfig } from '../../config/schema.ts'
-import { formatBytes, formatShortList, formatDuration, formatTimeSpan, plural } from '../../core/format.ts'
+import { formatConfigSize, formatShortList, formatDuration, formatTimeSpan, plural } from '../../core/format.ts'
 import type { RepositoryUsage } from '../../core/quota.ts'
 import type { Overview } from '../../status/health.ts'
 import type { ReplicaStatus } from '../../status/replica-health.ts'
@@ -70,7 +70,7 @@ function repositoryCard(name: string, settings: RepositoryConfig, overview: Over
   const countLink = (count: number) =>
     count === 0 ? 'none' : html`<a href="${withQuery('/', { q: name })}">${plural(count, 'source')}</a>`
   const figures = figureList([
-    ['Stored', usage ? formatBytes(usage.usedBytes) : 'unknown'],
+    ['Stored', usage ? formatConfigSize(usage.usedBytes) : 'unknown'],
     ['Projected', usage?.projection ? renderProjection(usage.projection) : 'unknown'],
     ['Recovery points', usage?.points.toLocaleString('en') ?? 'unknown'],
     ['Backups of', countLink(sources.filter(({ repository }) => repository === name).length)],
@@ -83,7 +83,7 @@ function repositoryCard(name: string, settings: RepositoryConfig, overview: Over
 }
 
 function renderProjection({ bytes, exceedsMax, unprojectedSources }: NonNullable<RepositoryUsage['projection']>): string {
-  const size = `about ${formatBytes(bytes)}`
+  const size = `about ${formatConfigSize(bytes)}`
   const note = unprojectedSources.length > 0 ? `without future backups of ${formatShortList(unprojectedSources)}` : ''
   return html`!${exceedsMax ? html`<b class="over">${size}, above the limit</b>` : size} <small class="quiet">${note}</small>`
 }
@@ -91,7 +91,7 @@ function renderProjection({ bytes, exceedsMax, unprojectedSources }: NonNullable
 function usageBar({ usedBytes, warnBytes, maxBytes }: RepositoryUsage): string {
   const limit = maxBytes ?? warnBytes
   if (!limit) return ''
-  const label = `${maxBytes ? 'Limit' : 'Warning limit'}: ${formatBytes(limit)}`
+  const label = `${maxBytes ? 'Limit' : 'Warning limit'}: ${formatConfigSize(limit)}`
   return progressBar(label, Math.min(1, usedBytes / limit), `${Math.round((100 * usedBytes) / limit)}% used`)
 }
 

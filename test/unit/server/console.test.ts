@@ -1,8 +1,10 @@
 /** Tests the views of the web UI with sample installations, in which stand-ins replace Temporal and the repositories. */
 import { describe, expect, it, onTestFinished, vi } from 'vitest'
+import { openSamplePage } from '../../../scripts/sample-page.ts'
 import { SAMPLE_INSTALLATIONS, type SampleInstallation } from '../../../scripts/samples/installations.ts'
 import { serveInstallation } from '../../../scripts/samples/serve-installation.ts'
 import type { Role } from '../../../src/contract/queues-and-roles.ts'
+import { computeRepositoryUsage } from '../../../src/core/quota.ts'
 import { parseCalendar } from '../../../src/core/schedule-calendar.ts'
 import { describeCalendar } from '../../../src/server/pages/policies.ts'
 
@@ -131,4 +133,12 @@ it('pages through the runs, and refuses a filter that could change the Temporal 
   expect([await countRuns('/runs'), await countRuns('/runs?page=2')]).toEqual([25, typical.runs.length - 3 - 25])
   expect(await get('/runs?outcome=success')).toContain('href="/runs?outcome=success&page=2">Older')
   expect(await get("/runs?source=a'b")).toContain('invalid parameter: source')
+})
+
+it.each(['100GB', '1500GB'])('shows the limit %s of a repository as configured', async (max) => {
+  const page = await openSamplePage(() => ({ repositories: [computeRepositoryUsage('hot', { max }, [])] }), {
+    config: 'repositories: { hot: { type: folder, path: /hot } }',
+  })
+  onTestFinished(() => page.close())
+  expect((await page.server.inject({ url: '/repositories', headers: { host: 'localhost' } })).body).toContain(`Limit: ${max}`)
 })
