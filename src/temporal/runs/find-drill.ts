@@ -28,7 +28,7 @@ export const findNextDrillTime = ({ schedule }: DrillConfig, now = Date.now()): 
  */
 export async function findOpenDrill(client: Client, drill: string): Promise<string | undefined> {
   if (drill.startsWith('drill/')) return (await isRunOpen(client, drill)) ? drill : undefined
-  const open = (await listOpenDrills(client)).filter((id) => id.startsWith(`drill/${drill}/`))
+  const open = (await listOpenDrills(client)).filter((id) => `${id}/`.startsWith(`drill/${drill}/`))
   if (open.length <= 1) return open[0]
   throw errors.inputInvalid(`Several runs of the drill ${drill} are open: ${open.join(', ')}`, {
     object: drill,
