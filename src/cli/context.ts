@@ -86,9 +86,8 @@ export class EarlyExit extends Error {
 export class Detached extends EarlyExit {
   constructor(workflowId: string) {
     const follow = `holdfast run follow ${quoteShellArg(workflowId)}`
-    const stop = /^(failover|failback|rebuild-standby|drill)\//.test(workflowId)
-      ? `holdfast run abort ${workflowId} --reason <text>`
-      : `holdfast run cancel ${workflowId}`
+    const needsReason = /^(failover|failback|rebuild-standby|drill)\//.test(workflowId)
+    const stop = `holdfast run cancel ${workflowId}${needsReason ? ' --reason <text>' : ''}`
     const lines = [`${workflowId} continues in the background`, `to watch it: ${follow}`, `to stop it:  ${stop}`]
     super(EXIT.cancelled, { workflowId, detached: true, follow, stop }, lines)
   }
@@ -200,6 +199,8 @@ export const AS_OF_OPTION = ['--as-of <time>', 'use the objects that an S3 bucke
 
 /** The `--scenario` option, for recoveries that are measured against objectives. */
 export const SCENARIO_OPTION = ['--scenario <name>', 'measure the recovery against the objectives of this scenario'] as const
+/** The `--confirm` option, for commands that otherwise show a preview and ask. */
+export const CONFIRM_OPTION = ['--confirm <fingerprint>', 'do not ask: the fingerprint that the preview prints'] as const
 /** The `--reason` option, for actions that the audit log records. */
 export const REASON_OPTION = ['--reason <text>', 'reason, for the audit log'] as const
 

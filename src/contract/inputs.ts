@@ -6,6 +6,7 @@ import { z } from 'zod'
 import { DRILL_SCOPES } from './drills.ts'
 import {
   asOf,
+  confirm,
   confirmable,
   credentials,
   duration,
@@ -151,7 +152,7 @@ export const WORKFLOWS = {
           .optional()
           .describe('the id of a recovery set, like 20251018_214530_everything; by default the newest complete one'),
         requestedBy: person,
-        confirm: z.string().optional().describe('restore without a preview: the fingerprint that an earlier preview showed'),
+        confirm,
         asOf,
         scenario,
         ...confirmable,
@@ -204,7 +205,7 @@ export const WORKFLOWS = {
       return publicInput({
         source,
         database: z.string().min(1, 'use the name that the restore printed, like orders_pre_restore_20260115_120000'),
-        confirm: z.string().optional().describe('drop without a preview: repeat the name of the database'),
+        confirm,
         ...confirmable,
         credentials,
         requestedBy: person,
@@ -283,7 +284,7 @@ export const WORKFLOWS = {
       return publicInput({
         drill: z.string().min(1).optional().describe('the name of an entry in drills of holdfast.yaml'),
         scope: z.enum(DRILL_SCOPES).optional().describe('run a drill without an entry; the settings below apply only then'),
-        target: z.string().min(1).optional().describe('the source, set, failover group or, for a tabletop exercise, scenario'),
+        subject: z.string().min(1).optional().describe('the source, set, failover group or, for a tabletop exercise, scenario'),
         scenario: z.string().min(1).optional().describe('the scenario whose objectives apply'),
         from: z.enum(['newest', 'random', 'random-time']).optional().describe('restore: the recovery point or moment to restore'),
         server: z.string().min(1).optional().describe('restore: the server that PostgreSQL dumps are restored to'),
@@ -294,9 +295,9 @@ export const WORKFLOWS = {
         requestedBy: person,
         reason: reason.default('drill'),
       }).refine(
-        ({ drill, scope, target, scenario, from, server, host, stay, answerWithin }) =>
-          drill ? !(scope ?? target ?? scenario ?? from ?? server ?? host ?? stay ?? answerWithin) : scope && target,
-        { error: 'specify either the name of a configured drill without other settings, or a scope and a target', path: ['drill'] },
+        ({ drill, scope, subject, scenario, from, server, host, stay, answerWithin }) =>
+          drill ? !(scope ?? subject ?? scenario ?? from ?? server ?? host ?? stay ?? answerWithin) : scope && subject,
+        { error: 'specify either the name of a configured drill without other settings, or a scope and a subject', path: ['drill'] },
       )
     },
     example: { requestedBy: 'ana', drill: 'monthly-restore' },
@@ -338,7 +339,7 @@ export const WORKFLOWS = {
         source,
         recoveryPoint: pointRef,
         repository,
-        confirm: z.string().optional().describe('delete without a preview: repeat the id of the recovery point'),
+        confirm,
         ...confirmable,
         requestedBy: person.default('unknown'),
       })

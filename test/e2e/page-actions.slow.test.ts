@@ -1,4 +1,4 @@
-/** Tests the maintenance actions of the page and `holdfast kept-database`, with a real PostgreSQL server, Temporal and a worker. */
+/** Tests the maintenance actions of the page and the commands for kept databases, with a real PostgreSQL server, Temporal and a worker. */
 import { mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Page } from 'playwright-core'
@@ -114,7 +114,7 @@ describe('a kept database', () => {
   const LOOKALIKE = 'shop_pre_restore_20200101_000000'
   let database: string
   const listDatabases = () => queryColumn(cluster.connection('shop'), `select datname::text from pg_database where datname ~ '^shop'`)
-  const drop = (...args: string[]) => holdfast(['--config', stack.configFile, 'kept-database', 'drop', ...args])
+  const drop = (...args: string[]) => holdfast(['--config', stack.configFile, 'instance', 'discard', '--kept-database', ...args])
   beforeAll(async () => {
     const input = { source: 'shop', recoveryPoint: 'latest', inPlace: true, requestedBy: 'bo', credentials: '${file:shop}' } as const
     const confirm = await fetchTargetFingerprint(stack.run, input)
@@ -123,7 +123,7 @@ describe('a kept database', () => {
   }, 120_000)
 
   it('is listed, unlike a database with a similar name', async () => {
-    const { stdout } = await holdfast(['--config', stack.configFile, 'kept-database', 'list', 'shop', '--json'])
+    const { stdout } = await holdfast(['--config', stack.configFile, 'instance', 'list', '--kept-databases', 'shop', '--json'])
     expect(JSON.parse(stdout).databases).toMatchObject([{ name: database, owner: 'app' }])
   })
 
@@ -138,14 +138,16 @@ describe('a kept database', () => {
   })
 
   it('stays without a matching confirmation, without the rights of its owner, and while it is in use', async () => {
-    expect(await drop('shop', database)).toMatchObject({ code: 9, stdout: expect.stringContaining(`Drop the database ${database}`) })
+    const preview = await drop('shop', database)
+    const fingerprint = /Fingerprint: (\S+)/.exec(preview.stdout)?.[1] ?? ''
+    expect(preview).toMatchObject({ code: 9, stdout: expect.stringContaining(`Drop the database ${database}`) })
     expect((await drop('shop', database, '--confirm', 'yes')).stderr).toContain('the confirmation names another database')
-    const asGuest = await drop('shop', database, '--confirm', database, '--credentials', '${file:shop.guest}')
+    const asGuest = await drop('shop', database, '--confirm', fingerprint, '--credentials', '${file:shop.guest}')
     expect(asGuest.stderr).toContain('lacks the rights of its owner, app')
     await cluster.query(`alter database ${database} allow_connections true`)
     const session = await connect(cluster.connection(database))
     onTestFinished(() => session.end())
-    expect((await drop('shop', database, '--confirm', database)).stderr).toContain('is being accessed by other users')
+    expect((await drop('shop', database, '--confirm', fingerprint)).stderr).toContain('is being accessed by other users')
     expect(await listDatabases()).toContain(database)
   })
 
