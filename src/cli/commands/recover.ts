@@ -1,7 +1,7 @@
-/** Registers `recover`, which src/cli/kit implements. */
+/** Registers `recover`, which rebuilds an installation from a recovery kit. */
 import { AS_OF_OPTION, collectRepeated } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { recoverFromKit } from '../kit/recover.ts'
+import { recoverFromKit } from '../run-recover.ts'
 import { PASSPHRASE_OPTION } from '../recovery-kit.ts'
 
 /** Registers `recover`. */

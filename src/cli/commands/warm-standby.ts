@@ -25,7 +25,7 @@ export function addWarmStandbyCommands(program: CliCommand): void {
     .option(...REASON_OPTION)
     .addOption(byOption())
     .handle(async (context, { offline, ...input }) => {
-      if (offline) await (await import('../offline/promote-warm-standby.ts')).promoteOffline(context, input)
+      if (offline) await (await import('../promote-offline.ts')).promoteOffline(context, input)
       else await runAndPrint(context, 'promoteWarmStandby', input)
     })
 }

@@ -1,15 +1,15 @@
 /** Implements `warm-standby promote --offline`, which needs the configuration, but neither Temporal nor a worker. */
 import type { OptionValues } from 'commander'
-import type { Preview } from '../../contract/decisions.ts'
-import { checkPromotionConfirmation } from '../../contract/promotion-sequence.ts'
-import { EXIT } from '../../core/errors.ts'
-import { type Progress, createSilentContext } from '../../core/progress.ts'
-import { promoteDirectly } from '../../restore/offline/promote.ts'
-import { type PromotionTarget, previewPromotion } from '../../restore/promote-warm-standby.ts'
-import { formatProgress } from '../../temporal/runs/describe.ts'
-import { formatWorkflowResult } from '../../temporal/runs/format.ts'
-import { prompt } from '../confirm.ts'
-import { type CommandContext, EarlyExit, withInterruptSignal, withServices } from '../context.ts'
+import type { Preview } from '../contract/decisions.ts'
+import { checkPromotionConfirmation } from '../contract/promotion-sequence.ts'
+import { EXIT } from '../core/errors.ts'
+import { type Progress, createSilentContext } from '../core/progress.ts'
+import { promoteDirectly } from '../restore/offline/promote.ts'
+import { type PromotionTarget, previewPromotion } from '../restore/promote-warm-standby.ts'
+import { formatProgress } from '../temporal/runs/describe.ts'
+import { formatWorkflowResult } from '../temporal/runs/format.ts'
+import { prompt } from './confirm.ts'
+import { type CommandContext, EarlyExit, withInterruptSignal, withServices } from './context.ts'
 
 /** Promotes a warm standby in this process. Writes no audit record. */
 export function promoteOffline(context: CommandContext, { source, recoveryPoint, confirm }: OptionValues): Promise<void> {
