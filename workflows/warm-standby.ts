@@ -56,15 +56,13 @@ export const updateWarmStandby = defineWorkflow('updateWarmStandby', {
  * Promotes the warm standby of a source: shows the loss and waits for a confirmation, applies newer backups, creates the remaining
  * objects, opens the database, and runs the user's steps. It does not fence the source. A run that failed can be started again.
  *
- * @throws CONFIRM_MISMATCH if `confirm` is not the name of the source.
+ * @throws CONFIRM_MISMATCH if `confirm` names another source or recovery point.
  * @throws NOT_FOUND if the source has no standby.
  */
 export const promoteWarmStandby = defineWorkflow('promoteWarmStandby', {
   kind: 'promotion',
   async execute(input, run) {
     const { source, recoveryPoint, scenario, confirm } = input
-    const mismatch = checkPromotionConfirmation(source, confirm)
-    if (mismatch) throw workflowFailure(mismatch.code, mismatch.message, { object: source, next: mismatch.next })
     const { host, server, objectives, steps: planned } = await lookup.resolveWarmStandby({ source, scenario })
     const worker = dataWorker(host, 'restore')
     const operator = createOperatorControl(run)
@@ -77,6 +75,8 @@ export const promoteWarmStandby = defineWorkflow('promoteWarmStandby', {
     }
     await (confirm ? run.step('preview', preview) : awaitConfirmation(run, input, preview))
     const { target, warnings, sourceNote, maySourceAcceptWrites } = plan as NonNullable<typeof plan>
+    const mismatch = checkPromotionConfirmation(target, confirm)
+    if (mismatch) throw workflowFailure(mismatch.code, mismatch.message, { object: source, next: mismatch.next })
     run.addWarnings(warnings)
 
     // The lock on the standby's server stops an update or a drill at once. This lock only keeps a second promotion out.

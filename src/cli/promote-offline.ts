@@ -35,13 +35,13 @@ async function requireConfirmation(
   { source, id }: PromotionTarget,
   confirm: string | undefined,
 ) {
-  const mismatch = checkPromotionConfirmation(source, confirm)
+  const mismatch = checkPromotionConfirmation({ source, id }, confirm)
   if (mismatch) throw mismatch
   if (confirm !== undefined) return
 
   const text = [`${preview.action}.`, ...preview.loss.map((line) => `  Lost: ${line}`), ...(preview.notes ?? []).map((line) => `  ${line}`)]
   if (!output.live || !process.stdin.isTTY) {
-    const command = `holdfast warm-standby promote ${source} ${id} --offline --confirm ${source}`
+    const command = `holdfast warm-standby promote ${source} ${id} --offline --confirm ${preview.fingerprint}`
     const lines = [...text, '', `Nothing was changed. To confirm: ${command}`]
     throw new EarlyExit(EXIT.unconfirmed, { outcome: 'unconfirmed', preview, confirm: command }, lines)
   }

@@ -226,7 +226,7 @@ export const WORKFLOWS = {
       return publicInput({
         source,
         recoveryPoint: pointRef.optional().describe('the recovery point to apply first; by default the newest that is not held back'),
-        confirm: z.string().optional().describe('promote without a preview: repeat the name of the source'),
+        confirm: z.string().optional().describe('promote without a preview: its fingerprint; without its /ID, any recovery point'),
         ...confirmable,
         scenario,
         requestedBy: person,

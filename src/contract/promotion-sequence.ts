@@ -44,11 +44,11 @@ export async function runPromotionSequence<Completed extends { pendingKeys: Pend
   return { ...opened, warnings: [...opened.warnings, ...warnings.flat(), ...toWarnings('restored-differently', problem)] }
 }
 
-/** Returns the CONFIRM_MISMATCH error for a confirmation that is not the name of the source, and otherwise undefined. */
-export function checkPromotionConfirmation(source: string, confirm = source): HoldfastError | undefined {
-  if (confirm === source) return undefined
-  return errors.confirmMismatch(`Cannot promote the warm standby of ${source}: the confirmation names ${confirm}`, {
+/** Returns a CONFIRM_MISMATCH error unless `confirm` is the fingerprint `SOURCE/ID`, or `SOURCE` for a runbook that cannot know the ID. */
+export function checkPromotionConfirmation({ source, id }: { source: string; id: string }, confirm = source): HoldfastError | undefined {
+  if (confirm === source || confirm === `${source}/${id}`) return undefined
+  return errors.confirmMismatch(`Cannot promote the warm standby of ${source}: the confirmation names ${confirm}, not ${source}/${id}`, {
     object: source,
-    next: 'repeat the name of the source, or leave the confirmation out to see a preview',
+    next: 'leave the confirmation out to see a preview',
   })
 }

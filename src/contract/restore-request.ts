@@ -1,7 +1,7 @@
 /** The request of a restore. The command line, the page, the API and MCP only build it, and workflows and offline restores run it. */
 import { z } from 'zod'
 import { quoteShellArg } from '../core/shell.ts'
-import { asOf, confirmable, credentials, pitrTarget, pointRef, repository, requester, scenario, source } from './input-fields.ts'
+import { asOf, confirm, confirmable, credentials, pitrTarget, pointRef, repository, requester, scenario, source } from './input-fields.ts'
 
 /** How a restore treats the existing data of its destination: it refuses that data, replaces it, or adds to it. */
 export const RESTORE_MODES = ['empty', 'replace', 'upsert'] as const
@@ -28,7 +28,7 @@ function buildFields() {
     server: name.optional().describe('PostgreSQL dumps: restore to this entry of servers'),
     into: name.optional().describe('restore to this destination instead of the original location; with server, the name of the database'),
     mode: z.enum(RESTORE_MODES).optional().describe('how to handle existing data'),
-    confirm: z.string().optional().describe('replace data without a preview: the fingerprint that a preview showed'),
+    confirm,
     ...confirmable,
     safetyBackup: z.boolean().default(true).describe('false: do not back up the live system before it is replaced'),
     credentials,

@@ -48,11 +48,11 @@ export function addBackupCommands(program: CliCommand): void {
     .addOption(byOption())
     .option(...DETACH_OPTION)
     .handle(async (context, values) => {
-      const { set, source, detach } = values
+      const { set, source, detach, requestedBy, reason } = values
       if (set === undefined) return runBackup(context, values)
       if (source) backup.error('--set cannot be combined with a source')
-      backup.checkOptions('a set', ['--set', '--detach'])
-      await runAndPrint(context, 'backupSet', { set }, { detach, format: formatBackupSetResult })
+      backup.checkOptions('a set', ['--set', '--detach', '--by', '--reason'])
+      await runAndPrint(context, 'backupSet', { set, requestedBy, reason }, { detach, format: formatBackupSetResult })
       return EXIT.ok
     })
   program

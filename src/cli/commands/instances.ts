@@ -65,13 +65,13 @@ export function addInstanceCommands(program: CliCommand): void {
     .command('discard <source> <instance>')
     .description('stop and delete an instance that a restore created, or a kept database')
     .option(...HOST_OPTION)
-    .option('--instance', 'discard', '--kept-database the old database with this name, which a restore in place has kept')
+    .option('--kept-database', 'drop the old database with this name, which a restore in place has kept')
     .option(...CONFIRM_OPTION)
     .option(...CREDENTIALS_OPTION)
     .option(...REASON_OPTION)
     .addOption(byOption())
-    .handle(async (context, { keptDatabase, instance, requestedBy, ...input }) => {
-      if (keptDatabase) await runAndPrint(context, 'dropKeptDatabase', { ...input, requestedBy, database: instance }, {})
+    .handle(async (context, { keptDatabase, instance, ...input }) => {
+      if (keptDatabase) await runAndPrint(context, 'dropKeptDatabase', { ...input, database: instance }, {})
       else await runAndPrint(context, 'discardInstance', { ...input, instance }, {})
     })
 }

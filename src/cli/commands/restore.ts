@@ -25,6 +25,7 @@ import {
   byOption,
   collectRepeated,
   type CommandContext,
+  CONFIRM_OPTION,
   DETACH_OPTION,
   REASON_OPTION,
   SCENARIO_OPTION,
@@ -79,7 +80,7 @@ export function addRestoreCommands(program: CliCommand): void {
     )
     .option('--target <kind=value>', `${TARGET_KINDS}; repeatable`, collectRepeated)
     .optionsGroup('Replacing existing data:')
-    .option('--confirm <fingerprint>', 'do not ask: replace the data if it has this fingerprint')
+    .option(...CONFIRM_OPTION)
     .option('--no-safety-backup', 'do not back up the live data first')
     .addOption(new Option('--mode <mode>', 'refuse existing data (empty), replace it, or add to it (upsert)').choices(RESTORE_MODES))
     .option(...CREDENTIALS_OPTION)

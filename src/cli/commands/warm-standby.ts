@@ -17,7 +17,7 @@ export function addWarmStandbyCommands(program: CliCommand): void {
   standby
     .command('promote <source> [recoveryPoint]')
     .description('open the warm standby to applications, by default with the newest backup')
-    .option('--confirm <source>', 'do not ask: repeat the name of the source')
+    .option('--confirm <fingerprint>', 'do not ask: the fingerprint of the preview; without its /ID, any recovery point')
     .addOption(
       new Option('--offline', 'promote from this machine, without Temporal, a worker or an audit record').conflicts(['reason', 'scenario']),
     )
