@@ -23,7 +23,7 @@ export function createLockActivities({ client }: { client: Client }) {
         taskQueue: CONTROL_QUEUE,
         signal: acquireSignal,
         signalArgs: [request],
-        args: [{ resource, granted: 0, waiting: [] }],
+        args: [{ resource, waiting: [] }],
         staticSummary: `lock of ${resource}`,
       })
       // A failover preempts the holder within seconds, and must not be delayed by a query.

@@ -107,10 +107,13 @@ export interface RunView {
 /** Returns the current progress of a run. */
 export const viewQuery = defineQuery<RunView>('view')
 
-/** The request of a run for the lock on a resource. */
-export interface LockRequest {
+/** Identifies one execution of a workflow. */
+export interface RunRef {
   workflowId: string
   runId: string
+}
+/** The request of a run for the lock on a resource. */
+export interface LockRequest extends RunRef {
   operation: string
   priority: number
   wait: boolean
@@ -120,13 +123,12 @@ export interface LockRequest {
   /** If true, a restore preempts this run. */
   yieldsToRestore?: true
   /** The parent of the requesting workflow, if any. A child workflow shares the lock that its parent holds. */
-  parent?: { workflowId: string; runId: string }
+  parent?: RunRef
 }
 /** The response to a request for a lock. If the lock is not granted, the response names the current holder. */
 export interface LockAnswer {
   resource: string
   granted: boolean
-  number: number
   holder?: string
   holderId?: string
   since?: string
@@ -134,13 +136,13 @@ export interface LockAnswer {
 /** The signal that a run sends to the lock workflow to request the lock. */
 export const acquireSignal = defineSignal<[LockRequest]>('acquire')
 /** The signal that a run sends to the lock workflow to release the lock. */
-export const releaseSignal = defineSignal<[{ workflowId: string; runId: string }]>('release')
+export const releaseSignal = defineSignal<[RunRef]>('release')
 /** The signal with which the lock workflow answers a run's request for the lock. */
 export const lockAnswerSignal = defineSignal<[LockAnswer]>('lockAnswer')
 /** The signal that tells the holder of a lock that a failover is taking the lock over. */
 export const preemptSignal = defineSignal<[{ resource: string; by: string }]>('preempt')
 /** The signal with which a drill declines a preemption, because it is past its point of no return. */
-export const declinePreemptionSignal = defineSignal<[{ workflowId: string; runId: string }]>('declinePreemption')
+export const declinePreemptionSignal = defineSignal<[RunRef]>('declinePreemption')
 /** The holder of a lock and the waiting runs. */
 export interface LockView {
   resource: string
