@@ -5,10 +5,10 @@ import { awaitApprovedPlan, buildReadyPlan, probeAndPlan } from './failover-step
 import { openOldSite } from './failover-steps/rejoin.ts'
 import { rebuildSite } from './failover-steps/rewind-or-clone.ts'
 import { createStepRunner, EXPENSIVE_STEP } from './failover-steps/step-runner.ts'
+import { withSwitchLocks } from './failover-steps/switch-locks.ts'
 import { switchOver } from './failover-steps/switch-over.ts'
 import { control } from './lib/activity-options.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
-import { withLocks } from './lib/with-locks.ts'
 
 /**
  * Returns a failover group to its configured primary site. First exports the writes that exist only on that site, and rebuilds the site as
@@ -19,23 +19,20 @@ export const failback = defineWorkflow('failback', {
   async execute({ group, requestedBy, reason, scenario }, run) {
     const operator = createOperatorControl(run)
     const steps = createStepRunner(run, operator)
-    const { source, sources, slot, sites, objectives } = await control.describeGroup({ group, scenario })
-    const request = { group, sites, mode: 'planned', acceptLoss: false, requestedBy, reason } as const
-    const lock = { operation: 'failover', description: `failback of ${group}` } as const
+    const { source, sources, slot, sites, objectives, from } = await control.describeGroup({ group, scenario, locatesPrimary: true })
 
-    // Does not wait for the group, because a failback must not start when another switch ends.
-    const { job, ...report } = await withLocks(run, { ...lock, resources: [`group/${group}`] }, () =>
-      withLocks(run, { ...lock, resources: sources.map((name) => `source/${name}`), wait: true }, async () => {
-        const rebuilt = await rebuildSite({ run, steps, plan: await probeAndPlan(group, sites, 'failback') })
-        run.phase('readiness')
-        const firstPlan = await buildReadyPlan(request)
-        run.phase('approval')
-        const plan = await awaitApprovedPlan(run, operator, request, firstPlan)
-        const job = { ...request, run, operator, steps, plan, objectives }
-        const result = await switchOver(job, createPhaseTimer(run))
-        return { job, group, from: plan.from, to: plan.to, ...rebuilt, switch: result, streaming: result.isStandbyStreaming, slot }
-      }),
-    )
+    const buildPlan = () => probeAndPlan(group, sites, 'failback', { from })
+    const { job, ...report } = await withSwitchLocks(run, { type: 'failback', group, sources }, buildPlan, async (rebuildPlan) => {
+      const request = { group, sites, from: rebuildPlan.from, mode: 'planned', acceptLoss: false, requestedBy, reason } as const
+      const rebuilt = await rebuildSite({ run, steps, plan: rebuildPlan })
+      run.phase('readiness')
+      const firstPlan = await buildReadyPlan(request)
+      run.phase('approval')
+      const plan = await awaitApprovedPlan(run, operator, request, firstPlan)
+      const job = { ...request, run, operator, steps, plan, objectives }
+      const result = await switchOver(job, createPhaseTimer(run))
+      return { job, group, from: plan.from, to: plan.to, ...rebuilt, switch: result, streaming: result.isStandbyStreaming, slot }
+    })
 
     await openOldSite(job, report.switch.dnsCacheExpiresAt)
 

@@ -5,16 +5,16 @@ import { awaitApprovedPlan, buildReadyPlan } from './failover-steps/probe-and-pl
 import { protectNewPrimary } from './failover-steps/protect-primary.ts'
 import { openOldSite } from './failover-steps/rejoin.ts'
 import { createStepRunner } from './failover-steps/step-runner.ts'
+import { withSwitchLocks } from './failover-steps/switch-locks.ts'
 import { switchOver } from './failover-steps/switch-over.ts'
 import { control } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
-import { withLocks } from './lib/with-locks.ts'
 
 /**
  * Fences the primary, promotes the standby and redirects clients. A new primary without a standby is then backed up. The outcome is
  * degraded if a step was skipped, or if operators accepted missing WAL or had to confirm the fence manually.
  *
- * @throws NOT_READY or LAG_TOO_LARGE if the plan is refused.
+ * @throws NOT_READY or LAG_TOO_LARGE if the plan is refused, or if the primary has moved since the run started.
  * @throws BUSY if the lock of the group cannot be taken.
  */
 export const failover = defineWorkflow('failover', {
@@ -23,30 +23,22 @@ export const failover = defineWorkflow('failover', {
     const operator = createOperatorControl(run)
     const steps = createStepRunner(run, operator)
     const clock = createPhaseTimer(run, failedAt)
-    const { sources, sites, objectives } = await control.describeGroup({ group, scenario })
-    const request = { group, sites, mode, acceptLoss, skipSteps, requestedBy, reason }
-    const lock = { operation: 'failover', description: `failover of ${group}` } as const
+    const { sources, sites, objectives, from } = await control.describeGroup({ group, scenario, locatesPrimary: true })
+    const request = { group, sites, from, mode, acceptLoss, skipSteps, requestedBy, reason }
 
-    // Does not wait for the group, because a second failover must not start when the first one ends.
-    const { job, result } = await withLocks(run, { ...lock, resources: [`group/${group}`] }, async () => {
+    const buildPlan = () => {
       run.phase('readiness')
-      const firstPlan = await buildReadyPlan(request)
-
-      // The sources are locked only after the plan has passed, so that a refused failover does not cancel running backups.
-      return withLocks(
-        run,
-        { ...lock, resources: sources.map((name) => `source/${name}`), wait: true, isHostLost: !firstPlan.fromReachable },
-        async () => {
-          clock.mark('detect')
-          run.phase('approval')
-          const plan = await awaitApprovedPlan(run, operator, request, firstPlan)
-          clock.mark('approval')
-          if (mode === 'unplanned') clock.startUnplannedOutage([firstPlan, plan])
-          for (const name of skipSteps ?? []) steps.waive(['named', name], `left out at the request of ${requestedBy}`)
-          const job = { ...request, run, operator, steps, plan, objectives }
-          return { job, result: await switchOver(job, clock) }
-        },
-      )
+      return buildReadyPlan(request)
+    }
+    const { job, result } = await withSwitchLocks(run, { type: 'failover', group, sources }, buildPlan, async (firstPlan) => {
+      clock.mark('detect')
+      run.phase('approval')
+      const plan = await awaitApprovedPlan(run, operator, request, firstPlan)
+      clock.mark('approval')
+      if (mode === 'unplanned') clock.startUnplannedOutage([firstPlan, plan])
+      for (const name of skipSteps ?? []) steps.waive(['named', name], `left out at the request of ${requestedBy}`)
+      const job = { ...request, run, operator, steps, plan, objectives }
+      return { job, result: await switchOver(job, clock) }
     })
 
     await openOldSite(job, result.dnsCacheExpiresAt)

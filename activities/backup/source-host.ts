@@ -32,20 +32,19 @@ const ELECTION_TIMEOUT_MS = 75_000
 
 const toFailedProbe = (error: unknown) => ({ error: messageOf(error) || 'no answer' })
 
-function probeGroup(group: FailoverGroupConfig): Promise<ServerProbe[]> {
-  const probes = listGroupServers(group).map(async (server) => {
+function probeGroup(group: FailoverGroupConfig): Promise<ServerProbe>[] {
+  return listGroupServers(group).map(async (server) => {
     const { site, host, patroni } = server
     const read = async () =>
       withSite(await resolveNode(group, site, host), (client) => readNodeRole(client, patroni && group.database.slot))
     return { ...server, name: patroni ? host : site, ...(await read().catch(toFailedProbe)) }
   })
-  return Promise.all(probes)
 }
 
 /** Probes the servers of the source's failover group, or else its nodes. Empty if the source has a fixed server. */
 async function probeServers(config: Config, name: string): Promise<ServerProbe[]> {
   const group = findSourceGroup(config, name)
-  if (group) return probeGroup(group)
+  if (group) return Promise.all(probeGroup(group))
   const probes = listSourceNodes(config, name).map(async (node) => {
     const options = { signal: AbortSignal.timeout(NODE_TIMEOUT_MS) }
     const read = async () => withClient(await connectToNode(config, name, node.host), options, (client) => readNodeRole(client, '-'))
@@ -83,7 +82,23 @@ function requireOnePrimary(probes: ServerProbe[], groupName = '<group>'): Server
  *
  * @throws SOURCE_UNREACHABLE if no site or both sites accept writes.
  */
-export const findPrimarySite = async (group: FailoverGroupConfig): Promise<string> => requireOnePrimary(await probeGroup(group)).site ?? ''
+export const findPrimarySite = async (group: FailoverGroupConfig): Promise<string> =>
+  requireOnePrimary(await Promise.all(probeGroup(group))).site ?? ''
+
+/**
+ * Returns the site that is the primary, or was until it failed. The first answer decides, so that a lost site causes no delay. Returns
+ * undefined if neither a primary nor a standby answers within two seconds.
+ */
+export function inferPrimarySite(group: FailoverGroupConfig): Promise<string | undefined> {
+  return new Promise((resolve) => {
+    setTimeout(resolve, 2_000, undefined).unref()
+    for (const probe of probeGroup(group))
+      void probe.then(({ site, role }) => {
+        if (role === 'primary') resolve(site)
+        if (role === 'standby') resolve(Object.keys(group.sites).find((name) => name !== site))
+      })
+  })
+}
 
 /**
  * Returns the server that accepts writes, or undefined if the source has a fixed server.

@@ -10,6 +10,7 @@ import { findSignsOfLife } from '../../src/failover/fence/connection-probes.ts'
 import { fenceByCommand, findFenceCommand, releaseCommandFence } from '../../src/failover/fence/command-fence.ts'
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
 import { probeSite } from '../../src/failover/watch/probe.ts'
+import { inferPrimarySite } from '../backup/source-host.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { buildPlan, type PlanRequest } from './build-plan.ts'
 import { createPlanStepActivities } from './plan-steps.ts'
@@ -47,14 +48,24 @@ export function createFailoverActivities(services: Services) {
       return probePorts(group, Object.keys(group.sites), signal)
     }),
 
-    async describeGroup({ group, scenario }: { group: string; scenario?: string }) {
+    /** Returns the settings of a group. With `locatesPrimary`, `from` is the site that a switch would leave now, if that is known. */
+    async describeGroup({ group, scenario, locatesPrimary }: { group: string; scenario?: string; locatesPrimary?: boolean }) {
       const { source, database, primary, sites, objectives } = getFailoverGroup(config, group)
       // All sources that follow the primary. Their backups are blocked during a failover.
       const sources = listGroupSources(config, group)
       const hosts = Object.fromEntries(
         Object.entries(sites).map(([name, site]) => [name, site.nodes?.map(({ host }) => host) ?? site.host]),
       )
-      return { source, sources, slot: database.slot, primary, sites: hosts, objectives: resolveObjectives(config, objectives, scenario) }
+      const from = locatesPrimary ? await inferPrimarySite(getFailoverGroup(config, group)) : undefined
+      return {
+        source,
+        sources,
+        slot: database.slot,
+        primary,
+        from,
+        sites: hosts,
+        objectives: resolveObjectives(config, objectives, scenario),
+      }
     },
 
     /**

@@ -95,26 +95,40 @@ async function probeForFailover(group: string, sites: SiteHosts) {
 const toSilentSite = (hosts: SiteHosts[string] | undefined): SiteFacts =>
   Array.isArray(hosts) ? mergeNodeFacts(hosts.map((host) => [host, UNREACHABLE_SITE])) : UNREACHABLE_SITE
 
-/** Probes both sites of a failover group, and returns the plan for the operation that `mode` selects. */
+/**
+ * Probes both sites of a failover group, and returns the plan for the operation that `mode` selects.
+ *
+ * @throws NOT_READY if the primary has moved away from the site `from`.
+ */
 export async function probeAndPlan(
   group: string,
   sites: SiteHosts,
   mode: FailoverMode,
-  { isReadinessCheck = false, skipSteps }: { isReadinessCheck?: boolean; skipSteps?: string[] } = {},
+  { isReadinessCheck = false, skipSteps, from }: { isReadinessCheck?: boolean; from?: string; skipSteps?: string[] } = {},
 ): Promise<FailoverPlan> {
   const probed = mode === 'unplanned' ? await probeForFailover(group, sites) : { facts: await probeAllSites(group, sites) }
   const plan = await control.planSwitch({ group, mode, ...probed, skipSteps, isReadinessCheck }, `${group} ${mode}`)
+  // If both sites are in recovery, the direction is a guess, and no evidence of a promotion.
+  if (from !== undefined && plan.from !== from && probed.facts[plan.from]?.role !== 'standby')
+    throw workflowFailure(
+      'NOT_READY',
+      `Cannot switch ${group} away from ${from}: the primary has moved to ${plan.from} since this run started`,
+      {
+        object: group,
+        next: `check whether another switch is still needed: holdfast standby check ${group}`,
+      },
+    )
   return mode === 'planned' || mode === 'unplanned' ? addStepChecks(plan, mode, isReadinessCheck) : plan
 }
 
 /**
  * Builds a new failover plan, and returns the plan only if it is safe to execute.
  *
- * @throws NOT_READY if a blocking check failed.
+ * @throws NOT_READY if a blocking check failed, or if the primary has moved.
  * @throws LAG_TOO_LARGE if an unplanned failover exceeds the lag limit and `acceptLoss` is not set.
  */
-export async function buildReadyPlan({ group, sites, mode, acceptLoss, skipSteps }: SwitchRequest): Promise<FailoverPlan> {
-  const plan = await probeAndPlan(group, sites, mode, { skipSteps })
+export async function buildReadyPlan({ group, sites, from, mode, acceptLoss, skipSteps }: SwitchRequest): Promise<FailoverPlan> {
+  const plan = await probeAndPlan(group, sites, mode, { skipSteps, from })
   const blocking = plan.checks.filter(({ blocking, ok }) => blocking && !ok).map(({ name, detail }) => `${name}: ${detail}`)
   if (blocking.length > 0)
     throw workflowFailure('NOT_READY', `Cannot fail over ${group}: ${blocking.join('; ')}`, {
@@ -142,7 +156,7 @@ export async function awaitApprovedPlan(run: Run, operator: OperatorControl, req
     const approval = { requestedBy, reason, preview: describeSwitch(request, plan), refresh }
     await operator.awaitApproval(plan, approval)
     if (Date.now() - shownAt <= Math.min(MAX_PLAN_AGE_MS, plan.approvals.withinMs)) return plan
-    const freshPlan = await buildReadyPlan(request)
+    const freshPlan = await buildReadyPlan({ ...request, from: first.from })
     if (serializeStableParts(freshPlan) === serializeStableParts(plan)) return freshPlan
     plan = freshPlan
   }

@@ -20,6 +20,8 @@ export interface SwitchRequest {
   group: string
   /** The host of each site, by site name. */
   sites: Record<string, string | string[]>
+  /** The site that was the primary when the run started. If it is unknown, the first plan decides. */
+  from?: string
   mode: 'planned' | 'unplanned'
   acceptLoss: boolean
   skipSteps?: string[]
