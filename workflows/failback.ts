@@ -2,13 +2,14 @@
 import { createPhaseTimer } from './failover-steps/measure-switch.ts'
 import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { awaitApprovedPlan, buildReadyPlan, probeAndPlan } from './failover-steps/probe-and-plan.ts'
+import { protectNewPrimary } from './failover-steps/protect-primary.ts'
 import { openOldSite } from './failover-steps/rejoin.ts'
 import { rebuildSite } from './failover-steps/rewind-or-clone.ts'
-import { createStepRunner, EXPENSIVE_STEP } from './failover-steps/step-runner.ts'
+import { createStepRunner } from './failover-steps/step-runner.ts'
 import { withSwitchLocks } from './failover-steps/switch-locks.ts'
 import { switchOver } from './failover-steps/switch-over.ts'
 import { control } from './lib/activity-options.ts'
-import { defineWorkflow, runChild } from './lib/define-workflow.ts'
+import { defineWorkflow } from './lib/define-workflow.ts'
 
 /**
  * Returns a failover group to its configured primary site. First exports the writes that exist only on that site, and rebuilds the site as
@@ -35,13 +36,7 @@ export const failback = defineWorkflow('failback', {
     })
 
     await openOldSite(job, report.switch.dnsCacheExpiresAt)
-
-    let backup: string | undefined
-    if (source) {
-      run.phase('backup')
-      const takeBackup = () => runChild('backup', 'backup', { source, kind: 'post_failover' })
-      backup = (await steps.skippable('backup', 'the new primary has no backup yet', takeBackup, undefined, EXPENSIVE_STEP))?.id
-    }
+    const backup = (await protectNewPrimary(job, source))?.backup
     run.phase('ended')
     run.degradeIf(!report.lostWrites.known || !report.switch.fenceVerified)
     return { ...report, backup, seconds: run.seconds, approvals: run.view.plan?.approvals ?? [], guaranteesLost: steps.guaranteesLost }

@@ -1,4 +1,4 @@
-/** Protects a new primary that has no standby: archives one WAL segment and takes one backup. */
+/** Backs up the new primary after a failover or failback. */
 import { CancellationScope, condition, upsertMemo } from '@temporalio/workflow'
 import type { FailoverReport, UnprotectedSource } from '../../src/contract/failover.ts'
 import type { StepId } from '../../src/contract/steps.ts'
@@ -19,12 +19,17 @@ export function markUnprotected(job: SwitchJob): void {
 }
 
 /**
- * Archives a segment and takes a backup, if `markUnprotected` was called. A failure degrades the run. Call this function without holding
- * locks, so that a failback can preempt the backup.
+ * Backs up the new primary, and also archives a segment if it has no standby. A failure degrades the run. Call this function without
+ * holding locks, so that the next switch can preempt the backup.
+ *
+ * @param source - The source to back up. By default, a backup is taken only if `markUnprotected` was called.
  */
-export async function protectNewPrimary({ run, steps, plan, isUnprotected }: SwitchJob): Promise<FailoverReport['protection']> {
-  const { source, to, epoch } = plan
-  if (source === undefined || !isUnprotected) return undefined
+export async function protectNewPrimary(
+  { run, steps, plan, isUnprotected }: SwitchJob,
+  source = isUnprotected ? plan.source : undefined,
+): Promise<FailoverReport['protection']> {
+  const { to, epoch } = plan
+  if (source === undefined) return undefined
   run.phase('backup')
   const protection: FailoverReport['protection'] = {}
   const pending = new Set<StepId>()
@@ -37,17 +42,21 @@ export async function protectNewPrimary({ run, steps, plan, isUnprotected }: Swi
       .finally(() => pending.delete(name))
   }
   const options = { parentClosePolicy: 'ABANDON' } as const
-  start(
-    'walSwitch',
-    (id) => startChildRun('walSwitch', id, { source }, options),
-    ({ segment }) => (protection.segment = segment),
-  )
+  if (isUnprotected)
+    start(
+      'walSwitch',
+      (id) => startChildRun('walSwitch', id, { source }, options),
+      ({ segment }) => (protection.segment = segment),
+    )
   start(
     'backup',
     (id) => startChildRun('backup', id, { source, kind: 'post_failover', wait: true }, options),
     ({ id }) => (protection.backup = id),
   )
-  await run.waitCancellably(() => condition(() => pending.size === 0, MAX_WAIT_MS))
+
+  // With a standby there is no emergency, so a long backup must not degrade the run.
+  const isDone = () => pending.size === 0
+  await run.waitCancellably(() => (isUnprotected ? condition(isDone, MAX_WAIT_MS) : condition(isDone)))
   for (const name of pending) steps.waive(name, `it has not finished yet, and continues. To see when ${to} is protected: holdfast status`)
   return protection
 }
