@@ -14,6 +14,7 @@ import { explainMissingWorker, rootFailure, tolerate, workflowFailure } from './
 import { measureSetRestore } from './lib/measure-restore.ts'
 import type { Run } from './lib/run-state.ts'
 import { withLocks } from './lib/with-locks.ts'
+import { holdApplications } from './restore-steps/protect-source.ts'
 
 /**
  * Restores all sources of a recovery set (a group of sources that were backed up together) in dependency order. Needs only the
@@ -61,6 +62,16 @@ async function restoreSet(run: Run, input: ParsedInput<'recoverSite'>, record: S
 
   run.phase('restore')
   run.passPointOfNoReturn()
+
+  // An application of several members must not run between their restores.
+  const replaced = targets.filter(({ fingerprint }) => fingerprint !== NEW_INSTANCE_FINGERPRINT)
+  const used = replaced.flatMap(({ source }) => findPlanned(source)?.applications ?? [])
+  const shared = used.filter((entry) => {
+    const [first, second] = used.filter(({ name }) => name === entry.name)
+    return entry === first && second
+  })
+  const restartApplications = await holdApplications(run, shared)
+
   const members: RecoveredMember[] = []
   for (const member of record.members) {
     const fingerprint = targets.find(({ source }) => source === member.source)?.fingerprint
@@ -75,6 +86,7 @@ async function restoreSet(run: Run, input: ParsedInput<'recoverSite'>, record: S
       await restoreMember(run, member, members, { requestedBy, scenario, asOf, ...(fingerprint !== NEW_INSTANCE_FINGERPRINT && inPlace) }),
     )
   }
+  await restartApplications()
 
   const failed = members.filter(({ problem }) => problem !== undefined)
   const problems = failed.map(({ source, problem }) => `${source} was not restored: ${problem}`)

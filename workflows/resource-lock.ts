@@ -10,6 +10,7 @@ import {
   releaseSignal,
   type RunRef,
 } from '../src/contract/updates-and-signals.ts'
+import { holdsQuery, NO_HOLDS, updateHoldsSignal } from '../src/contract/application-holds.ts'
 import { PRIORITY } from '../src/contract/queues-and-roles.ts'
 import { controlWith } from './lib/activity-options.ts'
 import {
@@ -35,15 +36,21 @@ const HOLDER_POLL_MS = { first: 2_000, max: 10_000 }
 
 /**
  * Grants a resource to one run at a time, by the rules of {@link applyLockEvent}. Requests arrive by signal-with-start, and answers are
- * sent as signals. Ends when no run holds or waits for the lock.
+ * sent as signals. Ends when no run holds or waits for the lock. The lock of an application also stores its holds, and stays open
+ * while any exist.
  */
-export async function resourceLock(initialState: LockState): Promise<void> {
+export async function resourceLock(initialState: LockState, initialHolds = NO_HOLDS): Promise<void> {
   let state = initialState
+  let holds = initialHolds
   const inbox: LockEvent[] = []
   setHandler(acquireSignal, (run) => void inbox.push({ type: 'acquire', run }))
   setHandler(releaseSignal, (run) => void inbox.push({ type: 'release', run }))
   setHandler(declinePreemptionSignal, (run) => void inbox.push({ type: 'declinePreemption', run }))
   setHandler(lockQuery, () => describeLock(state), { description: 'which run holds this lock' })
+  setHandler(updateHoldsSignal, (change) => {
+    holds = { ...holds, ...change }
+  })
+  setHandler(holdsQuery, () => holds, { description: 'which runs need this application stopped' })
 
   let pollMs = HOLDER_POLL_MS.first
   const apply = async (event: LockEvent): Promise<void> => {
@@ -60,7 +67,7 @@ export async function resourceLock(initialState: LockState): Promise<void> {
   }
   const hasEvent = () => inbox.length > 0
 
-  while (hasEvent() || state.holder) {
+  while (hasEvent() || state.holder || holds.runs.length > 0) {
     const event = inbox.shift()
     if (event) {
       if (event.type === 'acquire' && state.holder && !isReentrant(event.run, state.holder)) await releaseIfEnded(state.holder)
@@ -75,7 +82,7 @@ export async function resourceLock(initialState: LockState): Promise<void> {
     setCurrentDetails(
       holder ? `held by ${holder.description} since ${new Date(holder.since).toISOString()}; ${waiting.length} waiting` : 'free',
     )
-    if (workflowInfo().continueAsNewSuggested && !hasEvent()) await continueAsNew<typeof resourceLock>(state)
+    if (workflowInfo().continueAsNewSuggested && !hasEvent()) await continueAsNew<typeof resourceLock>(state, holds)
   }
 }
 

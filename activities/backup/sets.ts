@@ -16,6 +16,7 @@ import { resolveObjectives } from '../../src/config/objectives.ts'
 import type { RecoveryObjectives } from '../../src/core/measurement.ts'
 import { describeFork, isAbandonedPoint, markForks } from '../../src/core/forked-history.ts'
 import type { Warning } from '../../src/core/warnings.ts'
+import { listSourceDependents, type SourceDependents } from '../restore/applications.ts'
 import { createPointLister } from '../restore/rank-repositories.ts'
 
 /** A source in a recovery set. `after` names the members that must be restored before it. */
@@ -26,6 +27,8 @@ export interface PlannedSetMember {
   host?: string
   /** Set if a restore of the set replays all archived WAL after the recovery point. */
   endOfLog?: true
+  /** The applications that a restore in place stops. */
+  applications?: SourceDependents['applications']
 }
 
 interface SetPlan {
@@ -75,7 +78,8 @@ export function createSetActivities(services: Services) {
         const host = await (restored ? resolveRestoreHost : resolveLiveHost)(config, name)
         // Replays all archived WAL, because after a total loss the archive is the only source of writes newer than the set.
         const archived = isCluster(getSourceConfig(config, name))
-        return { name, required, after, host, endOfLog: archived ? (true as const) : undefined }
+        const applications = listSourceDependents(config, name)?.applications
+        return { name, required, after, host, applications, endOfLog: archived ? (true as const) : undefined }
       })
       return { members: await Promise.all(planned), parallel: getSetConfig(config, set).parallel, objectives }
     },

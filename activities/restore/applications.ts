@@ -1,7 +1,8 @@
 /** Activities that stop and start the dependent applications of a source and rebuild its projections. */
 import { getConfigEntry } from '../../src/config/lookup.ts'
 import { type Config, isDump } from '../../src/config/schema.ts'
-import { type ApplicationState, openApplication } from '../../src/applications/application.ts'
+import type { ApplicationState } from '../../src/contract/application-holds.ts'
+import { openApplication } from '../../src/applications/application.ts'
 import { rebuildProjection } from '../../src/applications/rebuild-projection.ts'
 import { resolveSecret } from '../../src/schema/secrets.ts'
 import type { ProjectionResult } from '../../src/contract/results.ts'

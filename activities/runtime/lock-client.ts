@@ -1,5 +1,6 @@
 /** Activities that give workflows access to resource locks through the Temporal client. */
 import type { Client } from '@temporalio/client'
+import { type ApplicationHolds, holdsQuery, NO_HOLDS } from '../../src/contract/application-holds.ts'
 import { acquireSignal, lockQuery, type LockRequest, type LockView } from '../../src/contract/updates-and-signals.ts'
 import { CONTROL_QUEUE } from '../../src/contract/queues-and-roles.ts'
 import { adviseOnRun, isRunOpen } from '../../src/temporal/runs/control.ts'
@@ -32,6 +33,14 @@ export function createLockActivities({ client }: { client: Client }) {
         .withDeadline(Date.now() + QUERY_TIMEOUT_MS, () => lock.query(lockQuery))
         .catch((): Partial<LockView> => ({}))
       return holder && holder.workflowId !== request.workflowId ? { behind: `${holder.description} (${holder.workflowId})` } : {}
+    },
+    /** Returns the holds on an application, without those of runs that have ended. */
+    async readApplicationHolds({ application }: { application: string }): Promise<ApplicationHolds> {
+      const lockId = `lock/application/${application}`
+      if (!(await isRunOpen(client, lockId))) return NO_HOLDS
+      const holds = await client.workflow.getHandle(lockId).query(holdsQuery)
+      const isOpen = await Promise.all(holds.runs.map(({ workflowId, runId }) => isRunOpen(client, workflowId, runId)))
+      return { ...holds, runs: holds.runs.filter((_, index) => isOpen[index]) }
     },
     adviseOnRun: ({ workflowId }: { workflowId: string }) => adviseOnRun(client, workflowId),
     isRunOpen: ({ workflowId, runId }: { workflowId: string; runId: string }) => isRunOpen(client, workflowId, runId),

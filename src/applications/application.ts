@@ -1,15 +1,10 @@
 /** Stops and restarts the applications that depend on a source, and checks that each command had its effect. */
 import type { ApplicationConfig, CommandApplicationConfig, KubernetesConfig, SystemdConfig } from '../schema/applications.ts'
+import type { ApplicationState } from '../contract/application-holds.ts'
 import { parseDurationMs } from '../core/format.ts'
 import { errors } from '../core/errors.ts'
 import { run } from '../process/run.ts'
 import { until } from '../concurrency/wait.ts'
-
-/** The state of an application before it was stopped. It must be JSON-serializable, because it is stored in the workflow history. */
-export interface ApplicationState {
-  running: boolean
-  replicas?: number
-}
 
 /** Controls one dependent application. Every method is idempotent. */
 export interface Application {

@@ -105,6 +105,8 @@ export interface PlanStep {
   timeoutSeconds: number
   /** True if a rollback undoes the step. */
   hasUndo: boolean
+  /** Set if the step stops or starts an application: its name, and the state that the step wants. */
+  application?: { name: string; running: boolean; replicas: number }
   /** Set if a person does the step. */
   instructions?: string
   /** True if the undo needs the state from before the step. */

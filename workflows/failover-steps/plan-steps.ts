@@ -1,8 +1,10 @@
 /** Runs the user's own steps of a failover plan: their prechecks, the steps before the fence, and the steps after the promotion. */
 import { type ActivityOptions, CancellationScope, sleep } from '@temporalio/workflow'
+import type { ApplicationState } from '../../src/contract/application-holds.ts'
 import type { FailoverPlan, PlanStep, ReadinessCheck } from '../../src/contract/failover.ts'
 import type { Step } from '../../src/contract/steps.ts'
 import { controlWith, siteWorker } from '../lib/activity-options.ts'
+import { requestApplicationState } from '../lib/application-holds.ts'
 import { isActivityTimeout, tolerate } from '../lib/failure.ts'
 import type { SwitchJob } from './step-runner.ts'
 
@@ -153,6 +155,7 @@ export class PlanSteps {
     const { run, operator, steps, plan } = this.#job
     const lostIfSkipped = `not done: ${step.text}`
     let needsUndo = step.hasUndo
+    let heldState: ApplicationState | undefined
     const action = async () => {
       if (this.#isLeftOut(step) || (step.mode ?? this.#job.mode) !== this.#job.mode) {
         steps.waive(['named', step.name], lostIfSkipped)
@@ -161,8 +164,17 @@ export class PlanSteps {
       const input = toStepRef(plan, step, this.#job.mode)
       if (needsUndo) {
         const state = step.hasState ? await stepWorker(step).inspectPlanStep(input, step.name) : undefined
-        run.onRollback(['named', step.name], () => this.#undo(step, input, state))
+        run.onRollback(['named', step.name], () => this.#undo(step, input, heldState ?? state))
         needsUndo = false
+      }
+      if (step.application) {
+        const { name, ...wanted } = step.application
+        const held = await requestApplicationState(name, plan.group, wanted)
+        heldState ??= held?.previous
+        if (wanted.running && held?.holder) {
+          steps.waive(['named', step.name], `${name} stays stopped, because ${held.holder} needs that. The last restore starts it`)
+          return `left to ${held.holder}`
+        }
       }
       if (step.instructions) return `completed by ${await operator.awaitCompletion(step.name, step.instructions, step.timeoutSeconds)}`
       this.#holds.get(step)?.timer.cancel()
@@ -181,6 +193,7 @@ export class PlanSteps {
   }
 
   async #undo(step: PlanStep, input: StepRef, state?: unknown): Promise<void> {
+    if (step.application && (await requestApplicationState(step.application.name, input.group, state as ApplicationState))?.holder) return
     await stepWorker(step, { retry: { initialInterval: '1s', maximumAttempts: 6 } }).undoPlanStep({ ...input, state }, step.name)
     this.#holds.get(step)?.timer.cancel()
   }

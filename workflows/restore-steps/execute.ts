@@ -1,14 +1,13 @@
 /** Runs the restore sequence in a workflow: under the locks of the source, with activities as its steps. */
 import { isLiveDestination, type RestoreSteps, runRestoreSequence } from '../../src/contract/restore-sequence.ts'
 import { prepareStandbyForRestore } from '../failover-steps/standby-during-restore.ts'
-import { dataWorker } from '../lib/activity-options.ts'
 import { withLocksAndRetrieval } from '../lib/await-retrieval.ts'
 import { measureRestore, measureRestoreLoss } from '../lib/measure-restore.ts'
 import { requireNamedPoint } from '../lib/retry-on-replica.ts'
 import { withWorkerFallback } from '../lib/retry-on-worker.ts'
 import type { Run } from '../lib/run-state.ts'
 import { deferPreemption, withLocks } from '../lib/with-locks.ts'
-import { runStepAfterCommit, stopApplications, takeSafetyBackup } from './protect-source.ts'
+import { holdApplications, takeSafetyBackup } from './protect-source.ts'
 import { replacesSourceData, resolveRestoreJob, type RestoreJob, type RestoreRequest } from './request.ts'
 import { checkRequest, checkStoredObjects, type RestorePoint, selectPoint } from './select-and-check.ts'
 import {
@@ -48,7 +47,7 @@ async function runSteps(job: RestoreJob) {
   let area: StagingArea = { host, restarts: 0 }
   let standby: Awaited<ReturnType<typeof prepareStandbyForRestore>> | undefined
   let patroni: Awaited<ReturnType<typeof preparePatroniForRestore>> | undefined
-  let restartApplications: (() => Promise<void>) | undefined
+  let restartApplications: Awaited<ReturnType<typeof holdApplications>> | undefined
   let safetyBackup: string | undefined
   let allowPreemption: (() => string | undefined) | undefined
 
@@ -61,7 +60,7 @@ async function runSteps(job: RestoreJob) {
     async protectSource({ id, dependents, isMissing }) {
       if (group !== undefined) standby = await prepareStandbyForRestore(run, group, host)
       // Applications stop before the safety backup, so that it contains their last writes.
-      if (dependents) restartApplications = await stopApplications(run, dependents)
+      restartApplications = await holdApplications(run, dependents?.applications ?? [], group ?? source)
       if (patroniHosts) patroni = await preparePatroniForRestore(job, patroniHosts)
       if (request.safetyBackup && !isMissing) safetyBackup = await takeSafetyBackup(job, id)
     },
@@ -82,12 +81,11 @@ async function runSteps(job: RestoreJob) {
 
     rollBack: (point) => rollBackData(job, point, area),
 
-    async resumeSource({ postChecks = [] }) {
+    async resumeSource({ dependents, postChecks = [] }) {
       standby?.markCommitted()
       await patroni?.returnLeader()
-      await restartApplications?.()
-      for (const name of postChecks)
-        await runStepAfterCommit(run, ['named', name], () => dataWorker(host, 'restore').runPostCheck({ source, credentials, name }, name))
+      const checks = postChecks.map((name) => ({ name, host, check: { source, credentials } }))
+      await restartApplications?.([...(dependents?.projections ?? []), ...checks])
 
       const preemptedBy = allowPreemption?.()
       if (preemptedBy)

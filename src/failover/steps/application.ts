@@ -1,5 +1,6 @@
 /** The step that stops or starts an entry of `applications`: a Kubernetes workload, a systemd unit, or the user's commands. */
-import { type ApplicationState, openApplication } from '../../applications/application.ts'
+import type { ApplicationState } from '../../contract/application-holds.ts'
+import { openApplication } from '../../applications/application.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
 import type { ApplicationConfig, ApplicationStepConfig } from '../../config/schema.ts'
 import { requireProgram } from '../../process/command.ts'

@@ -61,6 +61,8 @@ export function planSteps(context: SwitchContext, skipped: string[] = []): PlanS
     timeoutSeconds: parseDurationSeconds(step.timeout),
     hasState: getStepType(step).inspect !== undefined,
     hasUndo: phase === 'before' && (step.type === 'http' || step.type === 'manual' ? step.undo !== undefined : true),
+    application:
+      step.type === 'application' ? { name: step.application, running: step.action === 'start', replicas: step.replicas } : undefined,
     instructions: step.type === 'manual' ? step.instructions : undefined,
     maxPauseSeconds: step.type === 'pgbouncer' ? parseDurationSeconds(step.maxPause) : undefined,
   }))
