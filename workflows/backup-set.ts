@@ -4,6 +4,7 @@ import type { PlannedSetMember, SetMemberBackup } from '../activities/backup/set
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import { omissionWarnings } from '../src/core/omissions.ts'
 import { attributeWarnings } from '../src/core/warnings.ts'
+import { isScheduledRun } from './backup.ts'
 import { control, dataWorker } from './lib/activity-options.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { tolerate, workflowFailure } from './lib/failure.ts'
@@ -60,7 +61,7 @@ function markBarrier({ name: source, host }: PlannedSetMember, label: string): P
 function backUpMember(run: Run, member: SetMemberBackup, kind: ParsedInput<'backupSet'>['kind']): Promise<SetMemberBackup> {
   const { source } = member
   const backUp = async () => {
-    const { id, storedIn, warnings, omissions } = await runChild('backup', source, { source, kind })
+    const { id, storedIn, warnings, omissions } = await runChild('backup', source, { source, kind, wait: isScheduledRun() })
     run.addWarnings(attributeWarnings(source, [...warnings, ...omissionWarnings(omissions)]))
     return { ...member, id, storedIn }
   }

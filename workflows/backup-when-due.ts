@@ -1,5 +1,6 @@
 /** The workflow that starts a backup when enough data has been written. */
 import type { WorkflowResult } from '../src/contract/results.ts'
+import { isScheduledRun } from './backup.ts'
 import { control, dataWorker } from './lib/activity-options.ts'
 import { parseInput, runChild } from './lib/define-workflow.ts'
 
@@ -11,6 +12,6 @@ export async function backupWhenDue(rawInput: unknown): Promise<WorkflowResult<'
   const { host } = await control.resolveSource({ source })
   const { due, detail } = await dataWorker(host, 'backup').isDue({ source }, source)
   if (!due) return { due, detail }
-  const { id } = await runChild('backup', 'backup', { source, kind, description: detail })
+  const { id } = await runChild('backup', 'backup', { source, kind, description: detail, wait: isScheduledRun() })
   return { due, detail, backup: id }
 }

@@ -94,7 +94,8 @@ export const backup = defineWorkflow('backup', {
 
 type PublishedPoint = Omit<BackupResult, 'seconds' | 'warnings' | 'storedIn'> & { isRetentionDue?: boolean; isVerificationDue?: boolean }
 
-const isScheduledRun = (): boolean => workflowInfo().searchAttributes['TemporalScheduledById'] !== undefined
+/** Returns true if a schedule started this run. Children do not inherit that, so a parent passes it to its backups as `wait`. */
+export const isScheduledRun = (): boolean => workflowInfo().searchAttributes['TemporalScheduledById'] !== undefined
 
 /** Returns true if a restore or migration waits for a backup of this kind. Such a backup is stored in only one repository. */
 const isAwaited = (kind: PointKind): boolean => kind === 'pre_restore' || kind === 'pre_migration'
