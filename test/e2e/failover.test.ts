@@ -35,6 +35,13 @@ async function runApproved<Report>(type: string, input: object = {}): Promise<Re
   return awaitUnattendedResult<Report>(handle)
 }
 
+/** Returns the site that a switch has recorded as the primary in its first activity. */
+async function readStartingSite(workflowId: string): Promise<string> {
+  const { events } = await stack.client.workflow.getHandle(workflowId).fetchHistory()
+  const [first] = (events ?? []).flatMap((event) => event.activityTaskCompletedEventAttributes?.result?.payloads ?? [])
+  return JSON.parse(String(first?.data)).from
+}
+
 async function expectRoles(primary: PairSite, standby: PairSite, rowId: number): Promise<void> {
   await primary.query(`insert into writes values (${rowId})`)
   await awaitStreaming(primary)
@@ -69,8 +76,10 @@ test('a planned failover and a failback each leave one writable primary with all
   const failover = await runApproved<FailoverReport>('failover', { mode: 'planned' })
   expect(failover.loss.isZero).toBe(true)
   await expectRoles(west, east, 2)
+  expect(await readStartingSite('failover')).toBe('east')
 
   const failback = await runApproved<FailbackReport>('failback')
   expect(failback.backup).toBeTruthy()
   await expectRoles(east, west, 3)
+  expect(await readStartingSite('failback')).toBe('west')
 })
