@@ -19,7 +19,7 @@ const start = (type: string, input: object): Promise<WorkflowHandle> =>
   stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [input] })
 const startSwitch = (type: string, group: string) =>
   start(type, { group, reason: 'move', requestedBy: 'ana', ...(type === 'failover' && { mode: 'planned' }) })
-const waitFor = <T>(label: string, check: () => Promise<T>) => until(check, { timeoutMs: 60_000, everyMs: 100, label })
+const waitFor = <T>(label: string, check: () => Promise<T | false>) => until(check, { timeoutMs: 60_000, everyMs: 100, label })
 const readLock = (resource: string) => stage.client.workflow.getHandle(`lock/${resource}`).query(lockQuery)
 
 /** Fakes a group whose source has the group's name, and whose primary moves with each promotion. */
@@ -141,7 +141,7 @@ test.each([
     await gate.reached()
     const action = { type: 'startWorkflow' as const, workflowType, taskQueue: 'holdfast', args: [input] }
     const schedule = await stage.client.schedule.create({ scheduleId: workflowType, spec: {}, action, state: { triggerImmediately: true } })
-    const started = await waitFor('the scheduled run', async () => (await schedule.describe()).info.recentActions[0])
+    const started = await waitFor('the scheduled run', async () => (await schedule.describe()).info.recentActions[0] ?? false)
     const run = stage.client.workflow.getHandle(started.action.workflow.workflowId)
     await waitFor('its request', async () => (await readLock(`source/${source}`)).waiting.length > 0 || (await run.describe()).closeTime)
     gate.open()
