@@ -31,7 +31,9 @@ async function runDocumented(text: string, planHash = ''): Promise<string> {
 }
 
 test('every public workflow has a start command with a valid input, and accepts a requester and a reason', () => {
-  const starts = COMMANDS.flatMap((line) => [...line.matchAll(/ start --task-queue holdfast --type (\w+) (?:--workflow-id \S+ )?--input '([^']*)'$/g)])
+  const starts = COMMANDS.flatMap((line) => [
+    ...line.matchAll(/ start --task-queue holdfast --type (\w+) (?:--workflow-id \S+ )?--input '([^']*)'$/g),
+  ])
   expect(new Set(starts.map(([, type]) => type))).toEqual(new Set(Object.keys(WORKFLOWS)))
   for (const [, type, input] of starts)
     for (const requester of [{}, { requestedBy: 'bo', reason: 'INC-42' }])
