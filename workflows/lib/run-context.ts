@@ -2,6 +2,7 @@
 import { upsertMemo, workflowInfo } from '@temporalio/workflow'
 import type { ScratchGroupRef } from '../../activities/rehearsal/scratch-steps.ts'
 import type { SiteOutage } from '../../src/contract/drills.ts'
+import type { RunContext } from '../../src/contract/run-context.ts'
 
 /** `scratch` is the scratch group whose host runs all activities of a rehearsal's switch, without the production configuration. */
 type ContextMemo = RunContext & { scratch?: ScratchGroupRef }

@@ -1,7 +1,6 @@
 /** The first steps of a restore, which change no data: they select the recovery point, and check it and the request. */
 import { workflowInfo } from '@temporalio/workflow'
 import type { RestorePreconditions } from '../../activities/restore/restore.ts'
-import type { ResolvedPoint } from '../../src/restore/choose-point.ts'
 import { dataWorker } from '../lib/activity-options.ts'
 import { describeMissingRecord } from '../lib/audit.ts'
 import { requireReadable } from '../lib/await-retrieval.ts'
@@ -22,7 +21,7 @@ export interface RestorePoint extends PointLocation, RestorePreconditions {
 export async function selectPoint(job: RestoreJob): Promise<RestorePoint> {
   const { run, request, host } = job
   const { source, recoveryPoint, repository, target: { time, endOfLog } = {}, switchWal, replay, notAfter, tables } = request
-  const selection: Promise<ResolvedPoint> = replay
+  const selection = replay
     ? dataWorker(host, 'restore').planRecovery({ source, repository, target: replay.target, switchWal }, JSON.stringify(replay.target))
     : resolvePoint(job, { source, recoveryPoint, usable: true, repository, replaysWal: endOfLog ?? time !== undefined, notAfter, tables })
   const { fallbackWarning, warnings, note, ...selected } = await selection
