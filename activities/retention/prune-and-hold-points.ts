@@ -58,6 +58,9 @@ type DeletionRequest = { source: string; id: string; repository?: string }
 type OwnRepository = Pick<RetentionReport, 'ownRepository'>
 type HoldRequest = Pick<Hold, 'source' | 'id' | 'held' | 'actor' | 'reason' | 'at'> & { repository?: string; acceptShrink?: boolean }
 
+/** How long a plan waits for another repository, which may know of a newer timeline. */
+const FORK_EVIDENCE_SECONDS = 15
+
 /** The activities that only the owner of the repositories may run. */
 const OWNER_ACTIVITIES = ['deletePoints', 'removeLeftovers', 'expireSnapshots', 'movePoints', 'expireArchive', 'deleteWal'] as const
 
@@ -329,7 +332,9 @@ async function buildRetentionPlan(services: Services, source: string, replica: s
   const listed = await catalog.listPoints(source)
   await catalog.requireComplete(source)
   const isSeparate = hasSeparateArchives(services.config.sources[source])
-  const points = isSeparate ? await createPointLister(getSourceRepositories(services, source)).markAcrossRepositories(listed) : listed
+  const points = isSeparate
+    ? await createPointLister(getSourceRepositories(services, source), FORK_EVIDENCE_SECONDS).markAcrossRepositories(listed)
+    : listed
   await requireOwnPoints(services, points)
   const isReplica = repository !== resolveRepositoryName(services.config, source)
   const fallbackIds = isReplica ? points.flatMap((point) => (isFallbackPoint(point) && !point.label ? point.id : [])) : []

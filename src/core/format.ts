@@ -47,7 +47,10 @@ export function parseSizeBytes(size: string): number {
  */
 export function formatConfigSize(bytes: number): string {
   const isWhole = bytes % 1024 ** 2 === 0
-  const [unit, size] = Object.entries(BYTES_PER_UNIT).findLast(([, size]) => bytes >= size && (!isWhole || bytes % size === 0)) ?? ['B', 1]
+  const [unit, size] = Object.entries(BYTES_PER_UNIT).findLast(([, size]) => bytes >= size && (!isWhole || (bytes * 10) % size === 0)) ?? [
+    'B',
+    1,
+  ]
   return `${Number((bytes / size).toFixed(1))}${unit}`
 }
 

@@ -9,7 +9,6 @@ import type { IncidentKind } from '../contract/notify.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import { formatDuration, formatTimeSpan, parseDurationSeconds, plural } from '../core/format.ts'
 import { describeViolation } from '../core/page-report.ts'
-import { getWindowEnd } from '../core/pitr-plan.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { acceptShrinkCommand, describeShrink, formatUndoCommand } from '../core/shrink.ts'
 import { describeTakeover } from '../core/takeovers.ts'
@@ -22,6 +21,7 @@ import { describeObservedSites, hasObservedProblem, isGroupReady } from './failo
 import type { Observations, Remedy, SourceFacts } from './overview.ts'
 import { failedRuns, getRunSeriesKey, isManualRun, listUnprotectedSources } from './failed-runs.ts'
 import { describeMissedObjective, missesRpo } from './recovery-objectives.ts'
+import { walReasons } from './wal-reasons.ts'
 import { warmStandbyReasons } from './warm-standbys.ts'
 import { repositoryReasons } from './repository-reasons.ts'
 import { missingProgramReasons } from './missing-programs.ts'
@@ -341,25 +341,6 @@ function* contentReasons(facts: SourceFacts): Generator<SourceReason> {
     const command = `holdfast point delete ${source} ${id} --confirm ${id}`
     yield { code: 'clockWrong', text, detail: 'Check the clocks of the workers and of this machine before you delete it', command }
   }
-}
-
-function* walReasons({ source, walGaps = 0, window, windowProblem: detail, archiverFailure }: SourceFacts): Generator<SourceReason> {
-  const fullBackup = `holdfast backup ${source} --kind full --verify full`
-  if (archiverFailure !== undefined)
-    yield { code: 'archiverFailing', text: 'WAL archiving fails', detail: archiverFailure, command: 'holdfast doctor --only sources' }
-  if (window?.clusterWithoutBackup !== undefined) {
-    const text = `The newest WAL is from a new cluster, ${window.clusterWithoutBackup}, which has no backup`
-    yield { code: 'clusterWithoutBackup', text, command: fullBackup }
-  }
-  if (detail !== undefined) yield { code: 'walUnreadable', text: 'The archived WAL cannot be read', detail, command: 'holdfast doctor' }
-  if (walGaps === 0) return
-
-  // If the newest window ends at a gap, the WAL that is archived now is useless until the next backup.
-  const text = `The archived WAL has ${plural(walGaps, 'gap')}`
-  const end = window?.windows.toSorted((a, b) => getWindowEnd(a) - getWindowEnd(b)).at(-1)?.to
-  if (end && window?.gaps.some(({ afterWal }) => afterWal === end.wal))
-    yield { code: 'walGap', text, detail: `writes after ${end.time} cannot be recovered without a new backup`, command: fullBackup }
-  else yield { code: 'walGap', text, command: 'holdfast status --window' }
 }
 
 function* replicaReasons({ source, points, replicas = [], notInPrimary }: SourceFacts, now: number): Generator<SourceReason> {

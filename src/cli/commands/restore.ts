@@ -47,12 +47,11 @@ type RestoreCommandOptions = Omit<RestoreInput, 'target'> &
   OfflineFlags &
   Partial<Record<'table' | 'part' | 'role' | 'acceptDifference' | 'target', string[]>> & { time?: string; offline?: true }
 
-const TARGET_KINDS = 'lsn=16/B374D848, xid=7431, name=RESTORE_POINT, sequence=12 or end-of-log; also timeline=2'
-
 const RESTORE_EXAMPLES = `
 Examples:
   holdfast restore orders                               # to a new instance
   holdfast restore orders --table public.invoices       # from before it shrank
+  holdfast restore orders --target lsn=16/B374D848      # up to a WAL position
   holdfast restore orders --in-place                    # over the live data
   holdfast restore orders --server staging --into copy  # to a server
   holdfast restore orders --offline --into /srv/orders  # to a folder`
@@ -78,7 +77,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--time <time>', 'like 2026-01-15T12:00:00Z or "20m ago"; without WAL, the last backup by then', (text) =>
       resolveRelativeTime(text),
     )
-    .option('--target <kind=value>', `${TARGET_KINDS}; repeatable`, collectRepeated)
+    .option('--target <kind=value>', 'lsn=, xid=, name=, sequence= or end-of-log; repeat it to add timeline=', collectRepeated)
     .optionsGroup('Replacing existing data:')
     .option(...CONFIRM_OPTION)
     .option('--no-safety-backup', 'do not back up the live data first')
@@ -140,7 +139,12 @@ function buildRequest({
 function parseTarget(text: string): [string, unknown] {
   if (text === 'end-of-log') return ['endOfLog', true]
   const [, kind, value] = /^(lsn|xid|name|sequence|timeline)=(.+)$/.exec(text) ?? []
-  if (!kind) throw refuse('--target', `cannot be "${text}"`, `write ${TARGET_KINDS}. For a time, use --time`)
+  if (!kind)
+    throw refuse(
+      '--target',
+      `cannot be "${text}"`,
+      'write lsn=16/B374D848, xid=7431, name=RESTORE_POINT, sequence=12, timeline=2 or end-of-log. For a time, use --time',
+    )
   return [kind, kind === 'sequence' || kind === 'timeline' ? Number(value) : value]
 }
 

@@ -241,7 +241,7 @@ it('serves an OpenAPI document with the routes and their request schemas', async
   const { requestBody, summary } = description.paths['/api/v1/admin/restore'].post
   expect(summary).toContain('Restore a recovery point')
   const { properties, required } = requestBody.content['application/json'].schema
-  expect(required).toEqual(['source', 'recoveryPoint'])
+  expect(required).toEqual(['source'])
   expect(Object.keys(properties)).not.toContain('requestedBy')
   expect((await sendRequest('/api/docs/')).status).toBe(200)
 })

@@ -12,7 +12,7 @@ import type { CompletedStandby } from './promote-standby.ts'
 import { type StandbyContext, toLockKey } from './standby-server.ts'
 
 const toOid = (source: string): number => 2 ** 31 + toLockKey(source)
-const HEADER = 'holdfast promotion\n'
+const HEADER = 'holdfast/v1 promotion\n'
 
 /** Selects the record. An object with the same OID and another owner or header is neither read nor removed. */
 const FROM_RECORD = `from pg_largeobject_metadata where oid = $1 and case when oid = $1 and pg_get_userbyid(lomowner) = current_user
