@@ -14,6 +14,11 @@ import { queryValue } from '../../src/postgres/client.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/concurrency/wait.ts'
 import { SETS_PREFIX } from '../../src/repository/catalog/layout.ts'
+import { createRetentionActivities } from '../../activities/retention/prune-and-hold-points.ts'
+import { loadConfig } from '../../src/config/load.ts'
+import { getSourceConfig } from '../../src/config/lookup.ts'
+import { createServices } from '../../workers/services.ts'
+import { inActivity } from '../support/activity.ts'
 import { answer, holdfast } from '../support/cli.ts'
 import { copyCluster } from '../support/copy-cluster.ts'
 import { callService, pgService } from '../support/pg-service.ts'
@@ -259,6 +264,12 @@ it('does not restore the old primary by default if it was cut off from a new pri
   const { points } = await answer<{ points: { id: string }[] }>(cli('point', 'list', 'shop'))
   expect(points.find(({ id }) => id === abandoned.id)).toMatchObject({ fork: { state: 'abandoned' } })
   expect(JSON.parse((await holdfast(cli('--json', 'status'))).stdout).sources[0]).toMatchObject({ newest: restored.id })
-  const [plan] = await stack.run('retention', { source: 'shop', dryRun: true })
-  expect(JSON.stringify(plan?.keep.find(({ id }) => id === restored.id))).toContain('in its history')
+
+  // The abandoned backup must not displace the last one of the current history.
+  const config = await loadConfig(stack.configFile)
+  Object.assign(getSourceConfig(config, 'shop'), { retention: { keepLast: 1 } })
+  const services = createServices(config, stack.client)
+  const plan = await inActivity(() => createRetentionActivities(services).planRetention({ source: 'shop', dryRun: true }))
+  await services.close()
+  expect(JSON.stringify(plan.keep.find(({ id }) => id === restored.id))).toContain('in its history')
 })
