@@ -62,8 +62,8 @@ describe('a set of sources', { timeout: 600_000 }, () => {
     const done = await answer<{ id: string; members: { source: string; id: string }[] }>([
       '--config',
       stack.configFile,
-      'set',
       'backup',
+      '--set',
       'everything',
     ])
     taken = done.id

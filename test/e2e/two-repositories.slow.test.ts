@@ -267,7 +267,7 @@ it('does not restore the old primary by default if it was cut off from a new pri
 
   // The abandoned backup must not displace the last one of the current history.
   const config = await loadConfig(stack.configFile)
-  Object.assign(getSourceConfig(config, 'shop'), { retention: { keepLast: 1 } })
+  getSourceConfig(config, 'shop').retention.keepLast = 1
   const services = createServices(config, stack.client)
   const plan = await inActivity(() => createRetentionActivities(services).planRetention({ source: 'shop', dryRun: true }))
   await services.close()

@@ -64,7 +64,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .usage('[options] <source> [recovery-point]')
     .description('restore a recovery point (by default the newest), a point in time, or a table')
     .optionsGroup('Where to restore to (by default, a new instance):')
-    .option('--into <target>', 'folder, name, database or new table to restore into')
+    .option('--into <destination>', 'folder, name, database or new table to restore into')
     .option('--server <name>', 'an entry of servers; with --offline, also a connection string')
     .option('--in-place', 'replace the live data, after a preview, a confirmation and a safety backup')
     .optionsGroup('What to restore (by default, everything):')
