@@ -5,7 +5,7 @@ import { S3_PROGRAM_VARIABLE } from './scripts/toolbox/s3.ts'
 const SLOW = 'test/**/*.slow.test.ts'
 const UNIT = 'test/unit/**/*.test.ts'
 const WORKFLOWS = 'test/workflows/**/*.test.ts'
-const UNDER_LOAD = 'test/e2e/{quickstart,rounds}.slow.test.ts'
+const UNDER_LOAD = 'test/e2e/{quickstart,recovery-kit,rounds}.slow.test.ts'
 const PROPERTY_SEED = 'scripts/testing/property-seed.ts'
 const globalSetup = ['scripts/testing/shared-temporal.ts']
 
@@ -34,6 +34,7 @@ export default defineConfig({
         test: { name: 'slow', include: [SLOW], exclude: [UNDER_LOAD], globalSetup, env: { [S3_PROGRAM_VARIABLE]: 'versitygw' } },
       },
       // Their clients write for as long as the test runs. Beside other files they take three times as long, and slow those down.
+      // recovery-kit waits for three first backups at once, which takes too long with a fifth of the machine.
       { extends: true, test: { name: 'slow-load', include: [UNDER_LOAD], sequence: { groupOrder: 1 } } },
     ],
   },

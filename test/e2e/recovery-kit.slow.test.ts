@@ -73,7 +73,7 @@ async function install(dir: string): Promise<void> {
 
   const port = await freePort()
   const up = start(home, undefined, 'up', '--port', String(port))
-  await expect.poll(() => up.output().match(/the first backup is verified/g)?.length, WAIT).toBe(3)
+  await expect.poll(up.output, WAIT).toMatch(/(the first backup is verified.*){3}/s)
   await expect.poll(async () => (await holdfast(['--config', file, 'status'])).stdout, WAIT).toContain('replicas of orders in cold: 1')
   const { token } = await answer<{ token: string }>(['--config', file, 'token', 'create', '--name', 'reader', '--role', 'viewer'])
   const readPage = async () => (await fetch(`http://127.0.0.1:${port}/`, { headers: { authorization: `Bearer ${token}` } })).text()

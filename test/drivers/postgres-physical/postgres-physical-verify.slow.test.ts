@@ -230,7 +230,8 @@ describe('a recovery point whose restore failed', () => {
       new HoldfastError('INTEGRITY', 'pgBackRest cannot read its info file', { object: STANZA }),
       new HoldfastError('INTEGRITY', 'the copy ended while it replayed', { object: '/scratch/data' }),
     ]
-    for (const error of errors) expect(await restore(id, { endOfLog: true }, throwing(error))).toMatchObject({ code: error.code })
+    for (const error of errors)
+      expect(await restore(id, { target: { endOfLog: true } }, throwing(error))).toMatchObject({ code: error.code })
     expect(await catalog.listVerifications('orders', id)).toEqual([])
   })
 
