@@ -13,8 +13,8 @@ import module from 'node:module'
 import { constants } from 'node:os'
 import { delimiter, dirname, join, resolve } from 'node:path'
 import { fileURLToPath, pathToFileURL } from 'node:url'
-import { findCompileCacheFolder } from '../src/process/compile-cache-folder.mjs'
-import { withLock } from '../src/process/lock.mjs'
+import { findCompileCacheFolder } from '../src/util/process/compile-cache-folder.mjs'
+import { withLock } from '../src/util/process/lock.mjs'
 import { readNodeFlags } from './node-flags.mjs'
 
 const root = dirname(dirname(fileURLToPath(import.meta.url)))

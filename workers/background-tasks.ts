@@ -4,8 +4,8 @@ import type { Client } from '@temporalio/client'
 import type { Config } from '../src/config/schema.ts'
 import { CONTROL_QUEUE, LIVENESS_PROBE } from '../src/contract/queues-and-roles.ts'
 import { messageOf } from '../src/core/errors.ts'
-import { logger } from '../src/observability/logger.ts'
-import { withShortConnection } from '../src/network/temporal-connection.ts'
+import { logger } from '../src/util/logging/logger.ts'
+import { withShortConnection } from '../src/util/network/temporal-connection.ts'
 import { inspectPrograms, publishWorkerPrograms } from '../src/temporal/worker-programs.ts'
 
 const log = logger('worker')

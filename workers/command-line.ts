@@ -2,7 +2,7 @@
 import { findCommandWords } from '../src/cli/argv.ts'
 import type { CliWiring } from '../src/cli/context.ts'
 import { buildProgram, type Program } from '../src/cli/global-options-and-errors.ts'
-import { stopProbes } from '../src/network/circuit-breaker.ts'
+import { stopProbes } from '../src/util/network/circuit-breaker.ts'
 
 // Loaded lazily, because the worker's libraries and the Temporal client take longer to load than most commands take to run.
 const wiring: CliWiring = {

@@ -2,7 +2,7 @@
 import { setTimeout as delay } from 'node:timers/promises'
 import { NativeConnection, type NativeConnectionOptions } from '@temporalio/worker'
 import { messageOf } from '../src/core/errors.ts'
-import { logger } from '../src/observability/logger.ts'
+import { logger } from '../src/util/logging/logger.ts'
 
 const RETRY_MS = 5_000
 

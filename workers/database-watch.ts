@@ -1,11 +1,11 @@
 /** Keeps a running process up to date with the databases of the server sources. */
 import type { Client } from '@temporalio/client'
 import type { Config } from '../src/config/schema.ts'
-import { listWrittenSources } from '../src/config/server-sources.ts'
-import { redact } from '../src/observability/redaction.ts'
-import { discoverDatabases } from '../src/storage/discover-databases.ts'
+import { listWrittenSources } from '../src/config/discovery/server-sources.ts'
+import { redact } from '../src/util/logging/redaction.ts'
+import { discoverDatabases } from '../src/config/discovery/discover-databases.ts'
 import { createFirstBackupQueue, type FirstBackupOptions } from '../src/temporal/first-backups.ts'
-import { listRecoveryPoints } from '../src/status/list-points.ts'
+import { listRecoveryPoints } from '../src/monitoring/status/list-points.ts'
 import { readNotices, writeNotice } from '../src/temporal/notices.ts'
 import { openServices } from './services.ts'
 

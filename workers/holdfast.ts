@@ -12,7 +12,7 @@ if (errorExitCode > 0) {
   })
 }
 // Imports are dynamic from here on, so that the handler above also covers missing modules.
-;(await import('../src/process/compile-cache.ts')).setUpCompileCache()
+;(await import('../src/util/process/compile-cache.ts')).setUpCompileCache()
 // A reader that closes the pipe early, such as `head`, is not an error.
 process.stdout.on('error', (error: NodeJS.ErrnoException) => {
   if (error.code === 'EPIPE') process.exit(0)

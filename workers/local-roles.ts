@@ -7,8 +7,8 @@ import { locateSite } from '../src/failover/site-location.ts'
 import { listRequiredQueues } from '../src/temporal/task-queues.ts'
 import { parseRoles, type WorkerRoles } from './worker.ts'
 import { listGroupServers } from '../src/config/nodes.ts'
-import { isCluster } from '../src/config/sources.ts'
-import { resolvesToThisMachine } from '../src/network/local-address.ts'
+import { isCluster } from '../src/config/sections/sources.ts'
+import { resolvesToThisMachine } from '../src/util/network/local-address.ts'
 
 /**
  * Returns all roles that the configuration needs, except for the hosts of failover sites and nodes that are not shown to be on this machine, and the

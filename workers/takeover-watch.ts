@@ -1,14 +1,14 @@
 /** Lets a worker learn of takeovers. A control worker also stops the control plane that a takeover has replaced. */
 import { hostname } from 'node:os'
 import type { Client } from '@temporalio/client'
-import { createSemaphore } from '../src/concurrency/semaphore.ts'
-import { until } from '../src/concurrency/wait.ts'
+import { createSemaphore } from '../src/util/concurrency/semaphore.ts'
+import { until } from '../src/util/concurrency/wait.ts'
 import type { Config } from '../src/config/schema.ts'
 import { messageOf } from '../src/core/errors.ts'
-import { describeTakeover, isNewerTakeover, selectNewestTakeover, type Takeover } from '../src/core/takeovers.ts'
-import { withShortConnection } from '../src/network/temporal-connection.ts'
-import { send } from '../src/notify/send.ts'
-import { logger } from '../src/observability/logger.ts'
+import { describeTakeover, isNewerTakeover, selectNewestTakeover, type Takeover } from '../src/core/records/takeovers.ts'
+import { withShortConnection } from '../src/util/network/temporal-connection.ts'
+import { send } from '../src/monitoring/notify/send.ts'
+import { logger } from '../src/util/logging/logger.ts'
 import { type Repositories, readTakeovers, spreadTakeover } from '../src/temporal/repository-ownership.ts'
 import {
   askOwnership,

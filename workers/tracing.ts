@@ -3,7 +3,7 @@ import type { OpenTelemetrySinks } from '@temporalio/interceptors-opentelemetry'
 import type { InjectedSinks, WorkerOptions } from '@temporalio/worker'
 import { messageOf } from '../src/core/errors.ts'
 import { VERSION } from '../src/core/version.ts'
-import { logger } from '../src/observability/logger.ts'
+import { logger } from '../src/util/logging/logger.ts'
 
 export interface Tracing {
   /** The sinks that export workflow spans. Pass them to the worker that runs workflows. */

@@ -2,7 +2,7 @@
 import { fileURLToPath } from 'node:url'
 import type { WorkflowBundleOption } from '@temporalio/worker'
 import { errors } from '../src/core/errors.ts'
-import { run } from '../src/process/run.ts'
+import { run } from '../src/util/process/run.ts'
 import { isTraced } from './tracing.ts'
 
 const IS_COMPILED = import.meta.url.endsWith('.js')

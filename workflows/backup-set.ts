@@ -2,7 +2,7 @@
 import { workflowInfo } from '@temporalio/workflow'
 import type { PlannedSetMember, SetMemberBackup } from '../activities/backup/sets.ts'
 import type { ParsedInput } from '../src/contract/inputs.ts'
-import { omissionWarnings } from '../src/core/omissions.ts'
+import { omissionWarnings } from '../src/core/points/omissions.ts'
 import { attributeWarnings } from '../src/core/warnings.ts'
 import { isScheduledRun } from './backup.ts'
 import { control, dataWorker } from './lib/activity-options.ts'

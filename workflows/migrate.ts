@@ -2,7 +2,7 @@
 import { CancellationScope, isCancellation } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import { formatRestoreCommand } from '../src/contract/restore-request.ts'
-import { omissionWarnings } from '../src/core/omissions.ts'
+import { omissionWarnings } from '../src/core/points/omissions.ts'
 import { control, type DataWorker, dataWorker } from './lib/activity-options.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { rootFailure, workflowFailure } from './lib/failure.ts'

@@ -3,14 +3,14 @@ import { isCancellation, workflowInfo } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { PruneSummary, RetentionReport } from '../src/contract/results.ts'
 import { addBatch, countDeleted, countEntries, RETENTION_SAMPLE_SIZE, sampleReport } from '../src/contract/retention-report.ts'
-import { isRetentionDegraded } from '../src/core/retention-policy.ts'
+import { isRetentionDegraded } from '../src/core/retention/retention-policy.ts'
 import { control, type DataWorker, dataWorker, findRepositoryWorker } from './lib/activity-options.ts'
 import { getStartedBy, writeAuditRecord } from './lib/audit.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { workflowFailure } from './lib/failure.ts'
 import { withLocks } from './lib/with-locks.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
-import type { WalPruneReport } from '../src/core/wal-retention.ts'
+import type { WalPruneReport } from '../src/core/wal/wal-retention.ts'
 
 /** The number of entries that the reports of all sources share in each list, which keeps the result below Temporal's limit of 2 MB. */
 const MAX_LISTED_PER_RUN = 2000

@@ -2,7 +2,7 @@
 import { workflowInfo } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { VerificationResult } from '../src/contract/results.ts'
-import { isRestoreDepth, type VerificationDepth } from '../src/core/verification-depths.ts'
+import { isRestoreDepth, type VerificationDepth } from '../src/core/points/verification-depths.ts'
 import { doubleQuote, formatAcceptHint } from '../src/core/shell.ts'
 import { findRepositoryWorker } from './lib/activity-options.ts'
 import { describeMissingRecord, getStartedBy } from './lib/audit.ts'

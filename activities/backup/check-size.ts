@@ -1,9 +1,9 @@
 /** Compares the size of a new backup, and the rows of its tables, with the earlier backups of its source. */
-import type { Manifest, PointSummary, TableWatch } from '../../src/core/records.ts'
-import { listRepairs } from '../../src/core/repairs.ts'
-import { checkShrink, listComparableBackups, type MeasuredPoint, type TableFindings } from '../../src/core/shrink.ts'
-import { countRootRows } from '../../src/core/table-history.ts'
-import { findAcceptedSize, isRoutineDecline, selectBaseline, watchTables } from '../../src/core/table-shrinks.ts'
+import type { Manifest, PointSummary, TableWatch } from '../../src/core/records/schemas.ts'
+import { listRepairs } from '../../src/core/points/repairs.ts'
+import { checkShrink, listComparableBackups, type MeasuredPoint, type TableFindings } from '../../src/core/retention/shrink.ts'
+import { countRootRows } from '../../src/core/points/table-history.ts'
+import { findAcceptedSize, isRoutineDecline, selectBaseline, watchTables } from '../../src/core/retention/table-shrinks.ts'
 import { ignoreErrorCodes } from '../../src/core/errors.ts'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 

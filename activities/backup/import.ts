@@ -1,8 +1,8 @@
 /** Activities that find backups taken without Holdfast and stage them as recovery points. */
 import { resolveImportPath } from '../../src/config/allowed-paths.ts'
 import { usesPgbackrest } from '../../src/config/schema.ts'
-import { IMPORTED_TAG } from '../../src/core/ids.ts'
-import { mapConcurrently } from '../../src/concurrency/parallel.ts'
+import { IMPORTED_TAG } from '../../src/core/points/ids.ts'
+import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
 import type { ImportResult } from '../../src/contract/results.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { ImportableBackup } from '../../src/driver-kit/capabilities.ts'

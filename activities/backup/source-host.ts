@@ -1,5 +1,5 @@
 /** Decides which host runs the activities of a source. A source in a failover group, or with nodes, moves with its primary. */
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { listReplicaTargets } from '../../src/config/lookup.ts'
 import { listGroupServers, listSiteServers, pointToServer } from '../../src/config/nodes.ts'
 import { type Config, type FailoverGroupConfig, isCluster, type SourceConfig, usesPgbackrest } from '../../src/config/schema.ts'
@@ -9,9 +9,9 @@ import type { PhysicalSourceConfig } from '../../src/drivers/postgres-physical/c
 import { getTraits } from '../../src/drivers/registry.ts'
 import { readNodeRole, withSite } from '../../src/failover/site.ts'
 import { requireLocalSite } from '../../src/failover/site-location.ts'
-import { withClient } from '../../src/postgres/client.ts'
-import type { NodeConfig } from '../../src/schema/nodes.ts'
-import { resolveConnection } from '../../src/postgres/configured-connection.ts'
+import { withClient } from '../../src/postgres/connection/client.ts'
+import type { NodeConfig } from '../../src/postgres/patroni/config.ts'
+import { resolveConnection } from '../../src/postgres/connection/configured-connection.ts'
 import { resolveNode, resolveSitePair } from '../failover/resolve-site.ts'
 import { getSourceConfig } from '../runtime/services.ts'
 

@@ -14,7 +14,7 @@ import type { GroupObservation } from '../../src/contract/group-watch.ts'
 import { formatDuration, parseDurationMs } from '../../src/core/format.ts'
 import { parseLagLimit } from '../../src/core/failover-lag-limit.ts'
 import { messageOf } from '../../src/core/errors.ts'
-import { omittedNames } from '../../src/core/omissions.ts'
+import { omittedNames } from '../../src/core/points/omissions.ts'
 import { type ReplicationLag, measureLag } from '../../src/failover/lag-and-slots.ts'
 import { selectOutageStart } from '../../src/failover/outage-start.ts'
 import { checkServerHealth } from '../../src/failover/checks/archiver-and-slots.ts'
@@ -26,7 +26,7 @@ import { checkReplicationClients } from '../../src/failover/fence/replication-cl
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
 import { describeSteps, planSteps } from '../../src/failover/steps/registry.ts'
 import { checkClientConnection } from '../../src/failover/checks/client-connection.ts'
-import { listPhysicalOmissions } from '../../src/postgres/table-selection.ts'
+import { listPhysicalOmissions } from '../../src/postgres/backup/table-selection.ts'
 import { FIRST_WRITE_NOTE, readCanary } from '../../src/failover/checks/canary.ts'
 import {
   checkSynchronous,

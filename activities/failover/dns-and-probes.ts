@@ -1,5 +1,5 @@
 /** Failover activities that need only network access: DNS updates, test writes, fence commands and liveness probes. */
-import { resolveSecret } from '../../src/schema/secrets.ts'
+import { resolveSecret } from '../../src/util/settings/secrets.ts'
 import type { FenceSummary, FirstWriteSummary, TrafficSummary } from '../../src/contract/failover.ts'
 import { errors } from '../../src/core/errors.ts'
 import { runServiceChecks } from '../../src/failover/checks/service-checks.ts'
@@ -21,7 +21,7 @@ import { resolveObjectives } from '../../src/config/objectives.ts'
 import { listGroupSources } from '../../src/config/sites.ts'
 import { listFindings } from '../../src/contract/failover.ts'
 import { readGroupObservations } from '../../src/temporal/group-watch.ts'
-import { checkSiteLoss } from '../../src/status/site-loss.ts'
+import { checkSiteLoss } from '../../src/monitoring/status/site-loss.ts'
 
 /** The failover activities that run on the control queue. */
 export type FailoverActivities = ReturnType<typeof createFailoverActivities>

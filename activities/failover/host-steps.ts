@@ -30,7 +30,7 @@ import { revokePromotion, unfenceSite } from '../../src/failover/promote/abort.t
 import { openToClients } from '../../src/failover/rebuild/close-to-clients.ts'
 import { inspectSynchronous, liftStandbyNames, recordEvidence } from '../../src/failover/synchronous/state.ts'
 import { inspectSite, listNodes, querySite, readNodeRole, type Site, siteConnectionString, withSite } from '../../src/failover/site.ts'
-import { isAccessiblePath } from '../../src/filesystem/missing-files.ts'
+import { isAccessiblePath } from '../../src/util/filesystem/missing-files.ts'
 import { isAcceptingWrites, requireSiteDown, signsOfLife } from './dns-and-probes.ts'
 import { createPlanStepActivities } from './plan-steps.ts'
 import { createRebuildActivities } from './rebuild-standby.ts'
@@ -43,9 +43,9 @@ import {
   getStopTimeoutMs,
   type SiteJob,
 } from './resolve-site.ts'
-import { readLastReplayedCommit } from '../../src/postgres/last-replayed-commit.ts'
+import { readLastReplayedCommit } from '../../src/postgres/replication/last-replayed-commit.ts'
 import { isPatroni, listPatroniProblems, type PatroniSite } from '../../src/failover/patroni/cluster.ts'
-import { listMemberSlots } from '../../src/patroni/api.ts'
+import { listMemberSlots } from '../../src/postgres/patroni/api.ts'
 
 interface ReplayTarget {
   /** The old primary's final WAL position after a clean shutdown. Takes precedence over `mustPass`. */

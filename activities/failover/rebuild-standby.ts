@@ -3,7 +3,7 @@ import { join } from 'node:path'
 import { listRecipients } from '../../src/repository/key-files.ts'
 import type { LostWrites, RebuildMethod } from '../../src/contract/failover.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
-import { formatKeyTimestamp } from '../../src/core/ids.ts'
+import { formatKeyTimestamp } from '../../src/core/points/ids.ts'
 import { toWarnings } from '../../src/core/warnings.ts'
 import { listUnarchivedWal, readArchiveCommand } from '../../src/failover/archive-status.ts'
 import { archiveReadyFiles } from '../../src/failover/promote/drain.ts'
@@ -32,7 +32,7 @@ import { inspectSite, listSitePids, type Site } from '../../src/failover/site.ts
 import { restoreStandbyNames } from '../../src/failover/synchronous/state.ts'
 import { removePendingFences } from '../../src/failover/promotion-records.ts'
 import { ensureSlot } from '../../src/failover/lag-and-slots.ts'
-import { pathExists } from '../../src/filesystem/missing-files.ts'
+import { pathExists } from '../../src/util/filesystem/missing-files.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import {
   createLocalSiteActivities,

@@ -1,12 +1,12 @@
 /** Activities that check that old recovery points can still be decrypted, and rotate their keys to the current recipients. */
-import { mapConcurrently } from '../../src/concurrency/parallel.ts'
+import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
 import { listPointRecipients, listOwnEncryptedArtifacts } from '../../src/repository/catalog/annotations.ts'
 import { listRecipients } from '../../src/repository/key-files.ts'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
 import type { DecryptionCheck, KeyCheck, RotationReport } from '../../src/contract/results.ts'
 import { amendError, errors, hasErrorCode, HoldfastError } from '../../src/core/errors.ts'
-import { type Artifact, listStoredObjects } from '../../src/core/records.ts'
-import { findArchiveClass } from '../../src/core/storage-classes.ts'
+import { type Artifact, listStoredObjects } from '../../src/core/records/schemas.ts'
+import { findArchiveClass } from '../../src/core/retention/storage-classes.ts'
 import {
   type AgeIdentity,
   buildAgeHeader,

@@ -6,13 +6,13 @@ import { createVerifier } from '../../src/repository/catalog/signing.ts'
 import { listArchiveRepositories, listReplicaTargets, listReplicatedArchives, type ReplicaSettings } from '../../src/config/lookup.ts'
 import { usesPgbackrest } from '../../src/config/schema.ts'
 import { resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
-import type { PointSummary } from '../../src/core/records.ts'
+import type { PointSummary } from '../../src/core/records/schemas.ts'
 import {
   isFallbackPoint,
   selectPointsToReplicate,
   selectPointsToReturn,
   type ReplicationSelection,
-} from '../../src/core/replication-policy.ts'
+} from '../../src/core/retention/replication-policy.ts'
 import { errors, HoldfastError } from '../../src/core/errors.ts'
 import { replicateWal } from '../../src/repository/wal/replicate.ts'
 import {

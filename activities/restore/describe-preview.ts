@@ -2,12 +2,12 @@
 import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
 import type { CopyBackInput } from '../../src/contract/inputs.ts'
 import { formatTimeSpan, printable } from '../../src/core/format.ts'
-import { omittedNames } from '../../src/core/omissions.ts'
-import type { Manifest } from '../../src/core/records.ts'
+import { omittedNames } from '../../src/core/points/omissions.ts'
+import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { LiveTarget, RestoreDiff } from '../../src/driver-kit/driver.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import { formatChangeLines } from '../../src/driver-kit/confirm-in-place.ts'
-import type { TablesPreview } from '../../src/table-restore/preview.ts'
+import type { TablesPreview } from '../../src/restore/tables/preview.ts'
 
 interface InPlaceFacts {
   manifest: Manifest

@@ -3,7 +3,7 @@ import { readdir } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { errors } from '../../src/core/errors.ts'
 import type { Source } from '../../src/drivers/source.ts'
-import { ifMissing } from '../../src/filesystem/missing-files.ts'
+import { ifMissing } from '../../src/util/filesystem/missing-files.ts'
 import type { AttemptContext } from '../runtime/heartbeat-context.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 

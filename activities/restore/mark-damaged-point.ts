@@ -1,8 +1,8 @@
 /** Marks a recovery point as failed if a restore finds it damaged. */
 import { amendError, HoldfastError, messageOf } from '../../src/core/errors.ts'
-import { listStoredObjects, type Manifest, type PointSummary, type VerificationDepth } from '../../src/core/records.ts'
-import { chooseForRestore } from '../../src/core/shrink.ts'
-import { describeVerificationFailure } from '../../src/core/verification-failures.ts'
+import { listStoredObjects, type Manifest, type PointSummary, type VerificationDepth } from '../../src/core/records/schemas.ts'
+import { chooseForRestore } from '../../src/core/retention/shrink.ts'
+import { describeVerificationFailure } from '../../src/core/points/verification-failures.ts'
 import type { AttemptContext } from '../runtime/heartbeat-context.ts'
 import { openSourceRepository, type Services } from '../runtime/services.ts'
 import { getObjectDamage, recordDamage, recordVerification } from '../verify/record-result.ts'

@@ -1,8 +1,8 @@
 /** Activities that run and check a configured schema migration, and prepare its rollback. */
 import { errors } from '../../src/core/errors.ts'
-import type { Command } from '../../src/process/command.ts'
-import { markerEnv, stopMarked } from '../../src/process/find-processes.ts'
-import { run } from '../../src/process/run.ts'
+import type { Command } from '../../src/util/process/command.ts'
+import { markerEnv, stopMarked } from '../../src/util/process/find-processes.ts'
+import { run } from '../../src/util/process/run.ts'
 import { type AttemptContext, withContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { refuseSelfRestore } from './restore.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'

@@ -9,8 +9,8 @@ import { listSourceHosts } from '../../src/config/sites.ts'
 import { getSourceConfig, type Services, getSourceRepositories } from '../runtime/services.ts'
 import type { WindowQuery } from '../../src/contract/recovery-windows.ts'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
-import { createArchiverProbe } from '../../src/status/archiver-failures.ts'
-import { addArchiverFailure, createPgbackrestInspector, createStoredPointLister } from '../../src/status/recovery-windows.ts'
+import { createArchiverProbe } from '../../src/monitoring/status/archiver-failures.ts'
+import { addArchiverFailure, createPgbackrestInspector, createStoredPointLister } from '../../src/monitoring/status/recovery-windows.ts'
 
 interface InstanceRef {
   source: string

@@ -3,7 +3,7 @@ import { listSourceRepositories } from '../../src/config/lookup.ts'
 import { type PointCriteria, type ResolvedPoint, chooseRecoveryPoint, locateRecoveryPoint } from '../../src/restore/choose-point.ts'
 import type { RepositoryScope } from '../../src/restore/source-repositories.ts'
 import { type Services, getSourceConfig, getSourceRepositories } from '../runtime/services.ts'
-import { withRepositoryTimeout } from '../../src/storage/select-readable-replica.ts'
+import { withRepositoryTimeout } from '../../src/config/select-readable-replica.ts'
 
 /** Describes the recovery point to select. */
 export interface PointQuery extends PointCriteria, RepositoryScope {

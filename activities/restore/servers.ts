@@ -7,7 +7,7 @@ import {
 } from '../../src/config/server-destination.ts'
 import { errors } from '../../src/core/errors.ts'
 import { dropDatabase } from '../../src/drivers/postgres-logical/database-swap.ts'
-import { withDatabase } from '../../src/postgres/conninfo.ts'
+import { withDatabase } from '../../src/postgres/connection/conninfo.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, type Services } from '../runtime/services.ts'
 

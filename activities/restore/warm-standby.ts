@@ -2,7 +2,7 @@
 import { getWarmStandby } from '../../src/config/lookup.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
 import type { WarmStandbyPromotion } from '../../src/contract/warm-standby.ts'
-import type { CompletedStandby } from '../../src/drivers/postgres-logical/warm-standby/promote-standby.ts'
+import type { CompletedStandby } from '../../src/warm-standby/promote-standby.ts'
 import { getStandbySwitch, planSteps } from '../../src/failover/steps/registry.ts'
 import {
   type PromotionTarget,
@@ -13,8 +13,8 @@ import {
   previewPromotion,
   endPromotion,
   recordStandbyPromotion,
-} from '../../src/restore/promote-warm-standby.ts'
-import { updateWarmStandby } from '../../src/storage/update-warm-standby.ts'
+} from '../../src/warm-standby/promotion-steps.ts'
+import { updateWarmStandby } from '../../src/warm-standby/configured-standby.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'
 

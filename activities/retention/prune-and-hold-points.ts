@@ -6,20 +6,20 @@ import { resolvePruningRules } from '../../src/config/merge-retention-settings.t
 import { type Config, usesPgbackrest } from '../../src/config/schema.ts'
 import type { RetentionReport, SnapshotExpiry } from '../../src/contract/results.ts'
 import { DELETION_BATCH_SIZE, RETENTION_SAMPLE_SIZE, sampleReport } from '../../src/contract/retention-report.ts'
-import { indexPoints } from '../../src/core/point-index.ts'
+import { indexPoints } from '../../src/core/points/point-index.ts'
 import { compareKeys } from '../../src/repository/stores/store.ts'
-import { describeGap, listDatedBackups } from '../../src/core/backup-gap.ts'
+import { describeGap, listDatedBackups } from '../../src/core/retention/backup-gap.ts'
 import { errors } from '../../src/core/errors.ts'
-import { findNewestPoint, isFutureDated, newestFirst } from '../../src/core/select-point.ts'
-import { findUnclearedFailures } from '../../src/core/verification-failures.ts'
-import type { Hold, PointSummary } from '../../src/core/records.ts'
-import { isFallbackPoint } from '../../src/core/replication-policy.ts'
+import { findNewestPoint, isFutureDated, newestFirst } from '../../src/core/points/select-point.ts'
+import { findUnclearedFailures } from '../../src/core/points/verification-failures.ts'
+import type { Hold, PointSummary } from '../../src/core/records/schemas.ts'
+import { isFallbackPoint } from '../../src/core/retention/replication-policy.ts'
 import { tryRepositories } from '../../src/repository/try-repositories.ts'
 import { createPointLister } from '../../src/restore/source-repositories.ts'
-import { hasSeparateArchives } from '../../src/status/archived-timelines.ts'
+import { hasSeparateArchives } from '../../src/monitoring/status/archived-timelines.ts'
 import { requireOwnership, requireOwnPoints } from '../../src/temporal/repository-ownership.ts'
 import { listPointsToReturn } from '../replicas/replicate.ts'
-import { planRetention } from '../../src/core/retention-policy.ts'
+import { planRetention } from '../../src/core/retention/retention-policy.ts'
 import {
   acceptShrinkCommand,
   describeShrink,
@@ -27,9 +27,9 @@ import {
   findShrinkHold,
   findUnacceptedShrink,
   parseShrinkThreshold,
-} from '../../src/core/shrink.ts'
-import { planTransitions } from '../../src/core/storage-classes.ts'
-import { listTableShrinks } from '../../src/core/table-shrinks.ts'
+} from '../../src/core/retention/shrink.ts'
+import { planTransitions } from '../../src/core/retention/storage-classes.ts'
+import { listTableShrinks } from '../../src/core/retention/table-shrinks.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
 import { createWalPruneActivities, readPointInventory } from './prune-wal.ts'
 import { withProgress } from '../runtime/heartbeat-context.ts'

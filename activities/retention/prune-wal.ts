@@ -1,5 +1,5 @@
 /** Prunes the WAL that no recovery point, recovery window or replica needs, in pgBackRest archives and in `holdfast wal push` archives. */
-import { mapConcurrently } from '../../src/concurrency/parallel.ts'
+import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import {
   listArchiveOwners,
@@ -11,19 +11,19 @@ import {
 } from '../../src/config/lookup.ts'
 import { findBackupInterval } from '../../src/config/merge-retention-settings.ts'
 import type { ArchiveExpiry } from '../../src/contract/results.ts'
-import { describeGap, findOpenGap } from '../../src/core/backup-gap.ts'
+import { describeGap, findOpenGap } from '../../src/core/retention/backup-gap.ts'
 import { parseDurationMs, parseDurationSeconds } from '../../src/core/format.ts'
 import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
-import { describeVerificationFailure, findUnclearedFailures } from '../../src/core/verification-failures.ts'
-import type { Manifest } from '../../src/core/records.ts'
+import { describeVerificationFailure, findUnclearedFailures } from '../../src/core/points/verification-failures.ts'
+import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { DriverContext } from '../../src/core/progress.ts'
 import { deleteUnrecordedWal, deleteWalFiles } from '../../src/repository/wal/prune.ts'
 import { type ArchivedWalFile, listWalFiles } from '../../src/repository/wal/list.ts'
 import { withProgress, getActivityHost } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, requireSameRepository, resolveRepositoryName, type Services } from '../runtime/services.ts'
-import type { WalPrunePlan, WalPruneReport } from '../../src/core/wal-retention.ts'
+import type { WalPrunePlan, WalPruneReport } from '../../src/core/wal/wal-retention.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
-import { isAbandonedPoint } from '../../src/core/forked-history.ts'
+import { isAbandonedPoint } from '../../src/core/points/forked-history.ts'
 import { createVerifier } from '../../src/repository/catalog/signing.ts'
 
 /** Identifies a `holdfast wal push` archive of a source. */

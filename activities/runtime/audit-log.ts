@@ -1,8 +1,8 @@
 /** Writes the signed audit record of a run, which outlives the workflow history, and copies records to the repositories that missed them. */
 import { Context } from '@temporalio/activity'
 import { amendError, HoldfastError, messageOf } from '../../src/core/errors.ts'
-import { logger } from '../../src/observability/logger.ts'
-import { appendToAuditLogs, catchUpAuditLogs } from '../../src/storage/audit-replication.ts'
+import { logger } from '../../src/util/logging/logger.ts'
+import { appendToAuditLogs, catchUpAuditLogs } from '../../src/repository/catalog/audit-replication.ts'
 import type { Services } from './services.ts'
 
 export interface AuditRecordInput {

@@ -8,7 +8,7 @@
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
 import { isLongActivity } from '../../src/contract/queues-and-roles.ts'
-import { NORMAL_PRIORITY, type SemaphoreTaskOptions, type Semaphore, createSemaphore } from '../../src/concurrency/semaphore.ts'
+import { NORMAL_PRIORITY, type SemaphoreTaskOptions, type Semaphore, createSemaphore } from '../../src/util/concurrency/semaphore.ts'
 import { reportProgress } from './heartbeat-context.ts'
 
 /** Makes long activities wait for a free slot, and reports the wait as progress. */

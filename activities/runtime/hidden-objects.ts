@@ -1,7 +1,7 @@
 /** Lets the activities of a run share one search for hidden objects, which lists all versions in every S3 repository. */
 import { AsyncLocalStorage } from 'node:async_hooks'
 import type { Config } from '../../src/config/schema.ts'
-import { suggestUndelete } from '../../src/storage/undelete.ts'
+import { suggestUndelete } from '../../src/repository/undelete.ts'
 
 /** The state that the activities of a run and of its children share on one worker. */
 export const runScope = new AsyncLocalStorage<{ undeleteAdvice?: Promise<string | undefined> }>()

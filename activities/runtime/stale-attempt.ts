@@ -7,7 +7,7 @@
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
 import { errors } from '../../src/core/errors.ts'
-import { currentWatchdog } from '../../src/concurrency/watchdog.ts'
+import { currentWatchdog } from '../../src/util/concurrency/watchdog.ts'
 
 /**
  * Confirms that Temporal still waits for this attempt.

@@ -1,11 +1,11 @@
 /** Runs activities under the progress watchdog: an attempt that makes no progress fails with STALLED and is not retried. */
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
-import { DEFAULT_STALL_TIMEOUT } from '../../src/schema/source-common.ts'
+import { DEFAULT_STALL_TIMEOUT } from '../../src/driver-kit/source-config.ts'
 import type { Config } from '../../src/config/schema.ts'
 import { parseDurationMs } from '../../src/core/format.ts'
 import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
-import { Watchdog } from '../../src/concurrency/watchdog.ts'
+import { Watchdog } from '../../src/util/concurrency/watchdog.ts'
 import { formatProgress } from '../../src/temporal/runs/describe.ts'
 import { latestProgress } from './heartbeat-context.ts'
 

@@ -3,9 +3,9 @@ import { hostname } from 'node:os'
 import { join } from 'node:path'
 import type { SourceConfig } from '../../src/config/schema.ts'
 import { errors } from '../../src/core/errors.ts'
-import type { Manifest, VerificationCheck } from '../../src/core/records.ts'
-import { listRestoreNeeds } from '../../src/core/restore-needs.ts'
-import { checkExtensions } from '../../src/postgres/collations-and-extensions.ts'
+import type { Manifest, VerificationCheck } from '../../src/core/records/schemas.ts'
+import { listRestoreNeeds } from '../../src/core/points/restore-needs.ts'
+import { checkExtensions } from '../../src/postgres/backup/collations-and-extensions.ts'
 import { findBinDir, readProgramVersion } from '../../src/postgres/programs.ts'
 
 /**

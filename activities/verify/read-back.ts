@@ -1,7 +1,7 @@
 /** Decides which objects the read-back of a new replica can skip, because an earlier verification has read them in that repository. */
 import { ignoreErrorCodes } from '../../src/core/errors.ts'
-import type { Manifest, VerificationCheck } from '../../src/core/records.ts'
-import { findUnclearedFailures, isDamaged } from '../../src/core/verification-failures.ts'
+import type { Manifest, VerificationCheck } from '../../src/core/records/schemas.ts'
+import { findUnclearedFailures, isDamaged } from '../../src/core/points/verification-failures.ts'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { dataPrefix, listOwnerIds } from '../../src/repository/catalog/layout.ts'
 

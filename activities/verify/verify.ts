@@ -10,9 +10,9 @@ import {
   type StoredObject,
   type VerificationCheck,
   type VerificationDepth,
-} from '../../src/core/records.ts'
+} from '../../src/core/records/schemas.ts'
 import { formatWarning } from '../../src/core/warnings.ts'
-import { mapConcurrently } from '../../src/concurrency/parallel.ts'
+import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { checkDecryptable, DOWNLOAD_CONCURRENCY, readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
 import { instanceDir } from '../restore/instance-dirs.ts'

@@ -1,7 +1,7 @@
 /** Describes an application under test, and runs its programs against a database. */
 import { delimiter, join } from 'node:path'
-import type { Command, Environment } from '../../src/process/command.ts'
-import { run } from '../../src/process/run.ts'
+import type { Command, Environment } from '../../src/util/process/command.ts'
+import { run } from '../../src/util/process/run.ts'
 import type { Cluster } from '../toolbox/postgres.ts'
 
 /** The name of the application's database on both servers. */

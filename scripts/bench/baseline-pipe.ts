@@ -4,8 +4,8 @@
 import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
-import { type Daemon, run, startDaemon } from '../../src/process/run.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { type Daemon, run, startDaemon } from '../../src/util/process/run.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import type { S3Server } from '../toolbox/s3.ts'
 import { cpuSeconds } from './rounds.ts'
 

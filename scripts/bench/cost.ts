@@ -2,7 +2,7 @@
 import { globSync } from 'node:fs'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { createCluster } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'
 import { createKeys, type Installation, type InstalledPackage, installPackage, startInstallation } from './installation.ts'

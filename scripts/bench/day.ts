@@ -4,7 +4,7 @@
  */
 import { join } from 'node:path'
 import type { BackupResult, RestoreReport } from '../../src/contract/results.ts'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { ensureToolbox } from '../toolbox/ensure.ts'
 import { createPostgresDir } from '../toolbox/postgres.ts'
 import { BENCH_PROGRAMS } from '../toolbox/programs.ts'

@@ -4,8 +4,8 @@ import { dirname, join } from 'node:path'
 import { stringify } from 'yaml'
 import { blake3Hex, canonicalBytes, createSigner, generateSigningKey, type Signer } from '../../src/repository/catalog/signing.ts'
 import { dataPrefix, manifestKey, verificationsPrefix, timestampedKey } from '../../src/repository/catalog/layout.ts'
-import { formatPointId } from '../../src/core/ids.ts'
-import type { Artifact, Manifest, VerificationRecord } from '../../src/core/records.ts'
+import { formatPointId } from '../../src/core/points/ids.ts'
+import type { Artifact, Manifest, VerificationRecord } from '../../src/core/records/schemas.ts'
 import { initFolderRepository } from '../toolbox/repositories.ts'
 
 const SOURCES = 100

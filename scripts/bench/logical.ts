@@ -1,6 +1,6 @@
 /** Times a logical backup with Holdfast against a plain `pg_dump` shell pipeline. */
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
-import type { Manifest } from '../../src/core/records.ts'
+import type { Manifest } from '../../src/core/records/schemas.ts'
 import { POSTGRES_BIN } from '../toolbox/postgres.ts'
 import { type BaselinePipe, openBaselinePipe } from './baseline-pipe.ts'
 import type { Bench } from './bench.ts'

@@ -1,5 +1,5 @@
 /** Times physical backups with Holdfast against `pgbackrest backup` of the same stanza into the same repository. */
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { findProgram } from '../toolbox/find.ts'
 import { OS_USER } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'

@@ -1,6 +1,6 @@
 /** Reads the process tree, CPU time and memory of running servers from /proc. */
 import { readFileSync } from 'node:fs'
-import { listPids, readStatus } from '../../src/process/procfs.ts'
+import { listPids, readStatus } from '../../src/util/process/procfs.ts'
 
 /** The unit of CPU times in /proc. */
 export const TICKS_PER_SECOND = 100

@@ -1,7 +1,7 @@
 /** Measures how long a logical backup blocks the readers of a table that is truncated and refilled twice a second. */
 import { setTimeout as pause } from 'node:timers/promises'
 import pg from 'pg'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { OS_USER, postgresCommand } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'
 import { connectionArgs } from './logical.ts'

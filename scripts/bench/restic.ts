@@ -8,8 +8,8 @@ import { readdir, readFile, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { BackupResult, RestoreReport } from '../../src/contract/results.ts'
-import type { Manifest } from '../../src/core/records.ts'
-import { run } from '../../src/process/run.ts'
+import type { Manifest } from '../../src/core/records/schemas.ts'
+import { run } from '../../src/util/process/run.ts'
 import { ensureToolbox } from '../toolbox/ensure.ts'
 import { findProgram } from '../toolbox/find.ts'
 import { type Cluster, createPostgresDir } from '../toolbox/postgres.ts'
@@ -171,7 +171,8 @@ function openHoldfast(
     async requireDelta(scenario) {
       const { parents, consistency }: Manifest = JSON.parse(await readFile(join(points, ids.at(-1) as string, 'manifest.json'), 'utf8'))
       const fail = (reason: string) => new Error(`Cannot measure "${scenario}": the backup of ${source} ${reason}`)
-      if (parents.length === 0) throw fail('is a full backup instead of a delta. See src/core/delta-policy.ts for the possible causes')
+      if (parents.length === 0)
+        throw fail('is a full backup instead of a delta. See src/core/points/delta-policy.ts for the possible causes')
       if (name !== 'Holdfast' || 'root' in workload.data) return
       const { skippedPages = 0, readPages = 0, readWhole = {} } = consistency.pages ?? {}
       const reasons = Object.entries(readWhole).map(([table, reason]) => `read all of ${table}, because ${reason}`)

@@ -1,11 +1,11 @@
 /** Times restores and verifications with Holdfast against a manual restore. Both end with a server that accepts queries. */
 import { appendFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import type { Manifest } from '../../src/core/records.ts'
+import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import { LOAD_SETTINGS } from '../../src/drivers/postgres-logical/restore.ts'
-import { run } from '../../src/process/run.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { run } from '../../src/util/process/run.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { freePort } from '../toolbox/ports.ts'
 import {
   type Cluster,

@@ -1,7 +1,7 @@
 /** Backs up many small sources whose schedules are due at the same minute, kills a data worker midway, and compares the cost per backup. */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { WorkflowExecutionInfo } from '@temporalio/client'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import type { Bench } from './bench.ts'
 import { median, round } from './rows.ts'
 import { type ScaleInstallation, startScaleInstallation } from './scale-installation.ts'

@@ -1,6 +1,6 @@
 /** Times a restore to a running server, including the comparison with the backup, against `pg_restore -j2` from a local file and ANALYZE. */
 import { join } from 'node:path'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { createCluster, POSTGRES_BIN } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'
 import { connectionArgs } from './logical.ts'

@@ -1,8 +1,8 @@
 /** Benchmarks the database of django-tenants from `npm run applications`, whose time goes into 2,000 small tables instead of rows. */
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import type { Manifest } from '../../src/core/records.ts'
-import { run } from '../../src/process/run.ts'
+import type { Manifest } from '../../src/core/records/schemas.ts'
+import { run } from '../../src/util/process/run.ts'
 import { DATABASE } from '../applications/application.ts'
 import { djangoTenants } from '../applications/apps/django-tenants.ts'
 import { ROLE } from '../applications/servers.ts'

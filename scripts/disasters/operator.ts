@@ -2,7 +2,7 @@
 import { appendFile, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { RunView } from '../../src/contract/updates-and-signals.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { DEFAULT_WEB_PORT, runApiPath } from '../../src/contract/urls.ts'
 import type { RunDescription } from '../../src/temporal/runs/describe.ts'
 import type { HostName } from './hosts.ts'

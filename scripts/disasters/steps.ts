@@ -1,6 +1,6 @@
 /** The steps that several disaster scenarios share: waiting for writes, failing over, recovering offline, and returning to normal. */
 import type { FailbackReport, FailoverPlan, StandbyReport, SwitchReport } from '../../src/contract/failover.ts'
-import { becomesTrue, until } from '../../src/concurrency/wait.ts'
+import { becomesTrue, until } from '../../src/util/concurrency/wait.ts'
 import type { Random } from '../rounds/random.ts'
 import { type Commit, findMissing, readCommits, type ScenarioRecord } from './guarantees.ts'
 import type { MeasurementName } from './measurements.ts'

@@ -1,12 +1,12 @@
 /** The scenarios in which east is lost together with the control host and its Temporal. */
 import { join } from 'node:path'
 import { quoteShellArg } from '../../src/core/shell.ts'
-import type { PointListing } from '../../src/status/list-points.ts'
+import type { PointListing } from '../../src/monitoring/status/list-points.ts'
 import { readCommits } from './guarantees.ts'
 import { awaitFailoverPage, readJson, readPages, requestPage, runCommand, startRun } from './operator.ts'
 import { awaitCommand, queryHost, readBlock } from './setup.ts'
 import { awaitAlarms, awaitCommits, awaitFenceAfterReturn, type Disaster, failOver, region, returnToNormal } from './steps.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 
 /** The number of commits that a writer makes in about a minute, which is the time within which a returned primary must be fenced. */
 const COMMITS_PER_MINUTE = 600

@@ -19,16 +19,16 @@ const NO_TEMPORAL = /^@temporalio\//
 
 /** The folders of `src`, lowest first. Each may import only the folders before it. docs/architecture.md describes them. */
 export const LAYERS = [
-  ...['core', 'contract', 'observability', 'concurrency', 'filesystem', 'process', 'network', 'programs'],
-  ...['schema', 'applications', 'repository', 'driver-kit', 'postgres', 'patroni', 'drivers'],
-  ...['config', 'storage', 'table-restore', 'failover'],
-  ...['temporal', 'download', 'status', 'notify', 'reports', 'doctor'],
-  'restore',
-  ...['server', 'service', 'cli'],
+  ...['core', 'contract'],
+  ...['logging', 'concurrency', 'filesystem', 'process', 'network', 'programs', 'settings'].map((name) => `util/${name}`),
+  ...['applications', 'repository', 'driver-kit', 'postgres', 'drivers'],
+  ...['config', 'failover', 'temporal'],
+  ...['status', 'notify', 'reports', 'doctor'].map((name) => `monitoring/${name}`),
+  ...['restore', 'warm-standby', 'web', 'cli'],
 ].map((name) => `src/${name}`)
 
 /** The folders that may use Temporal's SDK. All others can be used and tested without it. */
-const TEMPORAL_FOLDERS = ['network', 'temporal', 'status', 'doctor', 'server', 'cli'].map((name) => `src/${name}`)
+const TEMPORAL_FOLDERS = ['util/network', 'temporal', 'monitoring/status', 'monitoring/doctor', 'web', 'cli'].map((name) => `src/${name}`)
 
 const listLayersUpTo = (folder: string): string[] => LAYERS.slice(0, LAYERS.indexOf(folder) + 1)
 

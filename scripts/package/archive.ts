@@ -5,8 +5,8 @@ import { cp, mkdir, mkdtemp, readFile, rename, rm, symlink, writeFile } from 'no
 import { tmpdir } from 'node:os'
 import { dirname, join, relative } from 'node:path'
 import { VERSION } from '../../src/core/version.ts'
-import { withLock } from '../../src/process/lock.mjs'
-import { run } from '../../src/process/run.ts'
+import { withLock } from '../../src/util/process/lock.mjs'
+import { run } from '../../src/util/process/run.ts'
 import {
   ARCHITECTURES,
   type Architecture,

@@ -2,8 +2,8 @@
 import { existsSync } from 'node:fs'
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { withLock } from '../../src/process/lock.mjs'
-import { run } from '../../src/process/run.ts'
+import { withLock } from '../../src/util/process/lock.mjs'
+import { run } from '../../src/util/process/run.ts'
 import { buildPackages, getArchiveName } from './archive.ts'
 import type { Architecture } from './libraries.ts'
 

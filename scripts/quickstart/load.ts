@@ -3,8 +3,8 @@
  * table, which is used to count lost writes.
  */
 import { join } from 'node:path'
-import { startDaemon } from '../../src/process/run.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { startDaemon } from '../../src/util/process/run.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { postgresCommand } from '../toolbox/postgres.ts'
 import type { QuickstartSession } from './session.ts'
 import { DATABASE } from './names.ts'

@@ -1,6 +1,6 @@
 /** Serves the status page during the quickstart. */
 import { join } from 'node:path'
-import { createToken } from '../../src/server/tokens.ts'
+import { createToken } from '../../src/web/tokens.ts'
 import { freePort } from '../toolbox/ports.ts'
 import { startServer } from '../toolbox/server.ts'
 import { holdfastCommand, type Stack } from './stack.ts'

@@ -1,7 +1,7 @@
 /** Quickstart steps 2 to 6: load data, apply schedules, take and verify two backups, and recover from an operator mistake. */
 import { formatCopyBackCommand } from '../../src/core/shell.ts'
 import { formatWarning } from '../../src/core/warnings.ts'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 import { postgresCommand } from '../toolbox/postgres.ts'

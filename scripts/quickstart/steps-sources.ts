@@ -2,8 +2,8 @@
  * Optional quickstart steps that back up a source, verify the backup, destroy the data and restore it in place. `--all` does this for the
  * sample sources, and `--in-place` for the PostgreSQL database. `--pages` takes a delta that skips pages.
  */
-import type { PointSummary } from '../../src/core/records.ts'
-import { run } from '../../src/process/run.ts'
+import type { PointSummary } from '../../src/core/records/schemas.ts'
+import { run } from '../../src/util/process/run.ts'
 import { type RestoreScenarioResult, runRestoreScenario } from '../sources/restore-scenario.ts'
 import { runWorkflow, type QuickstartSession } from './session.ts'
 import { holdfastCommand } from './stack.ts'

@@ -1,6 +1,6 @@
 /** Reads the log in which the simulated application (writer.ts) records the outcome of each write, and finds lost writes. */
 import { readFile } from 'node:fs/promises'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 
 export interface WriteOutcomes {
   acknowledged: Set<number>

@@ -1,7 +1,7 @@
 /** Runs one switch of the primary under load, and measures it as a client behind the pooler sees it. */
 import { join } from 'node:path'
-import { type Daemon, startDaemon } from '../../src/process/run.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { type Daemon, startDaemon } from '../../src/util/process/run.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { startLoad } from '../quickstart/load.ts'
 import { awaitWrites, readWriterLog } from '../quickstart/writer-log.ts'
 import { postgresCommand } from '../toolbox/postgres.ts'

@@ -1,5 +1,5 @@
 /** Runs four throttled backups, so that backups are still in progress when the primary fails. */
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import type { AdjustableConfig } from '../quickstart/config-text.ts'
 import type { QuickstartSession } from '../quickstart/session.ts'
 

@@ -1,5 +1,5 @@
 /** Generates about half an hour's worth of WAL traffic. Without it, a short test would never leave its first WAL segment. */
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import type { PairSite } from '../toolbox/pair.ts'
 import type { Random } from './random.ts'
 

@@ -1,7 +1,7 @@
 /** Sample installations for screenshots and tests of the web UI: their configuration, recovery points and runs, at a fixed time. */
-import { formatPointId, type PointKind } from '../../src/core/ids.ts'
-import type { PointSummary } from '../../src/core/records.ts'
-import type { GroupOverview } from '../../src/status/failover-groups.ts'
+import { formatPointId, type PointKind } from '../../src/core/points/ids.ts'
+import type { PointSummary } from '../../src/core/records/schemas.ts'
+import type { GroupOverview } from '../../src/monitoring/status/failover-groups.ts'
 import type { RunListing } from '../../src/temporal/runs/describe.ts'
 
 export const SAMPLE_NOW = Date.parse('2026-03-10T09:30:00Z')

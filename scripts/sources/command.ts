@@ -2,7 +2,7 @@
 import { mkdir, readdir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import type { OpenSample } from './sample.ts'
 
 const LEDGER = fileURLToPath(new URL('./ledger.ts', import.meta.url))

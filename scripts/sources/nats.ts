@@ -16,7 +16,7 @@ import {
   StorageType,
   type StreamConfig,
 } from 'nats'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { findProgram } from '../toolbox/find.ts'
 import { type NatsServer, startNats } from '../toolbox/nats.ts'
 import type { OpenSample, SampleSource } from './sample.ts'

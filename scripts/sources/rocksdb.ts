@@ -2,7 +2,7 @@
 import { readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { blake3 } from '@napi-rs/blake-hash'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { findProgram } from '../toolbox/find.ts'
 import type { OpenSample } from './sample.ts'
 

@@ -1,7 +1,7 @@
 /** A sample source: a SQLite database in WAL mode. */
 import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import type { OpenSample } from './sample.ts'
 
 /** Runs SQL or dot-commands on the database at `path`, creating it if necessary, and returns the trimmed output. */

@@ -1,6 +1,6 @@
 /** Static checks that run before the tests: types, style and import rules. Each check counts as one test in the final totals. */
 import { join } from 'node:path'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { type FileResult, firstLine } from './results.ts'
 
 const MAX_OUTPUT_LINES = 100

@@ -5,7 +5,7 @@ import { chmod, lstat, mkdir, readdir, rm, statfs, writeFile } from 'node:fs/pro
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { listMountPoints } from '../../src/driver-kit/directory-swap.ts'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { isRunning } from '../toolbox/running.ts'
 
 export interface TestFolder {

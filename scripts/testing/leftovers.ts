@@ -1,6 +1,6 @@
 /** Finds and stops processes that a test run left behind. */
 import { readdirSync, readFileSync } from 'node:fs'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 
 const MARKER_VARIABLE = 'HOLDFAST_TEST_RUN'
 const KILL_AFTER_MS = 10_000

@@ -1,8 +1,8 @@
 /** Runs vitest once, in a new process with its own temporary folder. */
 import { readdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { MARK_FOLDER_PREFIX } from '../../src/network/circuit-breaker.ts'
-import { launch, terminate } from '../../src/process/launch.ts'
+import { MARK_FOLDER_PREFIX } from '../../src/util/network/circuit-breaker.ts'
+import { launch, terminate } from '../../src/util/process/launch.ts'
 import { TARBALL_DIR_VARIABLE } from '../package/install.ts'
 import { TEMPLATES_VARIABLE } from '../toolbox/postgres-template.ts'
 import { openTestFolder, type TestFolder } from './folder.ts'

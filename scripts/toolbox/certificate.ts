@@ -1,7 +1,7 @@
 /** Creates a private certificate authority and a server certificate with openssl. */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { findProgram } from './find.ts'
 
 export interface Certificate {

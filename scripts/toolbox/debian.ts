@@ -1,8 +1,8 @@
 /** Installs Debian packages without starting their services or creating a PostgreSQL cluster. */
 import { existsSync, readFileSync } from 'node:fs'
 import { mkdir, rm, writeFile } from 'node:fs/promises'
-import type { InstallProgress } from '../../src/programs/progress.ts'
-import { aptInstall } from '../../src/programs/required-programs.ts'
+import type { InstallProgress } from '../../src/util/programs/progress.ts'
+import { aptInstall } from '../../src/util/programs/required-programs.ts'
 import { lookUpProgram } from './find.ts'
 import type { ToolboxProgram } from './programs.ts'
 

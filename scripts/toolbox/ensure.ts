@@ -1,8 +1,8 @@
 /** Installs the external programs that tests and scripts need (the toolbox), unless they are already on PATH or in the cache. */
 import { setTimeout as delay } from 'node:timers/promises'
 import { HoldfastError, messageOf } from '../../src/core/errors.ts'
-import { type InstallProgress, printProgress } from '../../src/programs/progress.ts'
-import { withInstallLock } from '../../src/programs/required-programs.ts'
+import { type InstallProgress, printProgress } from '../../src/util/programs/progress.ts'
+import { withInstallLock } from '../../src/util/programs/required-programs.ts'
 import { debianPackages, installDebian, canInstallDebian } from './debian.ts'
 import { installFalkorDB, canInstallFalkorDB } from './falkordb-install.ts'
 import { lookUpProgram } from './find.ts'

@@ -2,8 +2,8 @@
 import { accessSync, constants, existsSync, realpathSync, statSync } from 'node:fs'
 import { delimiter, join } from 'node:path'
 import { HoldfastError } from '../../src/core/errors.ts'
-import { cacheBin } from '../../src/process/command.ts'
-import { pinnedBin } from '../../src/programs/install-pinned.ts'
+import { cacheBin } from '../../src/util/process/command.ts'
+import { pinnedBin } from '../../src/util/programs/install-pinned.ts'
 import { POSTGRES_BIN, POSTGRES_PACKAGE, PROGRAMS } from './programs.ts'
 
 /**

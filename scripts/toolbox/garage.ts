@@ -2,7 +2,7 @@
 import { randomBytes } from 'node:crypto'
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'
 import { type Server, createServerDir, startServer } from './server.ts'

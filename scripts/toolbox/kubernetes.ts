@@ -1,8 +1,8 @@
 /** Starts a Kubernetes API server with its etcd. It has no controllers and no nodes, so it runs no pods. */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { run, type RunResult } from '../../src/process/run.ts'
-import { isPortOpen } from '../../src/concurrency/wait.ts'
+import { run, type RunResult } from '../../src/util/process/run.ts'
+import { isPortOpen } from '../../src/util/concurrency/wait.ts'
 import { createCertificate } from './certificate.ts'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'

@@ -1,6 +1,6 @@
 /** Starts moto, an AWS API emulator, for the Route 53 tests. It implements the API but does not answer DNS queries. */
 import { join } from 'node:path'
-import { cacheDir } from '../../src/process/command.ts'
+import { cacheDir } from '../../src/util/process/command.ts'
 import { freePort } from './ports.ts'
 import { ensurePythonPackages } from './python.ts'
 import { type Server, createServerDir, startServer } from './server.ts'

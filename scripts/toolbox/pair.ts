@@ -3,10 +3,10 @@ import { appendFile, chmod, mkdir, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { FailoverGroupConfig, SiteConfig } from '../../src/config/schema.ts'
-import { stopProcessesIn } from '../../src/process/find-processes.ts'
+import { stopProcessesIn } from '../../src/util/process/find-processes.ts'
 import { readPidFile, removeSharedMemory } from '../../src/failover/fence/stop-server.ts'
-import { startDaemon } from '../../src/process/run.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { startDaemon } from '../../src/util/process/run.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { freePortOn } from './ports.ts'
 import {
   createCluster,

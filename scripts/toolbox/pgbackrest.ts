@@ -1,8 +1,8 @@
 /** Configures pgBackRest for toolbox clusters. Secrets are stored in a file with mode 0640, never in command-line arguments. */
 import { chmod, chown, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { run } from '../../src/process/run.ts'
-import { lookUpOsUser } from '../../src/process/launch.ts'
+import { run } from '../../src/util/process/run.ts'
+import { lookUpOsUser } from '../../src/util/process/launch.ts'
 import { findProgram } from './find.ts'
 import { OS_USER, createPostgresDir } from './postgres.ts'
 

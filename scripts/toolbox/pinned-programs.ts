@@ -1,6 +1,6 @@
 /** Download locations and checksums of the programs that do not come from Debian. */
-import type { PinnedOrigins } from '../../src/programs/install-pinned.ts'
-import { TEMPORAL_ORIGINS } from '../../src/programs/required-programs.ts'
+import type { PinnedOrigins } from '../../src/util/programs/install-pinned.ts'
+import { TEMPORAL_ORIGINS } from '../../src/util/programs/required-programs.ts'
 
 /** Adds origins that are tried after the upstream release and conda-forge. */
 export interface ToolboxOrigins extends PinnedOrigins {

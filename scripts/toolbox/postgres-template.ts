@@ -3,8 +3,8 @@ import { createHash, randomBytes } from 'node:crypto'
 import { existsSync } from 'node:fs'
 import { open, readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { run } from '../../src/process/run.ts'
-import { withLock } from '../../src/process/lock.mjs'
+import { run } from '../../src/util/process/run.ts'
+import { withLock } from '../../src/util/process/lock.mjs'
 
 /** Name of the environment variable that tells tests where to cache the output of initdb. The test runner sets this variable. */
 export const TEMPLATES_VARIABLE = 'HOLDFAST_PG_TEMPLATES'

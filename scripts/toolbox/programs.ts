@@ -1,6 +1,6 @@
 /** The list of external programs that the project runs, and the origin of each. */
 import { existsSync, readFileSync } from 'node:fs'
-import { BACKUP_PACKAGES } from '../../src/programs/required-programs.ts'
+import { BACKUP_PACKAGES } from '../../src/util/programs/required-programs.ts'
 import { BENCH_PINNED, ENGINES_PINNED, OPTIONAL_PINNED, QUICKSTART_PINNED, type ToolboxOrigins } from './pinned-programs.ts'
 
 /** The PostgreSQL major version of each Debian release. */

@@ -3,8 +3,8 @@ import { existsSync } from 'node:fs'
 import { rename, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../src/core/errors.ts'
-import { withLock } from '../../src/process/lock.mjs'
-import { run } from '../../src/process/run.ts'
+import { withLock } from '../../src/util/process/lock.mjs'
+import { run } from '../../src/util/process/run.ts'
 import { installDebian, canInstallDebian } from './debian.ts'
 
 /** Installs `requirements` for the Python on PATH into a directory of `cache`, unless it exists. Returns the directory for `PYTHONPATH`. */

@@ -1,7 +1,7 @@
 /** Starts a local Redis server. */
 import { chmod, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'
 import { type Server, createServerDir, startServer } from './server.ts'

@@ -1,7 +1,7 @@
 /** Initializes repositories for scripts and tests, as `holdfast repository init` does for users. */
 import { loadConfig } from '../../src/config/load.ts'
 import { saveRepositoryId } from '../../src/config/edit-repository.ts'
-import { repositorySchema } from '../../src/schema/repositories.ts'
+import { repositorySchema } from '../../src/repository/config.ts'
 import { initRepository } from '../../src/repository/stores/open.ts'
 
 /** Initializes or attaches every repository of a configuration file, and writes the IDs into the file. Returns its path. */

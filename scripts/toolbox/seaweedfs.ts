@@ -1,9 +1,9 @@
 /** Runs SeaweedFS as a local S3 server, with its master, volume server, filer and gateway in one process. */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import type { Command } from '../../src/process/command.ts'
+import type { Command } from '../../src/util/process/command.ts'
 import type { Certificate } from './certificate.ts'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { freePort } from './ports.ts'
 
 export interface GatewayOptions {

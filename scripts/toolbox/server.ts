@@ -3,9 +3,9 @@ import { mkdir, mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join, resolve } from 'node:path'
 import { type ErrorCode, HoldfastError, messageOf } from '../../src/core/errors.ts'
-import type { Command } from '../../src/process/command.ts'
-import { startDaemon } from '../../src/process/run.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import type { Command } from '../../src/util/process/command.ts'
+import { startDaemon } from '../../src/util/process/run.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 
 export interface ServerOptions {
   /** Names the server in messages: "Redis on 127.0.0.1:20001". */

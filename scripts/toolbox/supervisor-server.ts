@@ -7,7 +7,7 @@ import { readFile, rm, stat } from 'node:fs/promises'
 import { createServer } from 'node:net'
 import { createInterface } from 'node:readline'
 import { join } from 'node:path'
-import { startDaemon } from '../../src/process/run.ts'
+import { startDaemon } from '../../src/util/process/run.ts'
 import { postmasterCommand } from './postgres.ts'
 import { type SupervisorReply, type SupervisorVerb, controlSocketPath } from './supervisor-client.ts'
 

@@ -2,7 +2,7 @@
 import { existsSync } from 'node:fs'
 import { mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'
 import { type Server, createServerDir, startServer } from './server.ts'

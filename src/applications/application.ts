@@ -1,10 +1,10 @@
 /** Stops and restarts the applications that depend on a source, and checks that each command had its effect. */
-import type { ApplicationConfig, CommandApplicationConfig, KubernetesConfig, SystemdConfig } from '../schema/applications.ts'
+import type { ApplicationConfig, CommandApplicationConfig, KubernetesConfig, SystemdConfig } from './config.ts'
 import type { ApplicationState } from '../contract/application-holds.ts'
 import { parseDurationMs } from '../core/format.ts'
 import { errors } from '../core/errors.ts'
-import { run } from '../process/run.ts'
-import { until } from '../concurrency/wait.ts'
+import { run } from '../util/process/run.ts'
+import { until } from '../util/concurrency/wait.ts'
 
 /** Controls one dependent application. Every method is idempotent. */
 export interface Application {

@@ -5,13 +5,13 @@
  * so. Each of them may still describe the state from before the request, so Holdfast must first see the rebuild start.
  */
 import { setTimeout as delay } from 'node:timers/promises'
-import type { ProjectionConfig } from '../schema/applications.ts'
+import type { ProjectionConfig } from './config.ts'
 import { errors } from '../core/errors.ts'
 import { toWarnings, type Warning } from '../core/warnings.ts'
 import { parseDurationMs } from '../core/format.ts'
 import { ANSWER_EXIT_CODES } from './application.ts'
-import { requestText } from '../network/http.ts'
-import { run } from '../process/run.ts'
+import { requestText } from '../util/network/http.ts'
+import { run } from '../util/process/run.ts'
 
 /** The events that share one watermark, such as the events of one tenant. */
 export interface EventStream {

@@ -6,10 +6,10 @@ import { viewConfigAsOf } from '../config/as-of.ts'
 import type { Config } from '../config/schema.ts'
 import { errors, EXIT } from '../core/errors.ts'
 import { quoteShellArg } from '../core/shell.ts'
-import type { SandboxProblem } from '../process/sandbox.ts'
-import type { TemporalEndpoint } from '../network/temporal-connection.ts'
+import type { SandboxProblem } from '../util/process/sandbox.ts'
+import type { TemporalEndpoint } from '../util/network/temporal-connection.ts'
 import type { CommandOutput } from './output.ts'
-import type { OpenedServices } from '../status/opened-services.ts'
+import type { OpenedServices } from '../monitoring/status/opened-services.ts'
 
 /** Options of `holdfast worker`. */
 export interface WorkerCommandOptions {
@@ -105,7 +105,7 @@ export async function withTemporalClient<T>(context: CommandContext, use: (clien
 
 /** Like {@link withTemporalClient}, for a command that needs no configuration apart from the server. */
 export async function withClientOf<T>(endpoint: TemporalEndpoint, use: (client: Client) => Promise<T>): Promise<T> {
-  const client = await (await import('../network/temporal-connection.ts')).connectClient(endpoint)
+  const client = await (await import('../util/network/temporal-connection.ts')).connectClient(endpoint)
   try {
     return await use(client)
   } finally {
@@ -116,7 +116,7 @@ export async function withClientOf<T>(endpoint: TemporalEndpoint, use: (client: 
 /** Loads the configuration of a command, with its discovered databases. The parser is imported here, so that `holdfast backup` can start without it. */
 export async function loadCommandConfig({ options }: Pick<CommandContext, 'options'>): Promise<Config> {
   const { loadConfigOrLastValid } = await import('../config/last-valid.ts')
-  const { resolveStateDir } = await import('../process/state-lock.ts')
+  const { resolveStateDir } = await import('../util/process/state-lock.ts')
   const { config: written, rejection } = await loadConfigOrLastValid(options.config, resolveStateDir(options.config))
   if (rejection && !options.onInvalidConfig) throw rejection
   if (rejection) options.onInvalidConfig?.(rejection)
@@ -124,13 +124,13 @@ export async function loadCommandConfig({ options }: Pick<CommandContext, 'optio
   const { asOf } = options
   const config = { ...written, temporal: await selectCommandTemporal(options.config, written.temporal) }
   if (!config.serverSources) return viewConfigAsOf(config, asOf)
-  return viewConfigAsOf(await (await import('../storage/load-inventories.ts')).loadInventories(config, { asOf }), asOf)
+  return viewConfigAsOf(await (await import('../config/discovery/load-inventories.ts')).loadInventories(config, { asOf }), asOf)
 }
 
 /** Returns the settings of the Temporal server in use, which is the standby after a takeover. */
 export async function selectCommandTemporal<T extends TemporalEndpoint>(configFile: string, written: T): Promise<T> {
   if (!written.standby) return written
-  const { resolveStateDir } = await import('../process/state-lock.ts')
+  const { resolveStateDir } = await import('../util/process/state-lock.ts')
   return (await import('../temporal/control-plane.ts')).selectTemporal(written, resolveStateDir(configFile))
 }
 

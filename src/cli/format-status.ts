@@ -1,7 +1,7 @@
 /** Formats the state of sources, replicas and repositories for the terminal. */
-import { getWindowStart } from '../core/pitr-plan.ts'
+import { getWindowStart } from '../core/wal/pitr-plan.ts'
 import { formatBytes, formatConfigSize, formatDuration, formatShortList, formatTimeSpan } from '../core/format.ts'
-import type { RepositoryUsage } from '../core/quota.ts'
+import type { RepositoryUsage } from '../core/retention/quota.ts'
 import type { CatalogListing } from '../repository/catalog/list.ts'
 import {
   formatHealthHeadline,
@@ -10,13 +10,13 @@ import {
   isGroupAlarm,
   type SourceOverview,
   type Overview,
-} from '../status/health.ts'
-import { describeMissedObjective, formatPotentialLoss, type SourceStatus } from '../status/recovery-objectives.ts'
-import type { SourceStats } from '../status/growth-stats.ts'
+} from '../monitoring/status/health.ts'
+import { describeMissedObjective, formatPotentialLoss, type SourceStatus } from '../monitoring/status/recovery-objectives.ts'
+import type { SourceStats } from '../monitoring/status/growth-stats.ts'
 import { formatColumns } from './output.ts'
-import { formatSiteLoss } from '../status/site-loss.ts'
+import { formatSiteLoss } from '../monitoring/status/site-loss.ts'
 import { formatDifferences } from '../contract/warm-standby.ts'
-import { formatStandbyStatus } from '../status/warm-standbys.ts'
+import { formatStandbyStatus } from '../monitoring/status/warm-standbys.ts'
 
 /** Formats a table with the health, the newest recovery point and the newest verified one of each source. `now` is in epoch milliseconds. */
 export function formatSourceTable(sources: readonly SourceOverview[], now = Date.now()): string[] {

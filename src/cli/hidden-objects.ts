@@ -1,8 +1,8 @@
 /** Adds what the repositories know to the error of a command: hidden objects, or the recovery points of a retired source. */
 import type { HoldfastError } from '../core/errors.ts'
-import { parseRepository } from '../schema/repository-url.ts'
-import { findRetiredSource, retiredSourceError } from '../storage/retired-sources.ts'
-import { explainHiddenObjects, suggestUndelete } from '../storage/undelete.ts'
+import { parseRepository } from '../repository/repository-url.ts'
+import { findRetiredSource, retiredSourceError } from '../config/discovery/retired-sources.ts'
+import { explainHiddenObjects, suggestUndelete } from '../repository/undelete.ts'
 import { type CommandContext, loadCommandConfig, withServices } from './context.ts'
 
 /** Returns the error to report. `repository` is the value of `--repository`, which is a URL in an offline restore. */

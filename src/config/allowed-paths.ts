@@ -3,7 +3,7 @@ import { mkdir, readdir } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { join } from 'node:path'
 import { errors } from '../core/errors.ts'
-import { run } from '../process/run.ts'
+import { run } from '../util/process/run.ts'
 import type { Config } from './schema.ts'
 
 /**

@@ -1,6 +1,6 @@
 /** Decides which databases of a server have no backup, or a backup of only some schemas or tables. Performs no I/O. */
 import { isCluster, type LogicalSourceConfig, type PostgresSourceConfig } from './schema.ts'
-import { buildDatabaseSource, isExcluded } from './server-sources.ts'
+import { buildDatabaseSource, isExcluded } from './discovery/server-sources.ts'
 
 /** An entry of `sources`, as the configuration file has it, and the database that its connection names. */
 export interface ConnectedSource {

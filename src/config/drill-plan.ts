@@ -5,7 +5,7 @@ import { NO_SITE } from '../contract/drills.ts'
 import { type Config, configSchema, type DrillConfig } from './schema.ts'
 import { listGroupSources } from './sites.ts'
 import { removeSite } from './without-site.ts'
-import { isCredential, mapSettings } from '../schema/setting-kinds.ts'
+import { isCredential, mapSettings } from '../util/settings/setting-kinds.ts'
 import { findWarmStandby, getHostSite, listSourceArchives } from './lookup.ts'
 
 /** Returns the name of the source, set, failover group or scenario that a drill tests. */

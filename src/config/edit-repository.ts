@@ -3,7 +3,7 @@ import { access, chmod, chown, constants, readFile, realpath, rm, stat } from 'n
 import { dirname } from 'node:path'
 import { isDeepStrictEqual } from 'node:util'
 import { isMap, isNode, isScalar, parse, parseDocument } from 'yaml'
-import { renameDurably, writeSynced } from '../filesystem/durable-files.ts'
+import { renameDurably, writeSynced } from '../util/filesystem/durable-files.ts'
 
 /** New values by key. Undefined removes the key. */
 type RepositoryChanges = Record<string, unknown>

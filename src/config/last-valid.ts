@@ -1,7 +1,7 @@
 /** Keeps a copy of the configuration that `holdfast up` applied last, so that an invalid file does not stop the backups after a restart. */
 import { readFile, rm } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
-import { writeDurably } from '../filesystem/durable-files.ts'
+import { writeDurably } from '../util/filesystem/durable-files.ts'
 import { loadConfigText } from './load.ts'
 import { readConfigFile } from './read-file.ts'
 import type { Config } from './schema.ts'

@@ -2,17 +2,17 @@
 import { dirname, resolve } from 'node:path'
 import { type Document, LineCounter, parseDocument } from 'yaml'
 import { errors, type HoldfastError } from '../core/errors.ts'
-import { isAccessiblePath } from '../filesystem/missing-files.ts'
+import { isAccessiblePath } from '../util/filesystem/missing-files.ts'
 import { explainIssue } from './error-messages.ts'
 import { validateSemantics } from './validate.ts'
 import { type ConfigProblem, findLine, formatConfigPath, type LocatedProblem } from './locate-problems.ts'
 import { DEFAULT_CONFIG_FILE, readConfigFile } from './read-file.ts'
 import { type Config, configSchema } from './schema.ts'
 import { findSourceGroup, listSourceNodes } from './sites.ts'
-import { separateServerSources } from './server-sources.ts'
-import { registerSecretCommands } from '../schema/secret-commands.ts'
-import { listCommandReferences, mapFileReferences } from '../schema/secrets.ts'
-import { isPath, isVerbatim, listSettings, mapSettings, type Setting } from '../schema/setting-kinds.ts'
+import { separateServerSources } from './discovery/server-sources.ts'
+import { registerSecretCommands } from '../util/settings/secret-commands.ts'
+import { listCommandReferences, mapFileReferences } from '../util/settings/secrets.ts'
+import { isPath, isVerbatim, listSettings, mapSettings, type Setting } from '../util/settings/setting-kinds.ts'
 
 /**
  * Reads a configuration file and makes its local paths absolute. Its `secretCommands` become available to `resolveSecret`.

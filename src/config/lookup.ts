@@ -1,13 +1,13 @@
 /** Lookups in the configuration: entries by name, and the repositories and WAL archives that belong to a source. */
 import { errors } from '../core/errors.ts'
-import { kindOfSchedule } from '../core/ids.ts'
+import { kindOfSchedule } from '../core/points/ids.ts'
 import { suggestName } from '../core/spelling.ts'
-import { ENTRY_RANGE_PATTERN } from '../core/wal-entry-ranges.ts'
+import { ENTRY_RANGE_PATTERN } from '../core/wal/entry-ranges.ts'
 import type { EngineRepository } from '../driver-kit/description.ts'
 import { type Config, type DrillConfig, isPostgres, type PostgresSourceConfig, type SourceConfig } from './schema.ts'
 import { getTraits } from '../drivers/registry.ts'
 import { listGroupServers } from './nodes.ts'
-import { isDump } from './sources.ts'
+import { isDump } from './sections/sources.ts'
 
 /**
  * Returns the entry with this name from a section of the configuration.

@@ -1,14 +1,14 @@
 /** Combines the retention settings of a source and of its schedules into the effective rules. */
 import { isDeepStrictEqual } from 'node:util'
-import { findOpenGap } from '../core/backup-gap.ts'
-import { kindOfSchedule } from '../core/ids.ts'
-import type { PointSummary } from '../core/records.ts'
-import type { RetentionRules } from '../core/retention-policy.ts'
-import { longestInterval, parseCalendar } from '../core/schedule-calendar.ts'
-import { parseShrinkThreshold } from '../core/shrink.ts'
+import { findOpenGap } from '../core/retention/backup-gap.ts'
+import { kindOfSchedule } from '../core/points/ids.ts'
+import type { PointSummary } from '../core/records/schemas.ts'
+import type { RetentionRules } from '../core/retention/retention-policy.ts'
+import { longestInterval, parseCalendar } from '../core/time/schedule-calendar.ts'
+import { parseShrinkThreshold } from '../core/retention/shrink.ts'
 import { hasOriginalBackups, findWarmStandby } from './lookup.ts'
 import type { Config, SourceConfig } from './schema.ts'
-import { DEFAULT_KEEP_LAST } from '../schema/retention.ts'
+import { DEFAULT_KEEP_LAST } from '../driver-kit/retention-config.ts'
 import { DRIVERS } from '../drivers/registry.ts'
 
 type RetentionSettings = Pick<SourceConfig, 'driver' | 'retention' | 'schedules'>

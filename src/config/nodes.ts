@@ -1,7 +1,7 @@
 /** Lists the servers on which a source or a site of a failover group can run. */
-import type { NodeConfig } from '../schema/nodes.ts'
+import type { NodeConfig } from '../postgres/patroni/config.ts'
 import type { FailoverGroupConfig, SiteConfig } from './schema.ts'
-import { formatConnection, parseConnection } from '../postgres/conninfo.ts'
+import { formatConnection, parseConnection } from '../postgres/connection/conninfo.ts'
 
 /** The settings of a site as they apply to one of its servers. `address` is the server's own. */
 export type SiteServer = Omit<SiteConfig, 'nodes'> & Pick<NodeConfig, 'patroniUrl'>

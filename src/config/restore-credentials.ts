@@ -8,12 +8,12 @@
 import { basename, dirname, join, resolve } from 'node:path'
 import { errors, type HoldfastError } from '../core/errors.ts'
 import { DRIVERS, getTraits } from '../drivers/registry.ts'
-import { hideSecret } from '../observability/redaction.ts'
-import { trackLogin } from '../postgres/configured-connection.ts'
-import { type ConnectionParams, formatConnection, parseConnection, parseKeywordValues } from '../postgres/conninfo.ts'
+import { hideSecret } from '../util/logging/redaction.ts'
+import { trackLogin } from '../postgres/connection/configured-connection.ts'
+import { type ConnectionParams, formatConnection, parseConnection, parseKeywordValues } from '../postgres/connection/conninfo.ts'
 import type { Config, SourceConfig } from './schema.ts'
-import { resolveSecret } from '../schema/secrets.ts'
-import { getKind, isCredential } from '../schema/setting-kinds.ts'
+import { resolveSecret } from '../util/settings/secrets.ts'
+import { getKind, isCredential } from '../util/settings/setting-kinds.ts'
 
 /** Matches the parameters that decide where a session goes, including the private ones for bastions and replicas. */
 const ADDRESS_PARAMETER = /^(host|hostaddr|port|dbname|holdfast_.*)$/

@@ -1,15 +1,15 @@
 /** Resolves the name of a server and of a database to the destination of a restore. */
 import type { ServerDestination } from '../contract/instances.ts'
 import { errors } from '../core/errors.ts'
-import { selectServer } from '../postgres/client.ts'
-import { resolveConnection } from '../postgres/configured-connection.ts'
-import { parseConnection } from '../postgres/conninfo.ts'
-import { isSameServer } from '../postgres/login-rights.ts'
+import { selectServer } from '../postgres/connection/client.ts'
+import { resolveConnection } from '../postgres/connection/configured-connection.ts'
+import { parseConnection } from '../postgres/connection/conninfo.ts'
+import { isSameServer } from '../postgres/privileges/login-rights.ts'
 import { getConfigEntry } from './lookup.ts'
 import { type Config, isDump } from './schema.ts'
 import type { CheckOutcome } from '../contract/drills.ts'
-import type { SourceConfig } from './sources.ts'
-import { runUserChecks } from '../postgres/verification-checks.ts'
+import type { SourceConfig } from './sections/sources.ts'
+import { runUserChecks } from '../postgres/verify/verification-checks.ts'
 
 interface SourceConnections {
   config: Config

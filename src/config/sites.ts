@@ -2,7 +2,7 @@
 import { getHostSite, getSourceConfig } from './lookup.ts'
 import { type Config, type FailoverGroupConfig, isCluster, usesPgbackrest } from './schema.ts'
 import { getTraits } from '../drivers/registry.ts'
-import type { NodeConfig } from '../schema/nodes.ts'
+import type { NodeConfig } from '../postgres/patroni/config.ts'
 import { listGroupServers } from './nodes.ts'
 
 /**

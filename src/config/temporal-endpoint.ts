@@ -4,7 +4,7 @@ import { readFile, writeFile } from 'node:fs/promises'
 import { getCompileCacheDir } from 'node:module'
 import { join, resolve } from 'node:path'
 import { VERSION } from '../core/version.ts'
-import type { TemporalEndpoint } from '../network/temporal-connection.ts'
+import type { TemporalEndpoint } from '../util/network/temporal-connection.ts'
 import { readConfigFile } from './read-file.ts'
 
 /**

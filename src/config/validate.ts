@@ -3,19 +3,19 @@
  *
  * The checks run on the raw YAML value, so that problems are reported together with schema errors. Values of the wrong type are skipped.
  */
-import { parseCalendar, shortestInterval } from '../core/schedule-calendar.ts'
+import { parseCalendar, shortestInterval } from '../core/time/schedule-calendar.ts'
 import { parseDurationSeconds } from '../core/format.ts'
 import { messageOf } from '../core/errors.ts'
-import { kindOfSchedule } from '../core/ids.ts'
-import { sortByDependencies } from '../core/sets.ts'
-import { isArchiveClass } from '../core/storage-classes.ts'
-import { parseDateRange, parseWeeklyWindow } from '../core/time-windows.ts'
+import { kindOfSchedule } from '../core/points/ids.ts'
+import { sortByDependencies } from '../core/points/sets.ts'
+import { isArchiveClass } from '../core/retention/storage-classes.ts'
+import { parseDateRange, parseWeeklyWindow } from '../core/time/time-windows.ts'
 import { NO_SITE } from '../contract/drills.ts'
 import { didYouMean } from '../core/spelling.ts'
 import type { ConfigPath } from './locate-problems.ts'
-import { canAnnounceDrills } from '../schema/drills.ts'
-import { SCHEDULE_RULES } from '../schema/retention.ts'
-import { usesPgbackrest } from './sources.ts'
+import { canAnnounceDrills } from './sections/drills.ts'
+import { SCHEDULE_RULES } from '../driver-kit/retention-config.ts'
+import { usesPgbackrest } from './sections/sources.ts'
 
 type Report = (path: ConfigPath, message: string) => void
 type Fields = Record<string, unknown>

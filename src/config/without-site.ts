@@ -3,8 +3,8 @@ import type { SiteOutage } from '../contract/drills.ts'
 import { getHostSite, getSourceConfig, listArchiveRepositories, listEngineRepositories, listReplicaTargets } from './lookup.ts'
 import type { Config, FailoverGroupConfig, SourceConfig } from './schema.ts'
 import { listGroupSources, listSourceHosts } from './sites.ts'
-import type { NodeConfig } from '../schema/nodes.ts'
-import { isCluster } from './sources.ts'
+import type { NodeConfig } from '../postgres/patroni/config.ts'
+import { isCluster } from './sections/sources.ts'
 
 /**
  * Removes the repositories, hosts and servers that are in the lost site or name no site. Each source and WAL archive moves to its first

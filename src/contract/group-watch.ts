@@ -1,5 +1,5 @@
 /** The observations of the `watchGroups` workflow, and the record of a fence that a host completed after a promotion. */
-import type { TimelineFork } from '../core/wal-lsns.ts'
+import type { TimelineFork } from '../core/wal/lsns.ts'
 
 /** The workflow type and ID of the one workflow that probes all failover groups. */
 export const WATCH_GROUPS = 'watchGroups'

@@ -1,6 +1,6 @@
 /** Schemas of the fields that the inputs of several workflows share. */
 import { z } from 'zod'
-import { FALLBACK_TAG, IMPORTED_TAG } from '../core/ids.ts'
+import { FALLBACK_TAG, IMPORTED_TAG } from '../core/points/ids.ts'
 
 export const source = z.string().min(1, 'use the name of a source in holdfast.yaml, like orders')
 export const group = z.string().min(1, 'use the name of a group in failoverGroups of holdfast.yaml, like orders')

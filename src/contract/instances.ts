@@ -1,6 +1,6 @@
 /** The description of restored instances, for the command line, the web UI and the API. */
 import { z } from 'zod'
-import { isoTime } from '../core/records.ts'
+import { isoTime } from '../core/records/schemas.ts'
 
 const listedInstanceSchema = z.object({
   source: z.string(),

@@ -1,6 +1,6 @@
 /** Constants that clients, workers and workflows share: task queues, priorities and roles. */
-export { POINT_KINDS } from '../core/ids.ts'
-export { VERIFICATION_DEPTHS } from '../core/verification-depths.ts'
+export { POINT_KINDS } from '../core/points/ids.ts'
+export { VERIFICATION_DEPTHS } from '../core/points/verification-depths.ts'
 
 /** The task queue for workflows and lightweight activities. */
 export const CONTROL_QUEUE = 'holdfast'

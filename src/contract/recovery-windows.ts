@@ -1,5 +1,5 @@
 /** The recovery windows that the worker of a database host reports. */
-import type { RecoveryWindows } from '../core/pitr-plan.ts'
+import type { RecoveryWindows } from '../core/wal/pitr-plan.ts'
 
 /** The time ranges that archived WAL can recover to. `inspectedAt` is the time when the archive was read, in epoch milliseconds. */
 export interface ObservedWindows extends RecoveryWindows {

@@ -17,7 +17,7 @@ export interface DriverContext {
    * rejects.
    */
   signal: AbortSignal
-  /** Reports progress to the operator. A new phase or a changed amount also resets the stall timeout; see src/concurrency/watchdog.ts. */
+  /** Reports progress to the operator. A new phase or a changed amount also resets the stall timeout; see src/util/concurrency/watchdog.ts. */
   onProgress(progress: Progress): void
   /** Throws CANCELLED if Temporal has given up on this activity attempt. Call this method right before a step that must not run twice. */
   requireCurrent?(): Promise<void>

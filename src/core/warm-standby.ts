@@ -1,9 +1,9 @@
 /** Decides which recovery point a warm standby should have, and which ones retention keeps for it. */
-import { isAbandonedPoint } from './forked-history.ts'
-import type { PointSummary, Shrink } from './records.ts'
-import { isFutureDated, newestFirst } from './select-point.ts'
-import { findUnacceptedShrink } from './shrink.ts'
-import { describeVerificationFailure, isDamaged } from './verification-failures.ts'
+import { isAbandonedPoint } from './points/forked-history.ts'
+import type { PointSummary, Shrink } from './records/schemas.ts'
+import { isFutureDated, newestFirst } from './points/select-point.ts'
+import { findUnacceptedShrink } from './retention/shrink.ts'
+import { describeVerificationFailure, isDamaged } from './points/verification-failures.ts'
 
 /** Returns the backups that a standby applies by itself, newest first. `shrink` holds back all backups since the source shrank. */
 export function listApplicablePoints(points: readonly PointSummary[], now: number): { points: PointSummary[]; shrink?: Shrink } {

@@ -1,14 +1,14 @@
 /** Interfaces for the optional capabilities of a driver: snapshots, point-in-time recovery, external repositories and import. */
 import type { ArchiveExpiry, SnapshotExpiry, WalCatchUp } from '../contract/results.ts'
-import type { PointKind } from '../core/ids.ts'
-import type { RecoveryWindows } from '../core/pitr-plan.ts'
+import type { PointKind } from '../core/points/ids.ts'
+import type { RecoveryWindows } from '../core/wal/pitr-plan.ts'
 import type { DriverContext } from '../core/progress.ts'
-import type { Manifest, VerificationCheck } from '../core/records.ts'
+import type { Manifest, VerificationCheck } from '../core/records/schemas.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArchivedWalFile } from '../repository/wal/list.ts'
 import type { BackupRequest, Job, ReplayStopTarget, SnapshotHandle, SourceContext } from './job.ts'
-import type { BackupOutput } from '../core/driver-results.ts'
-import type { WalPrunePlan } from '../core/wal-retention.ts'
+import type { BackupOutput } from '../core/records/driver-results.ts'
+import type { WalPrunePlan } from '../core/wal/wal-retention.ts'
 import type { Warning } from '../core/warnings.ts'
 
 /**

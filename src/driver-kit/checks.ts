@@ -1,6 +1,6 @@
 /** Builds the checks of a preflight and of a verification, including the comparison of inventories. */
 import { errors, hasErrorCode, messageOf } from '../core/errors.ts'
-import type { Inventory, Manifest, VerificationCheck } from '../core/records.ts'
+import type { Inventory, Manifest, VerificationCheck } from '../core/records/schemas.ts'
 import type { SourcePreflightCheck } from './job.ts'
 
 const preflightCheck =

@@ -2,7 +2,7 @@
 import { join } from 'node:path'
 import { hasErrorCode, messageOf } from '../core/errors.ts'
 import { toWarnings, type Warning } from '../core/warnings.ts'
-import { openJournal } from '../filesystem/durable-files.ts'
+import { openJournal } from '../util/filesystem/durable-files.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult } from './driver.ts'
 import { createMarkedDir, ensureMarkedDir, removeMarkedDir } from './scratch-dir.ts'
 

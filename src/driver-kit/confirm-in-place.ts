@@ -4,7 +4,7 @@
 import { formatRestoreCommand } from '../contract/restore-request.ts'
 import { formatTimeSpan } from '../core/format.ts'
 import { errors, type HoldfastError } from '../core/errors.ts'
-import type { Manifest } from '../core/records.ts'
+import type { Manifest } from '../core/records/schemas.ts'
 import type { LiveTarget, RestoreDiff } from './driver.ts'
 
 /** Formats what the operator should check before confirming, with the effects of the restore in parentheses. */

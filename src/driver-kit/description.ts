@@ -1,7 +1,7 @@
 /** The static description of a driver and its sources. Code outside the drivers reads this, and never the settings of a particular driver. */
 import type { z } from 'zod'
-import type { BackupFormat } from '../core/driver-results.ts'
-import type { SshHost } from '../network/ssh-options.ts'
+import type { BackupFormat } from '../core/records/driver-results.ts'
+import type { SshHost } from '../util/network/ssh-options.ts'
 
 /** A repository in which pgBackRest keeps the backups and the WAL of a source. */
 export interface EngineRepository {

@@ -4,11 +4,11 @@
  * A driver does not depend on Temporal, the repository layout or the location of the configuration file. Any process may be killed at any
  * time, so every method must be safe to repeat. test/conformance/driver.ts tests each driver against this contract.
  */
-import type { VerificationCheck } from '../core/records.ts'
+import type { VerificationCheck } from '../core/records/schemas.ts'
 import type { ExternalRepository, Importer, PointInTime, Snapshots } from './capabilities.ts'
 import type { BackupJob, DriverRestoreOptions, Job, PreflightResult, RestoreJob, RestoreOutput, ScratchJob, VerifyJob } from './job.ts'
-import type { BackupOutput } from '../core/driver-results.ts'
-import type { Increments } from '../core/delta-policy.ts'
+import type { BackupOutput } from '../core/records/driver-results.ts'
+import type { Increments } from '../core/points/delta-policy.ts'
 import type { Warning } from '../core/warnings.ts'
 
 /** Backs up, restores and verifies the sources of one engine. `C` is the configuration of a source. */

@@ -1,9 +1,9 @@
 /** The arguments that Holdfast passes to a driver, and the results that a driver returns. */
 import type { ServerDestination } from '../contract/instances.ts'
-import type { HealthCheckResult } from '../core/driver-results.ts'
-import type { PointKind } from '../core/ids.ts'
+import type { HealthCheckResult } from '../core/records/driver-results.ts'
+import type { PointKind } from '../core/points/ids.ts'
 import type { DriverContext } from '../core/progress.ts'
-import type { Artifact, Manifest, PointSummary } from '../core/records.ts'
+import type { Artifact, Manifest, PointSummary } from '../core/records/schemas.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { FetchableWalArchive } from '../repository/wal/layout.ts'

@@ -8,8 +8,8 @@
 import { lstat, mkdir, readdir, readlink, rename, rm, rmdir, stat } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { ignoreErrno } from '../core/errors.ts'
-import { renameDurably, syncFolder } from '../filesystem/durable-files.ts'
-import { pathExists } from '../filesystem/missing-files.ts'
+import { renameDurably, syncFolder } from '../util/filesystem/durable-files.ts'
+import { pathExists } from '../util/filesystem/missing-files.ts'
 import { copyAttributes, copyLink } from './site-files.ts'
 
 /** A symbolic link in a live directory whose target holds data. All three directories are on the same file system. */

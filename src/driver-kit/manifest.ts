@@ -1,7 +1,7 @@
 /** Helpers for drivers that read a recovery point: its parts and its inventory totals. */
 import { buffer } from 'node:stream/consumers'
 import { errors } from '../core/errors.ts'
-import type { Artifact, Inventory, Manifest } from '../core/records.ts'
+import type { Artifact, Inventory, Manifest } from '../core/records/schemas.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 
 /**

@@ -2,8 +2,8 @@
 import { readdir, realpath } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors } from '../core/errors.ts'
-import type { OmissionReason } from '../core/omissions.ts'
-import { STATE_LOCK_FILE } from '../process/state-lock.ts'
+import type { OmissionReason } from '../core/points/omissions.ts'
+import { STATE_LOCK_FILE } from '../util/process/state-lock.ts'
 import { REPOSITORY_ID_KEY } from '../repository/stores/repository-id.ts'
 import { SCRATCH_MARKER_FILE } from './scratch-dir.ts'
 

@@ -1,7 +1,7 @@
 /** Writes an artifact piece by piece while it is being uploaded. */
 import { once } from 'node:events'
 import { PassThrough, type Readable } from 'node:stream'
-import type { Artifact } from '../core/records.ts'
+import type { Artifact } from '../core/records/schemas.ts'
 
 /** The writing end of an upload. The caller must call `end` or `abort`. */
 export interface PartWriter {

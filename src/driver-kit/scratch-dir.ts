@@ -7,9 +7,9 @@ import { createHash } from 'node:crypto'
 import { chmod, chown, lstat, mkdir, readdir, readlink, rm, symlink, utimes, writeFile } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
 import { errors, messageOf } from '../core/errors.ts'
-import { resolveRunAsUser } from '../process/launch.ts'
-import { run } from '../process/run.ts'
-import { ifMissing, pathExists } from '../filesystem/missing-files.ts'
+import { resolveRunAsUser } from '../util/process/launch.ts'
+import { run } from '../util/process/run.ts'
+import { ifMissing, pathExists } from '../util/filesystem/missing-files.ts'
 
 /** The file that identifies the scratch directory of a restore. */
 export const SCRATCH_MARKER_FILE = '.holdfast-scratch'

@@ -21,8 +21,8 @@ import {
 } from 'node:fs/promises'
 import { join } from 'node:path'
 import { hasErrnoCode, errors, ignoreErrno, messageOf } from '../core/errors.ts'
-import { noteProgress } from '../concurrency/watchdog.ts'
-import { ifMissing } from '../filesystem/missing-files.ts'
+import { noteProgress } from '../util/concurrency/watchdog.ts'
+import { ifMissing } from '../util/filesystem/missing-files.ts'
 
 /** Larger files, usually logs, are hard-linked instead of copied, so that they cost neither downtime nor disk space. */
 const MAX_COPY_BYTES = 4 * 1024 * 1024

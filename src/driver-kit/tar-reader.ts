@@ -2,7 +2,7 @@
 import { setImmediate } from 'node:timers/promises'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, type HoldfastError } from '../core/errors.ts'
-import { ByteReader } from '../process/byte-reader.ts'
+import { ByteReader } from '../util/process/byte-reader.ts'
 
 /**
  * A piece of a tar stream. Each member yields one `header`, any number of `data`, `hole` and `filler` pieces, and one `end`.

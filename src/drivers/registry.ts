@@ -13,8 +13,8 @@ import { rocksdb } from './rocksdb/config.ts'
 import { sqlite } from './sqlite/config.ts'
 import { temporal } from './temporal/config.ts'
 import { vault } from './vault/config.ts'
-import type { BackupFormat } from '../core/driver-results.ts'
-import type { KNOWN_DRIVERS } from '../core/record-features.ts'
+import type { BackupFormat } from '../core/records/driver-results.ts'
+import type { KNOWN_DRIVERS } from '../core/records/record-features.ts'
 import type { SourceTraits } from '../driver-kit/description.ts'
 
 /** The description and the lazy loader of each driver, by the value of a source's `driver`. */

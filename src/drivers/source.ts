@@ -6,8 +6,8 @@
 import { dirname } from 'node:path'
 import { amendError, errors, hasErrorCode, HoldfastError, messageOf } from '../core/errors.ts'
 import { createSilentContext, type DriverContext } from '../core/progress.ts'
-import type { Manifest } from '../core/records.ts'
-import { requireResponsive } from '../filesystem/mounts.ts'
+import type { Manifest } from '../core/records/schemas.ts'
+import { requireResponsive } from '../util/filesystem/mounts.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { ConfirmedJob, Driver, InPlace, LiveTarget, RestoreOption } from '../driver-kit/driver.ts'
@@ -22,7 +22,7 @@ import type {
   VerifyJob,
 } from '../driver-kit/job.ts'
 import { requireConfirmed } from '../driver-kit/confirm-in-place.ts'
-import { requireFreeSpace } from '../filesystem/free-space.ts'
+import { requireFreeSpace } from '../util/filesystem/free-space.ts'
 import { createMarkedDir, ensureMarkedDir, removeMarkedDir, requireMarkedDir } from '../driver-kit/scratch-dir.ts'
 import { removeServerDir } from '../driver-kit/scratch-server.ts'
 

@@ -4,8 +4,8 @@
  */
 import { chown, mkdir, readdir, rename, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { run } from '../process/run.ts'
-import { ifMissing } from '../filesystem/missing-files.ts'
+import { run } from '../util/process/run.ts'
+import { ifMissing } from '../util/filesystem/missing-files.ts'
 import { type Site, toSiteCommand } from './site.ts'
 
 /** A file in pg_wal to be archived. */

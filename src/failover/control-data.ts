@@ -2,11 +2,11 @@
 import { chown, copyFile, mkdir, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors } from '../core/errors.ts'
-import { parseLsn } from '../core/wal-lsns.ts'
+import { parseLsn } from '../core/wal/lsns.ts'
 import { parseControlData } from '../postgres/programs.ts'
-import { run } from '../process/run.ts'
-import { pathExists } from '../filesystem/missing-files.ts'
-import { createProcessTempDir } from '../filesystem/process-temp-dir.ts'
+import { run } from '../util/process/run.ts'
+import { pathExists } from '../util/filesystem/missing-files.ts'
+import { createProcessTempDir } from '../util/filesystem/process-temp-dir.ts'
 
 export interface SiteControlData {
   /** Cluster state, such as `shut down`, `in production` or `in archive recovery`. */

@@ -8,12 +8,12 @@
 import { chmod, mkdir, readdir, readFile, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { amendError, errors, HoldfastError, ignoreErrno } from '../core/errors.ts'
-import { type Command, describeCommand } from '../process/command.ts'
-import { DENIED, listPids, readAsOwners, readProc, readStatus, sendSignal } from '../process/procfs.ts'
-import { run, type RunOptions, type RunResult } from '../process/run.ts'
-import { until } from '../concurrency/wait.ts'
-import { syncFolder, writeSynced } from '../filesystem/durable-files.ts'
-import { ifMissing } from '../filesystem/missing-files.ts'
+import { type Command, describeCommand } from '../util/process/command.ts'
+import { DENIED, listPids, readAsOwners, readProc, readStatus, sendSignal } from '../util/process/procfs.ts'
+import { run, type RunOptions, type RunResult } from '../util/process/run.ts'
+import { until } from '../util/concurrency/wait.ts'
+import { syncFolder, writeSynced } from '../util/filesystem/durable-files.ts'
+import { ifMissing } from '../util/filesystem/missing-files.ts'
 
 /** The fields of a site that the epoch functions need. */
 export interface EpochSite {

@@ -8,8 +8,8 @@ import { isDeepStrictEqual } from 'node:util'
 import type { FailoverGroupConfig } from '../config/schema.ts'
 import type { PendingFence, PromotionRecords, SiteHistory } from '../contract/group-watch.ts'
 import { quoteShellArg } from '../core/shell.ts'
-import type { TimelineFork } from '../core/wal-lsns.ts'
-import { ifMissing } from '../filesystem/missing-files.ts'
+import type { TimelineFork } from '../core/wal/lsns.ts'
+import { ifMissing } from '../util/filesystem/missing-files.ts'
 import { type EpochSite, epochFolder, writeEpochFolderFile } from './epoch.ts'
 
 /** Matches the intent file of a promotion. */

@@ -1,8 +1,8 @@
 /** Configuration fields shared by all PostgreSQL sources. */
 import { z } from 'zod'
-import { buildRestoreSchema, buildVerifySchema, checkNameSchema, commonSourceFields } from '../schema/source-common.ts'
-import { bastionSchema } from '../schema/ssh.ts'
-import { address, binDir, name, osUser } from '../schema/values.ts'
+import { buildRestoreSchema, buildVerifySchema, checkNameSchema, commonSourceFields } from '../driver-kit/source-config.ts'
+import { bastionSchema } from '../util/settings/ssh.ts'
+import { address, binDir, name, osUser } from '../util/settings/values.ts'
 import type { SourceTraits } from '../driver-kit/description.ts'
 
 /** Zod schemas of the configuration fields that all PostgreSQL sources share. */

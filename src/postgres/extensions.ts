@@ -4,8 +4,8 @@
  * The SQL in this file runs with only system schemas on the search path, and as a superuser, except for the probes of a restore in place.
  * `@extschema@` stands for the schema of the extension, as in an extension's own scripts.
  */
-import type { Manifest } from '../core/records.ts'
-import { type Client, queryRows } from './client.ts'
+import type { Manifest } from '../core/records/schemas.ts'
+import { type Client, queryRows } from './connection/client.ts'
 
 /** The steps that a restore and a verification need for one extension. */
 interface ExtensionSupport {

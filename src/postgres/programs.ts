@@ -2,9 +2,9 @@
 import { glob, readFile, realpath, stat } from 'node:fs/promises'
 import { delimiter, join } from 'node:path'
 import { errors } from '../core/errors.ts'
-import { findProgram } from '../process/command.ts'
-import { run } from '../process/run.ts'
-import { type Client, queryValue } from './client.ts'
+import { findProgram } from '../util/process/command.ts'
+import { run } from '../util/process/run.ts'
+import { type Client, queryValue } from './connection/client.ts'
 
 /** A configuration whose `binDir`, the directory of the PostgreSQL programs, is known. */
 export type WithPrograms<C> = C & { binDir: string }

@@ -3,9 +3,9 @@ import { once } from 'node:events'
 import { describeMissingRecords } from '../contract/expected-records.ts'
 import type { PitrTarget } from '../contract/inputs.ts'
 import { HoldfastError } from '../core/errors.ts'
-import { isAbandonedPoint } from '../core/forked-history.ts'
-import { indexPoints } from '../core/point-index.ts'
-import type { PointSummary } from '../core/records.ts'
+import { isAbandonedPoint } from '../core/points/forked-history.ts'
+import { indexPoints } from '../core/points/point-index.ts'
+import type { PointSummary } from '../core/records/schemas.ts'
 import {
   type PointSelection,
   chooseNamedPoint,
@@ -14,16 +14,16 @@ import {
   describeUnverifiedChoice,
   isPointAlias,
   requireDefaultPoint,
-} from '../core/select-point.ts'
-import { chooseForRestore } from '../core/shrink.ts'
-import { findArchiveClass } from '../core/storage-classes.ts'
+} from '../core/points/select-point.ts'
+import { chooseForRestore } from '../core/retention/shrink.ts'
+import { findArchiveClass } from '../core/retention/storage-classes.ts'
 import { createDamageTest } from '../core/warm-standby.ts'
 import { type Warning, toWarnings } from '../core/warnings.ts'
-import { readLiveTable } from '../postgres/live-tables.ts'
+import { readLiveTable } from '../postgres/restore/live-tables.ts'
 import { parsePointKey, sourcePrefix } from '../repository/catalog/layout.ts'
 import { checkNewerPoints } from '../repository/catalog/newer-records.ts'
 import { type CatalogProblem, needsUpgrade } from '../repository/catalog/signed-records.ts'
-import { proposeTablePoint } from '../storage/table-history.ts'
+import { proposeTablePoint } from '../repository/catalog/table-history.ts'
 import { chooseBaseBackup } from './choose-base-backup.ts'
 import { type RepositoryListing, findFaultyOriginals, rankRepository, searchRepositories, type PointOrigin } from './search-repositories.ts'
 import { type PointLister, type SourceRepositories, createPointLister } from './source-repositories.ts'

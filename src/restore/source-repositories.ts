@@ -1,16 +1,16 @@
 /** Reads the recovery points and the WAL of one source in all its repositories. */
 import { getSourceConfig, listSourceRepositories, selectRepositories } from '../config/lookup.ts'
-import { markArchivedForks } from '../core/forked-history.ts'
-import type { RecoveryWindows } from '../core/pitr-plan.ts'
-import type { PointSummary } from '../core/records.ts'
-import { addRepairs } from '../core/repairs.ts'
+import { markArchivedForks } from '../core/points/forked-history.ts'
+import type { RecoveryWindows } from '../core/wal/pitr-plan.ts'
+import type { PointSummary } from '../core/records/schemas.ts'
+import { addRepairs } from '../core/points/repairs.ts'
 import { usesPgbackrest } from '../drivers/postgres-physical/config.ts'
 import type { Source } from '../drivers/source.ts'
 import type { Catalog } from '../repository/catalog/catalog.ts'
 import type { Store } from '../repository/stores/store.ts'
-import type { OpenedServices } from '../status/opened-services.ts'
-import { type CollectorOptions, createWalInspector } from '../status/recovery-windows.ts'
-import { withRepositoryTimeout } from '../storage/select-readable-replica.ts'
+import type { OpenedServices } from '../monitoring/status/opened-services.ts'
+import { type CollectorOptions, createWalInspector } from '../monitoring/status/recovery-windows.ts'
+import { withRepositoryTimeout } from '../config/select-readable-replica.ts'
 
 /** The operations on the archived WAL of one repository that the choice of a recovery point needs. */
 export type WalReader = Pick<NonNullable<Source['pointInTime']>, 'plan' | 'window'>

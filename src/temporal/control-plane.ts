@@ -1,9 +1,9 @@
 /** Finds the control plane that a process must use: the Temporal server of the newest takeover that it can learn of. */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import { isNewerTakeover, selectNewestTakeover, type Takeover } from '../core/takeovers.ts'
-import { readJson, writeDurably } from '../filesystem/durable-files.ts'
-import { type TemporalEndpoint, withShortConnection } from '../network/temporal-connection.ts'
+import { isNewerTakeover, selectNewestTakeover, type Takeover } from '../core/records/takeovers.ts'
+import { readJson, writeDurably } from '../util/filesystem/durable-files.ts'
+import { type TemporalEndpoint, withShortConnection } from '../util/network/temporal-connection.ts'
 import { readOwnership, type Ownership } from './notices.ts'
 
 /** How long a command waits for the standby Temporal before it goes on without its answer. */

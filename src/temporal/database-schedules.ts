@@ -1,7 +1,7 @@
 /** Keeps the schedules of discovered databases up to date without `holdfast apply`. */
 import type { Client } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
-import { isDropped } from '../config/server-sources.ts'
+import { isDropped } from '../config/discovery/server-sources.ts'
 import { readOwnership } from './notices.ts'
 import { createSchedule, ignoreMissingSchedule, planSchedules, SCHEDULE_PREFIX, SERVER_MEMO_KEY } from './schedules.ts'
 

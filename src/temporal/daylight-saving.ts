@@ -3,7 +3,7 @@
  * Such runs are moved to another time on the same day.
  */
 import { type CalendarSpec, MONTHS } from '@temporalio/client'
-import { type Calendar, DAYS, findClockChanges, findMovedRuns, type MovedRun } from '../core/schedule-calendar.ts'
+import { type Calendar, DAYS, findClockChanges, findMovedRuns, type MovedRun } from '../core/time/schedule-calendar.ts'
 
 /**
  * The years for which clock changes are computed. The calendar repeats every 28 years, so this range covers every date that a rule like

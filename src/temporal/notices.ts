@@ -3,7 +3,7 @@
  * process, so they reach the command line, the web UI, the metrics and the notifications.
  */
 import type { Client } from '@temporalio/client'
-import { isNewerTakeover, type Takeover } from '../core/takeovers.ts'
+import { isNewerTakeover, type Takeover } from '../core/records/takeovers.ts'
 
 /** The text of each notice. An empty text means that there is no problem, and undefined that it was never checked. */
 export interface Notices {

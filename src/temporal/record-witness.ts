@@ -3,7 +3,7 @@ import type { Client } from '@temporalio/client'
 import { applyChange, EXPECTED_RECORDS, type ExpectedRecords } from '../contract/expected-records.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import { errors, messageOf } from '../core/errors.ts'
-import { logger } from '../observability/logger.ts'
+import { logger } from '../util/logging/logger.ts'
 import type { RecordWitness } from '../repository/catalog/signed-records.ts'
 import { ignoreMissingWorkflow } from './group-watch.ts'
 

@@ -1,11 +1,11 @@
 /** Claims the repositories for a control plane, and checks that no other control plane has claimed them since. */
 import { hostname } from 'node:os'
 import type { Client } from '@temporalio/client'
-import { until } from '../concurrency/wait.ts'
+import { until } from '../util/concurrency/wait.ts'
 import type { Config } from '../config/schema.ts'
 import { errors, messageOf } from '../core/errors.ts'
-import type { PointSummary } from '../core/records.ts'
-import { isNewerTakeover, selectNewestTakeover, type Takeover, takenOverError } from '../core/takeovers.ts'
+import type { PointSummary } from '../core/records/schemas.ts'
+import { isNewerTakeover, selectNewestTakeover, type Takeover, takenOverError } from '../core/records/takeovers.ts'
 import type { Catalog } from '../repository/catalog/catalog.ts'
 import { readOwnership, writeOwnership } from './notices.ts'
 

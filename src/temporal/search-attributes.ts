@@ -3,7 +3,7 @@ import type { Client } from '@temporalio/client'
 import type { SearchAttributeType } from '@temporalio/common'
 import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
 import { errors, messageOf } from '../core/errors.ts'
-import { until } from '../concurrency/wait.ts'
+import { until } from '../util/concurrency/wait.ts'
 
 type Attribute = { name: string; type: SearchAttributeType }
 

@@ -2,9 +2,9 @@
 import { rename, rm, writeFile } from 'node:fs/promises'
 import { errors } from '../core/errors.ts'
 import { quoteShellArg } from '../core/shell.ts'
-import { requireFreeSpace } from '../filesystem/free-space.ts'
-import { ifMissing, pathExists } from '../filesystem/missing-files.ts'
-import { run } from '../process/run.ts'
+import { requireFreeSpace } from '../util/filesystem/free-space.ts'
+import { ifMissing, pathExists } from '../util/filesystem/missing-files.ts'
+import { run } from '../util/process/run.ts'
 
 const SUFFIXES = ['', '-wal', '-shm']
 

@@ -4,7 +4,7 @@ import type { Config } from '../config/schema.ts'
 import { CONTROL_QUEUE, DATA_QUEUE, hostQueue, isDataWorker } from '../contract/queues-and-roles.ts'
 import { formatList } from '../core/format.ts'
 import { listGroupServers } from '../config/nodes.ts'
-import { isCluster } from '../config/sources.ts'
+import { isCluster } from '../config/sections/sources.ts'
 
 /** A task queue that the configuration requires. */
 interface RequiredQueue {

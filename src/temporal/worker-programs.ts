@@ -5,9 +5,9 @@ import { isDeepStrictEqual } from 'node:util'
 import type { Client } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
 import { loadDriver } from '../drivers/registry.ts'
-import { listInstalledExtensions } from '../postgres/collations-and-extensions.ts'
+import { listInstalledExtensions } from '../postgres/backup/collations-and-extensions.ts'
 import { listInstallations, type PostgresInstallation } from '../postgres/programs.ts'
-import { findProgram } from '../process/command.ts'
+import { findProgram } from '../util/process/command.ts'
 import { listSourceHosts } from '../config/sites.ts'
 
 /** The software on the machine of one worker. */

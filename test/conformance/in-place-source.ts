@@ -1,6 +1,6 @@
 /** Opens a source from plain JSON, so that the in-place conformance suite and its child process use the same driver and repository. */
 import type { SourceConfig } from '../../src/config/schema.ts'
-import { resolveSecret } from '../../src/schema/secrets.ts'
+import { resolveSecret } from '../../src/util/settings/secrets.ts'
 import { loadDriver } from '../../src/drivers/registry.ts'
 import { openSource } from '../../src/drivers/source.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'

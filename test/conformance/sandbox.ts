@@ -7,8 +7,8 @@ import { expect, onTestFinished } from 'vitest'
 import type { RestoredInstance } from '../../src/driver-kit/job.ts'
 import { INSTANCE_RECORD_FILE } from '../../src/driver-kit/scratch-dir.ts'
 import type { DRIVERS } from '../../src/drivers/registry.ts'
-import { processesIn } from '../../src/process/find-processes.ts'
-import { run } from '../../src/process/run.ts'
+import { processesIn } from '../../src/util/process/find-processes.ts'
+import { run } from '../../src/util/process/run.ts'
 
 /** Whether Holdfast starts a server for a restored instance. A driver that is added to the registry does not compile until it is listed. */
 const HAS_SERVER: Record<keyof typeof DRIVERS, boolean> = {

@@ -3,7 +3,7 @@ import { globSync } from 'node:fs'
 import { join } from 'node:path'
 import { expect, it } from 'vitest'
 import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 
 it.skipIf(!lookUpProgram('actionlint'))('actionlint accepts the workflows', async () => {
   const files = globSync(join(import.meta.dirname, '../../.github/workflows/*.yml'))

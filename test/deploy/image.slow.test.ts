@@ -8,10 +8,10 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { ensureNodeStandIn, openPodman, type Podman } from '../../scripts/toolbox/podman.ts'
-import { listRequiredTools } from '../../src/doctor/tools.ts'
+import { listRequiredTools } from '../../src/monitoring/doctor/tools.ts'
 import { loadConfig } from '../../src/config/load.ts'
-import { run } from '../../src/process/run.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { run } from '../../src/util/process/run.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 
 const ROOT = join(import.meta.dirname, '../..')
 const IMAGE = 'docker.io/library/holdfast'

@@ -7,7 +7,7 @@ import { openApplication } from '../../src/applications/application.ts'
 import { parseConfig } from '../../src/config/load.ts'
 import { getConfigEntry } from '../../src/config/lookup.ts'
 import type { Config } from '../../src/config/schema.ts'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { listRequiredQueues } from '../../src/temporal/task-queues.ts'
 import { planSchedules } from '../../src/temporal/schedules.ts'
 

@@ -7,7 +7,7 @@ import { afterAll, beforeAll, expect, it } from 'vitest'
 import { validateSbom } from '../../scripts/package/sbom.ts'
 import { writeRelease } from '../../scripts/release.ts'
 import { VERSION } from '../../src/core/version.ts'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 
 const TARBALL = `holdfast-${VERSION}-linux-arm64.tar.gz`
 const PACKAGE = `holdfast_${VERSION}_arm64.deb`

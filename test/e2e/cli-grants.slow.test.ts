@@ -1,8 +1,8 @@
 /** Applies the grant statements that doctor prints to an unprivileged role, and checks that no privilege is missing afterwards. */
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
-import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from '../../src/doctor/grants.ts'
-import { type Client, formatConnection, parseConnection, withClient } from '../../src/postgres/client.ts'
+import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from '../../src/monitoring/doctor/grants.ts'
+import { type Client, formatConnection, parseConnection, withClient } from '../../src/postgres/connection/client.ts'
 import { setTraps, readTriggeredTraps } from '../support/traps.ts'
 
 let cluster: Cluster

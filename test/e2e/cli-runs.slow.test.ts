@@ -6,7 +6,7 @@ import type { Client } from '@temporalio/client'
 import { NativeConnection } from '@temporalio/worker'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { startTemporal, type TemporalServer } from '../../scripts/toolbox/temporal.ts'
-import { connectClient, missingNamespace } from '../../src/network/temporal-connection.ts'
+import { connectClient, missingNamespace } from '../../src/util/network/temporal-connection.ts'
 import { answer, holdfast, refusal } from '../support/cli.ts'
 
 let server: TemporalServer

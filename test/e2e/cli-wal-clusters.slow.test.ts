@@ -14,11 +14,11 @@ import {
   OS_USER,
   postgresBin,
 } from '../../scripts/toolbox/postgres.ts'
-import { until } from '../../src/concurrency/wait.ts'
-import { queryColumn } from '../../src/postgres/client.ts'
-import { run } from '../../src/process/run.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
+import { queryColumn } from '../../src/postgres/connection/client.ts'
+import { run } from '../../src/util/process/run.ts'
 import type { WalArchiveSummary } from '../../src/repository/wal/list.ts'
-import type { Overview } from '../../src/status/health.ts'
+import type { Overview } from '../../src/monitoring/status/health.ts'
 import { holdfast } from '../support/cli.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 import { ARCHIVE, archiveCommand, giveToPostgres, switchWalAndAwaitArchive } from '../support/wal-shipping.ts'

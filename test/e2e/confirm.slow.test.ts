@@ -5,7 +5,7 @@ import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { openFiles } from '../../scripts/sources/files.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { holdfast, inTerminal } from '../support/cli.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 

@@ -6,12 +6,12 @@ import { afterAll, beforeAll, expect, test } from 'vitest'
 import { readGuideBlock } from '../../scripts/guide-blocks.ts'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import { type Cluster, createCluster, OS_USER, createPostgresDir, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
-import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from '../../src/doctor/grants.ts'
+import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from '../../src/monitoring/doctor/grants.ts'
 import { parseConfig } from '../../src/config/load.ts'
 import { VERSION } from '../../src/core/version.ts'
-import { type Client, formatConnection, parseConnection, withClient } from '../../src/postgres/client.ts'
+import { type Client, formatConnection, parseConnection, withClient } from '../../src/postgres/connection/client.ts'
 import { readArchiveHealth, checkArchiveHealth } from '../../src/drivers/postgres-physical/archiver-health.ts'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 
 const block = (language: string, words: string): string => readGuideBlock('failover.md', language, words)
 

@@ -18,7 +18,7 @@ import type { FailbackReport, FailoverReport } from '../../src/contract/failover
 import { type RunView, viewQuery } from '../../src/contract/updates-and-signals.ts'
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
 import { readPidFile } from '../../src/failover/fence/stop-server.ts'
-import type { Daemon } from '../../src/process/run.ts'
+import type { Daemon } from '../../src/util/process/run.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 import { waitForWorkers } from '../support/workers-ready.ts'
 

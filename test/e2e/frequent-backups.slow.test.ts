@@ -7,8 +7,8 @@ import { createAccessibleTempDir, createCluster } from '../../scripts/toolbox/po
 import { startTemporal } from '../../scripts/toolbox/temporal.ts'
 import type { BackupResult } from '../../src/contract/results.ts'
 import { viewQuery } from '../../src/contract/updates-and-signals.ts'
-import { startDaemon } from '../../src/process/run.ts'
-import { connectClient } from '../../src/network/temporal-connection.ts'
+import { startDaemon } from '../../src/util/process/run.ts'
+import { connectClient } from '../../src/util/network/temporal-connection.ts'
 import { answer, holdfast, inTerminal } from '../support/cli.ts'
 import { postponeSchedules } from '../support/postpone-schedules.ts'
 

@@ -6,8 +6,8 @@ import { expect, it, onTestFinished } from 'vitest'
 import { startPgBouncer } from '../../scripts/toolbox/pgbouncer.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { createAccessibleTempDir, createCluster } from '../../scripts/toolbox/postgres.ts'
-import { findServer } from '../../src/doctor/find-server-and-databases.ts'
-import { run, startDaemon } from '../../src/process/run.ts'
+import { findServer } from '../../src/monitoring/doctor/find-server-and-databases.ts'
+import { run, startDaemon } from '../../src/util/process/run.ts'
 import { imitateRds, imitateSupabase } from '../support/managed-postgres.ts'
 
 const HOLDFAST = fileURLToPath(new URL('../../scripts/holdfast', import.meta.url))

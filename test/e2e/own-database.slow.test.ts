@@ -8,8 +8,8 @@ import { fileURLToPath } from 'node:url'
 import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createCluster, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
-import { stopProcessesIn } from '../../src/process/find-processes.ts'
-import { run, startDaemon } from '../../src/process/run.ts'
+import { stopProcessesIn } from '../../src/util/process/find-processes.ts'
+import { run, startDaemon } from '../../src/util/process/run.ts'
 import { fillShop } from '../support/shop.ts'
 
 const ROOT = fileURLToPath(new URL('../..', import.meta.url))

@@ -1,7 +1,7 @@
 /** Tests the main flows of the web UI in a browser, with a real PostgreSQL, Temporal server and worker. */
 import type { Browser, Page } from 'playwright-core'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { openBrowser, signIn } from '../support/browser.ts'
 import { openPageStack, type PageStack } from '../support/page-stack.ts'
 

@@ -7,8 +7,8 @@ import { OS_USER } from '../../scripts/toolbox/postgres.ts'
 import type { BackupResult } from '../../src/contract/results.ts'
 import type { FailbackReport, FailoverPlan, FailoverReport, StandbyReport } from '../../src/contract/failover.ts'
 import { isStartBlocked } from '../../src/failover/control-data.ts'
-import { changeClusterConfig } from '../../src/patroni/api.ts'
-import { processesIn, signalAll } from '../../src/process/find-processes.ts'
+import { changeClusterConfig } from '../../src/postgres/patroni/api.ts'
+import { processesIn, signalAll } from '../../src/util/process/find-processes.ts'
 import { readGroupObservations } from '../../src/temporal/group-watch.ts'
 import { startGroupWatch } from '../../workers/group-watch.ts'
 import { answer, holdfast, refusal } from '../support/cli.ts'
@@ -23,9 +23,9 @@ import {
   switchLeader,
   type TestNode,
 } from '../support/patroni.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { createSilentContext } from '../../src/core/progress.ts'
-import { connect } from '../../src/postgres/client.ts'
+import { connect } from '../../src/postgres/connection/client.ts'
 
 const LONG = { timeout: 600_000 }
 const REQUEST = { group: 'shop', reason: 'a test', requestedBy: 'ana' }

@@ -6,9 +6,9 @@ import { createCleanup } from '../../scripts/quickstart/stack.ts'
 import type { SourceConfig } from '../../src/config/schema.ts'
 import type { BackupResult } from '../../src/contract/results.ts'
 import type { Warning } from '../../src/core/warnings.ts'
-import { runChecks } from '../../src/doctor/doctor.ts'
+import { runChecks } from '../../src/monitoring/doctor/doctor.ts'
 import { requireReplaceableServer } from '../../src/drivers/postgres-physical/replaceable-server.ts'
-import { type PatroniNode, readMember } from '../../src/patroni/api.ts'
+import { type PatroniNode, readMember } from '../../src/postgres/patroni/api.ts'
 import { answer, holdfast } from '../support/cli.ts'
 import {
   buildSource,
@@ -20,7 +20,7 @@ import {
   switchLeader,
   type TestNode,
 } from '../support/patroni.ts'
-import type { Overview } from '../../src/status/health.ts'
+import type { Overview } from '../../src/monitoring/status/health.ts'
 
 const LONG = { timeout: 600_000 }
 

@@ -8,7 +8,7 @@ import { type Cluster, createAccessibleTempDir, createCluster, type PostgresVers
 import { startS3 } from '../../scripts/toolbox/s3.ts'
 import { encryptKit, openKit } from '../../src/restore/kit/kit-file.ts'
 import { loadConfig } from '../../src/config/load.ts'
-import { queryValue } from '../../src/postgres/client.ts'
+import { queryValue } from '../../src/postgres/connection/client.ts'
 import { listRecipients } from '../../src/repository/key-files.ts'
 import { openServices } from '../../workers/services.ts'
 import { nextRequest, takePoint } from '../conformance/driver.ts'

@@ -8,7 +8,7 @@ import { parseDocument } from 'yaml'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { createAccessibleTempDir, createCluster } from '../../scripts/toolbox/postgres.ts'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { answer, holdfast, inTerminal } from '../support/cli.ts'
 import { postponeInitSchedules } from '../support/postpone-schedules.ts'
 

@@ -10,7 +10,7 @@ import { parseDocument } from 'yaml'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
 import { startSsh } from '../../scripts/toolbox/ssh.ts'
-import type { Overview } from '../../src/status/health.ts'
+import type { Overview } from '../../src/monitoring/status/health.ts'
 import { answer, holdfast, OWN_PROCESS, refusal } from '../support/cli.ts'
 
 const ENTRY = join(import.meta.dirname, '../../workers/holdfast.ts')

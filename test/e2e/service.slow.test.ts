@@ -6,7 +6,7 @@ import { installHoldfast } from '../../scripts/package/install.ts'
 import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { bootSystemdMachine, type SystemdMachine } from '../../scripts/toolbox/systemd-machine.ts'
-import type { PointSummary } from '../../src/core/records.ts'
+import type { PointSummary } from '../../src/core/records/schemas.ts'
 import { postponeInitSchedules } from '../support/postpone-schedules.ts'
 
 const WAIT = { timeout: 300_000, interval: 3_000 }

@@ -3,7 +3,7 @@ import type { Browser } from 'playwright-core'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { openSamplePage, type SamplePage } from '../../scripts/sample-page.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
-import { createSignInLink } from '../../src/server/sessions.ts'
+import { createSignInLink } from '../../src/web/sessions.ts'
 import { expectAccessible, openBrowser } from '../support/browser.ts'
 import { CLIENT_SECRET, startOidcProvider } from '../support/oidc-provider.ts'
 

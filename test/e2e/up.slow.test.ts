@@ -7,11 +7,11 @@ import { afterAll, beforeAll, describe, expect, it, onTestFinished, vi } from 'v
 import { parse, stringify } from 'yaml'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
-import { listMarkedPids } from '../../src/process/find-processes.ts'
-import { run } from '../../src/process/run.ts'
-import { isPortOpen } from '../../src/concurrency/wait.ts'
-import type { Overview } from '../../src/status/health.ts'
-import { connectClient } from '../../src/network/temporal-connection.ts'
+import { listMarkedPids } from '../../src/util/process/find-processes.ts'
+import { run } from '../../src/util/process/run.ts'
+import { isPortOpen } from '../../src/util/concurrency/wait.ts'
+import type { Overview } from '../../src/monitoring/status/health.ts'
+import { connectClient } from '../../src/util/network/temporal-connection.ts'
 import { answer, holdfast, inTerminal, refusal } from '../support/cli.ts'
 import { getPostponedCalendar } from '../support/postpone-schedules.ts'
 import { spawnServer, startServer, WAIT } from '../support/up.ts'
@@ -210,7 +210,7 @@ describe('holdfast up', { timeout: 400_000 }, () => {
 
     // The client gives up root after it has loaded its modules, because another user may not be able to read the checkout.
     const script = `
-      const { connectClient } = await import('${new URL('../../src/network/temporal-connection.ts', import.meta.url)}')
+      const { connectClient } = await import('${new URL('../../src/util/network/temporal-connection.ts', import.meta.url)}')
       const connect = () => connectClient({ address: '127.0.0.1:${ports.temporal}', namespace: 'default' })
       await (await connect()).connection.close()
       process.setuid('nobody')

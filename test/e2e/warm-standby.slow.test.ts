@@ -1,7 +1,7 @@
 /** Follows one warm standby from its first load to its promotion, through the command line and without a superuser. */
 import type { DrillReport } from '../../src/contract/drills.ts'
-import type { Overview } from '../../src/status/health.ts'
-import type { PointSummary } from '../../src/core/records.ts'
+import type { Overview } from '../../src/monitoring/status/health.ts'
+import type { PointSummary } from '../../src/core/records/schemas.ts'
 import { SHOP_SQL, type StandbyLab, openStandbyLab } from '../support/warm-standby.ts'
 import { WAIT } from '../support/up.ts'
 import { afterAll, beforeAll, expect, describe, it } from 'vitest'

@@ -8,7 +8,7 @@ import { HoldfastError } from '../../src/core/errors.ts'
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
 import type { DnsRecordState, DnsProvider } from '../../src/failover/dns/records.ts'
 import { compareAndSetRecords } from '../../src/failover/dns/rfc2136.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 
 const ZONE = 'example.test'
 const EAST = { site: 'east', address: '127.0.0.2' }

@@ -17,8 +17,8 @@ import type { Route53Config } from '../../src/config/schema.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
 import type { DnsRecordState } from '../../src/failover/dns/records.ts'
-import { startDaemon } from '../../src/process/run.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { startDaemon } from '../../src/util/process/run.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 
 const WEST = { site: 'west', address: '10.0.0.3' }
 const ZONE = 'example.test'

@@ -12,7 +12,7 @@ import { writePendingFence } from '../../src/failover/promotion-records.ts'
 import { inspectSite, type Site } from '../../src/failover/site.ts'
 import { type FenceContext, fenceIfReplaced } from '../../src/failover/watch/complete-fence.ts'
 import { probeSite } from '../../src/failover/watch/probe.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { QUIET, siteOf } from '../support/sites.ts'
 
 let pair: Pair

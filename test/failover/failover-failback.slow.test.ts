@@ -24,8 +24,8 @@ import { awaitStreaming, rejoinAsStandby } from '../../src/failover/rebuild/stan
 import { readPidFile } from '../../src/failover/fence/stop-server.ts'
 import { siteConnectionString, inspectSite } from '../../src/failover/site.ts'
 import { checkSlotWalLimit, ensureSlot, listSlots } from '../../src/failover/lag-and-slots.ts'
-import { run } from '../../src/process/run.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { run } from '../../src/util/process/run.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import {
   folderSink,
   binDirWith,

@@ -8,7 +8,7 @@ import { fenceSite } from '../../src/failover/fence/block-restart.ts'
 import { readPidFile } from '../../src/failover/fence/stop-server.ts'
 import { inspectSite, listSitePids, type Site } from '../../src/failover/site.ts'
 import { unfenceSite } from '../../src/failover/promote/abort.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { hammer, openTransaction, type WriterEndpoint, prepared, procedure, silentSocket, type Writer } from '../support/fence-writers.ts'
 import { QUIET, seeded, siteOf } from '../support/sites.ts'
 

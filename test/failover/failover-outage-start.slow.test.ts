@@ -1,7 +1,7 @@
 /** Tests what a standby and the probes know about the lag and the outage of an idle primary, on real servers. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { createPair, type Pair } from '../../scripts/toolbox/pair.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { probePrimary } from '../../src/failover/fence/connection-probes.ts'
 import { readLastPrimaryProbe, recordPrimaryProbe } from '../../src/failover/outage-start.ts'
 import { measureProbedLag } from '../../src/failover/watch/lag.ts'

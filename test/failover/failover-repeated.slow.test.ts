@@ -19,8 +19,8 @@ import { checkIdleSlots, ensureSlot, measureLag, readSlotFiles } from '../../src
 import { rewind } from '../../src/failover/rebuild/rewind.ts'
 import { readPidFile } from '../../src/failover/fence/stop-server.ts'
 import type { Site } from '../../src/failover/site.ts'
-import { run } from '../../src/process/run.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { run } from '../../src/util/process/run.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { catchUp, sideOf } from '../support/failback.ts'
 import { dropTemplate0, QUIET, siteOf } from '../support/sites.ts'
 

@@ -7,7 +7,7 @@ import { checkServerHealth } from '../../src/failover/checks/archiver-and-slots.
 import { raiseEpoch } from '../../src/failover/epoch.ts'
 import { promoteStandby } from '../../src/failover/promote/promote.ts'
 import { finishInterruptedRestart } from '../../src/failover/promote/stalled-restore-command.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { QUIET, siteOf } from '../support/sites.ts'
 
 const wait = (label: string, condition: () => Promise<boolean>) => until(condition, { timeoutMs: 60_000, label })

@@ -6,7 +6,7 @@ import { createPair, type Pair, SYNCHRONOUS_STANDBY_NAMES } from '../../scripts/
 import { openToClients } from '../../src/failover/rebuild/close-to-clients.ts'
 import { awaitStreaming, rejoinAsStandby } from '../../src/failover/rebuild/standby.ts'
 import { inspectSynchronous, liftStandbyNames, readSynchronousState, restoreStandbyNames } from '../../src/failover/synchronous/state.ts'
-import { formatConnection, queryValue } from '../../src/postgres/client.ts'
+import { formatConnection, queryValue } from '../../src/postgres/connection/client.ts'
 import { failOver, type Side, sideOf } from '../support/failback.ts'
 
 let pair: Pair

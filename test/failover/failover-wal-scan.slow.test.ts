@@ -11,9 +11,9 @@ import { removeOldDataCopy } from '../../src/failover/rebuild/old-data-dir.ts'
 import { folderSink } from '../support/failback.ts'
 import { exportLostWrites } from '../../src/failover/lost-writes/export.ts'
 import { type WalScanResult, scanCommitsAfter } from '../../src/failover/lost-writes/wal-scan.ts'
-import { parseHistory } from '../../src/core/wal-lsns.ts'
-import { readHistoryFile } from '../../src/postgres/wal-files.ts'
-import { run } from '../../src/process/run.ts'
+import { parseHistory } from '../../src/core/wal/lsns.ts'
+import { readHistoryFile } from '../../src/postgres/replication/wal-files.ts'
+import { run } from '../../src/util/process/run.ts'
 
 let cluster: Cluster
 let folder: string

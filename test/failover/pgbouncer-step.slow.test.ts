@@ -5,7 +5,7 @@ import { createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { PgBouncerStepConfig } from '../../src/config/schema.ts'
 import { pgbouncerStep } from '../../src/failover/steps/pgbouncer.ts'
 import type { StepJob } from '../../src/failover/steps/step-type.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 
 // In PgBouncer 1.26.1, PAUSE, RESUME and RECONNECT do not end the wait of `server_login_retry`, which is 15 seconds by default.
 it('an unplanned failover serves clients without waiting for the login retry of PgBouncer', async () => {

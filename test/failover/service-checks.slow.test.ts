@@ -6,9 +6,9 @@ import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { CheckConfig } from '../../src/config/schema.ts'
 import { type ServiceCheckOptions, runServiceChecks } from '../../src/failover/checks/service-checks.ts'
-import { runUserChecks } from '../../src/postgres/verification-checks.ts'
+import { runUserChecks } from '../../src/postgres/verify/verification-checks.ts'
 import { setTraps, readTriggeredTraps } from '../support/traps.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 
 const { signal } = new AbortController()
 /** Options for checks that must not time out. The default of 10 s is too short for a busy machine. */

@@ -4,7 +4,7 @@ import { readdirSync, readFileSync } from 'node:fs'
 import { join, relative } from 'node:path'
 import type { OpenSample } from '../../scripts/sources/sample.ts'
 import { OS_USER } from '../../scripts/toolbox/postgres.ts'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 
 /** The versions that have frozen files, each in a folder with its name. */
 export const FROZEN_VERSIONS = readdirSync(import.meta.dirname).filter((name) => /^\d+\.\d+\.\d+$/.test(name))

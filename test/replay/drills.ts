@@ -1,6 +1,6 @@
 /** The replay scenarios of the workflow `drill`. */
 import { viewQuery } from '../../src/contract/updates-and-signals.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { switchingGroupFakes } from '../support/workflows/drill.ts'
 import type { Fakes, Scenario } from '../support/workflows/stage.ts'
 

@@ -11,7 +11,7 @@ import {
   skipStep,
   viewQuery,
 } from '../../src/contract/updates-and-signals.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { FACTS, failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
 import { createGate, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import type { Fakes, Scenario } from '../support/workflows/stage.ts'

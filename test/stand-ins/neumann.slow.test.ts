@@ -2,7 +2,7 @@
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterEach, describe, expect, it } from 'vitest'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { type Neumann, type NeumannOptions, startNeumann } from '../support/stand-ins/neumann/start.ts'
 
 let cluster: Neumann

@@ -7,7 +7,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { QdrantClient } from '@qdrant/js-client-rest'
 import { afterEach, beforeEach, expect, it } from 'vitest'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { type QdrantStandIn, startQdrantStandIn } from '../support/stand-ins/qdrant/start.ts'
 
 let dir: string

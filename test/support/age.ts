@@ -1,7 +1,7 @@
 /** Generates age identities for tests with age-keygen. */
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 
 export interface Identity {
   file: string

@@ -2,7 +2,7 @@
 import { subscribe, unsubscribe } from 'node:diagnostics_channel'
 import type { FastifyInstance, FastifyRequest } from 'fastify'
 import { z } from 'zod'
-import { problemSchema } from '../../src/server/errors.ts'
+import { problemSchema } from '../../src/web/errors.ts'
 
 export interface ApiWatch {
   /** The registered API routes in the notation of OpenAPI, such as `get /api/v1/runs/{run}`. */

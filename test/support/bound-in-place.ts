@@ -1,5 +1,5 @@
 /** Binds the steps of a restore in place to one repository and directory, so that tests pass only the arguments that vary. */
-import type { Manifest } from '../../src/core/records.ts'
+import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import type { InPlaceRequest, Source } from '../../src/drivers/source.ts'
 import { type ArtifactSource, createArtifactSource } from '../../src/repository/stream/artifact-source.ts'

@@ -15,7 +15,7 @@ import {
 import { startS3 } from '../../scripts/toolbox/s3.ts'
 import { bucketSource } from '../../src/drivers/bucket/config.ts'
 import { driver as bucketDriver } from '../../src/drivers/bucket/driver.ts'
-import type { Manifest } from '../../src/core/records.ts'
+import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import type { DriverRestoreOptions, UserDefinedCheck } from '../../src/driver-kit/job.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'

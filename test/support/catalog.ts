@@ -3,8 +3,8 @@ import { createCatalog, type Catalog } from '../../src/repository/catalog/catalo
 import { blake3Hex, createSigner, createVerifier, generateSigningKey, canonicalBytes } from '../../src/repository/catalog/signing.ts'
 import { dataPrefix } from '../../src/repository/catalog/layout.ts'
 import { createCatalogCache } from '../../src/repository/catalog/memory-cache.ts'
-import { parsePointId } from '../../src/core/ids.ts'
-import type { Artifact, Manifest, VerificationRecord } from '../../src/core/records.ts'
+import { parsePointId } from '../../src/core/points/ids.ts'
+import type { Artifact, Manifest, VerificationRecord } from '../../src/core/records/schemas.ts'
 import { computeCrc32, type Store, readObject } from '../../src/repository/stores/store.ts'
 
 export const SIGNING = { keyId: 'test-key', ...generateSigningKey() }

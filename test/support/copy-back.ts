@@ -3,8 +3,8 @@ import { randomUUID } from 'node:crypto'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach } from 'vitest'
 import { type Cluster, type ClusterOptions, createCluster } from '../../scripts/toolbox/postgres.ts'
-import { copyTablesBack, type CopyTablesOptions } from '../../src/table-restore/copy-tables.ts'
-import { previewTables } from '../../src/table-restore/preview.ts'
+import { copyTablesBack, type CopyTablesOptions } from '../../src/restore/tables/copy-tables.ts'
+import { previewTables } from '../../src/restore/tables/preview.ts'
 
 export let cluster: Cluster
 

@@ -1,6 +1,6 @@
 /** Takes full and delta backups with a sink, without the activities that normally choose the base. Any delta can be the base of another. */
-import { listChainIds } from '../../src/core/delta-policy.ts'
-import { listStoredObjects, type Manifest } from '../../src/core/records.ts'
+import { listChainIds } from '../../src/core/points/delta-policy.ts'
+import { listStoredObjects, type Manifest } from '../../src/core/records/schemas.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { loadChunkIndex } from '../../src/repository/delta/chunk-index.ts'
 import type { Deltas } from '../../src/repository/delta/chunk-writer.ts'

@@ -1,5 +1,5 @@
 /**
- * Finds the forms of the web UI that a browser test has not submitted. Import this module before any module of src/server: it adds the
+ * Finds the forms of the web UI that a browser test has not submitted. Import this module before any module of src/web: it adds the
  * call stack to each `<form>` tag, which tells apart two uses of the same helper.
  */
 import { globSync, readFileSync } from 'node:fs'
@@ -14,16 +14,16 @@ const RENDERS_FORM = /<form\b|(?<!function )\b(?!formDialog)\w+(Form|Dialog)\(/
 registerHooks({
   load(url, context, nextLoad) {
     const loaded = nextLoad(url, context)
-    if (!/\/src\/server\/.*\.ts$/.test(url) || url.includes('node_modules')) return loaded
+    if (!/\/src\/web\/.*\.ts$/.test(url) || url.includes('node_modules')) return loaded
     return { ...loaded, source: String(loaded.source).replace(/<form\b/g, '<form data-origin="${globalThis.readFormOrigin()}"') }
   },
 })
 Error.stackTraceLimit = 50
-Object.assign(globalThis, { readFormOrigin: () => new Error().stack?.match(/src\/server\/[\w/-]+\.ts:\d+/g)?.join(' ') })
+Object.assign(globalThis, { readFormOrigin: () => new Error().stack?.match(/src\/web\/[\w/-]+\.ts:\d+/g)?.join(' ') })
 
 /** Returns each line of the server that renders a form, as `file:line`. */
 const listFormLines = (): string[] =>
-  globSync('src/server/**/*.ts', { cwd: ROOT }).flatMap((file) =>
+  globSync('src/web/**/*.ts', { cwd: ROOT }).flatMap((file) =>
     readFileSync(join(ROOT, file), 'utf8')
       .split('\n')
       .flatMap((line, at) => (RENDERS_FORM.test(line) && !/^\s*(\/?\*|\/\/)/.test(line) ? `${file}:${at + 1}` : [])),

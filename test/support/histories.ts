@@ -1,8 +1,8 @@
 /** Generators of recovery point histories and retention rules for property-based tests. */
 import fc from 'fast-check'
-import { POINT_KINDS, formatPointId } from '../../src/core/ids.ts'
-import type { PointSummary } from '../../src/core/records.ts'
-import type { KeepRules, RetentionRules } from '../../src/core/retention-policy.ts'
+import { POINT_KINDS, formatPointId } from '../../src/core/points/ids.ts'
+import type { PointSummary } from '../../src/core/records/schemas.ts'
+import type { KeepRules, RetentionRules } from '../../src/core/retention/retention-policy.ts'
 import { failed, NOW, point, verified } from './retention.ts'
 
 export const SOURCES = ['orders', 'users'] as const

@@ -1,5 +1,5 @@
 /** Imports backups taken without Holdfast by calling a driver directly, and builds a manifest for each. */
-import type { Manifest } from '../../src/core/records.ts'
+import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import type { ImportScanResult } from '../../src/driver-kit/capabilities.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'

@@ -2,7 +2,7 @@
 import { findLockHolders as storeHolders } from '../../src/drivers/rocksdb/store-directory.ts'
 import { isStartBlocked } from '../../src/failover/control-data.ts'
 import { listLockHolders as lockHolders } from '../../src/failover/epoch.ts'
-import { processesIn, stopMarked } from '../../src/process/find-processes.ts'
+import { processesIn, stopMarked } from '../../src/util/process/find-processes.ts'
 
 const [what = '', path = '', uid] = process.argv.slice(2)
 const INSPECTIONS: Record<string, () => Promise<unknown>> = {

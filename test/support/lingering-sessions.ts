@@ -1,6 +1,6 @@
 /** Finds sessions that Holdfast has left open on a PostgreSQL server. */
 import type { Cluster } from '../../scripts/toolbox/postgres.ts'
-import { becomesTrue } from '../../src/concurrency/wait.ts'
+import { becomesTrue } from '../../src/util/concurrency/wait.ts'
 
 /** Returns the name and last query of each session that is still open after 30 s. A backend exits some time after its client. */
 export async function lingeringSessions(cluster: Cluster): Promise<string[]> {

@@ -8,7 +8,7 @@
 import { copyFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { type Cluster, queryOnce, type Row } from '../../scripts/toolbox/postgres.ts'
-import { PROVIDERS, type Provider } from '../../src/postgres/providers.ts'
+import { PROVIDERS, type Provider } from '../../src/postgres/server/providers.ts'
 
 /** A cluster that imitates a provider. */
 export interface ManagedImitation {

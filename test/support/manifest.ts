@@ -1,7 +1,7 @@
 /** Builds a manifest from a driver's backup output, as the publish step does. */
-import type { Manifest } from '../../src/core/records.ts'
+import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { BackupRequest } from '../../src/driver-kit/job.ts'
-import type { BackupOutput } from '../../src/core/driver-results.ts'
+import type { BackupOutput } from '../../src/core/records/driver-results.ts'
 
 export function manifestOf(driver: string, request: BackupRequest, captured: BackupOutput, versions: Record<string, string>): Manifest {
   const now = new Date().toISOString()

@@ -1,6 +1,6 @@
 /** Idempotent stop and start commands for a test server, using pg_ctl instead of a supervisor. */
 import { OS_USER, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 
 export interface PgService {
   stop: string[]

@@ -4,7 +4,7 @@ import { chmod, mkdir, mkdtemp, readdir, rename, rm, symlink, writeFile } from '
 import { join } from 'node:path'
 import { createPostgresDir, POSTGRES_BIN, postgresCommand } from '../../scripts/toolbox/postgres.ts'
 import { TEMPLATES_VARIABLE } from '../../scripts/toolbox/postgres-template.ts'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 
 /** The options with which the driver creates a scratch cluster if the source's bootstrap role is `postgres`. */
 const OPTIONS = '-U postgres -A trust -N -E UTF8 --locale=C --no-instructions'

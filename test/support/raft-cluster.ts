@@ -6,7 +6,7 @@ import { driver } from '../../src/drivers/raft-cluster/driver.ts'
 import { waitForLeader } from '../../src/drivers/raft-cluster/client.ts'
 import { raftClusterSource, type RaftClusterConfig } from '../../src/drivers/raft-cluster/config.ts'
 import type { Source } from '../../src/drivers/source.ts'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 import { openTestSource } from '../conformance/driver.ts'
 import { NEUMANN_BIN, type Neumann, type NeumannNode, type NeumannOptions, startNeumann } from './stand-ins/neumann/start.ts'
 

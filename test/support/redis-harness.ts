@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import type { RedisServer } from '../../scripts/toolbox/redis.ts'
 import type { RestoredInstance } from '../../src/driver-kit/job.ts'
 import type { RedisSourceConfig } from '../../src/drivers/redis/config.ts'
-import { processesIn } from '../../src/process/find-processes.ts'
+import { processesIn } from '../../src/util/process/find-processes.ts'
 import type { DriverHarness } from '../conformance/driver.ts'
 import { ask, contentsOf, fillRedis, leftIn, redisConfig, redisDriver, withRedis } from './redis.ts'
 

@@ -1,7 +1,7 @@
 /** Builds recovery point summaries for retention tests, by age in days relative to a fixed time. */
-import { formatPointId } from '../../src/core/ids.ts'
-import type { PointSummary } from '../../src/core/records.ts'
-import type { RetentionRules } from '../../src/core/retention-policy.ts'
+import { formatPointId } from '../../src/core/points/ids.ts'
+import type { PointSummary } from '../../src/core/records/schemas.ts'
+import type { RetentionRules } from '../../src/core/retention/retention-policy.ts'
 
 export const NOW = new Date('2026-03-31T12:00:00Z')
 const DAY = 86_400_000

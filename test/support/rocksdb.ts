@@ -10,8 +10,8 @@ import { openTestSource } from '../conformance/driver.ts'
 import { rocksdbSource, type RocksdbSourceConfig } from '../../src/drivers/rocksdb/config.ts'
 import { findLockHolders } from '../../src/drivers/rocksdb/store-directory.ts'
 import { driver } from '../../src/drivers/rocksdb/driver.ts'
-import { run } from '../../src/process/run.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { run } from '../../src/util/process/run.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 
 export const LDB = findProgram('ldb')
 

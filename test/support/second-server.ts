@@ -1,8 +1,8 @@
 /** A second PostgreSQL server whose administrator is not a superuser, for restores of the dumps that logical-cases.ts takes. */
 import { type Cluster, type ClusterOptions, createCluster, queryOnce } from '../../scripts/toolbox/postgres.ts'
-import type { Manifest } from '../../src/core/records.ts'
+import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
-import { formatConnection, parseConnection } from '../../src/postgres/conninfo.ts'
+import { formatConnection, parseConnection } from '../../src/postgres/connection/conninfo.ts'
 import { nextRequest, takePoint } from '../conformance/driver.ts'
 import { cluster, driverOf, inPlaceOf, repository, runInPlace } from './logical-cases.ts'
 

@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import type { Server } from '../../scripts/toolbox/server.ts'
-import { isGroupAlive } from '../../src/process/launch.ts'
+import { isGroupAlive } from '../../src/util/process/launch.ts'
 
 type Started = Server & { dir: string; port: number }
 

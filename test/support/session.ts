@@ -1,9 +1,9 @@
 /**
  * PostgreSQL sessions with the database's default search path, as an application has. Holdfast's own sessions need schema-qualified names.
  */
-import * as own from '../../src/postgres/client.ts'
+import * as own from '../../src/postgres/connection/client.ts'
 
-export * from '../../src/postgres/client.ts'
+export * from '../../src/postgres/connection/client.ts'
 
 export async function connect(connection: string, options?: own.ConnectOptions): Promise<own.Client> {
   const client = await own.connect(connection, options)

@@ -6,7 +6,7 @@ import { access } from 'node:fs/promises'
 import { messageOf } from '../../src/core/errors.ts'
 import { promoteStandby } from '../../src/failover/promote/promote.ts'
 import type { Site } from '../../src/failover/site.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 
 const { site, epoch, go } = JSON.parse(process.argv[2] ?? '{}') as { site: Site; epoch: number; go: string }
 const say = (line: string) => process.stdout.write(`${line}\n`)

@@ -2,7 +2,7 @@
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { join } from 'node:path'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 
 const ENTRY = join(import.meta.dirname, '../../workers/holdfast.ts')
 /** Options for `expect.poll`. */

@@ -5,7 +5,7 @@ import { startVault } from '../../scripts/toolbox/vault.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import { type VaultSourceConfig, vaultSource } from '../../src/drivers/vault/config.ts'
 import { driver } from '../../src/drivers/vault/driver.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { openTestSource } from '../conformance/driver.ts'
 import { startVaultStandIn, type VaultStandIn } from './stand-ins/vault/start.ts'
 

@@ -14,8 +14,8 @@ import {
   formatPostgresSettings,
 } from '../../scripts/toolbox/postgres.ts'
 import { quoteShellArg } from '../../src/core/shell.ts'
-import { run } from '../../src/process/run.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { run } from '../../src/util/process/run.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { makeIdentity } from './age.ts'
 import { SIGNING } from './catalog.ts'
 import { initRepositories } from '../../scripts/toolbox/repositories.ts'

@@ -1,7 +1,7 @@
 /** Waits for the worker of a stack, which starts in the background. */
 import type { Stack } from '../../scripts/quickstart/stack.ts'
 import { listRequiredQueues } from '../../src/temporal/task-queues.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 
 /** TASK_QUEUE_TYPE_ACTIVITY in Temporal's API. */
 const ACTIVITY_QUEUE = 2

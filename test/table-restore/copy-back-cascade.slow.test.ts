@@ -1,7 +1,7 @@
 /** Tests that a copy-back finds the rows and objects that were lost together with a table, and restores them on request. */
 import { describe, expect, it } from 'vitest'
-import { withClient } from '../../src/postgres/client.ts'
-import { listReferencingTables } from '../../src/table-restore/related-tables.ts'
+import { withClient } from '../../src/postgres/connection/client.ts'
+import { listReferencingTables } from '../../src/restore/tables/related-tables.ts'
 import {
   cluster,
   copyBack,

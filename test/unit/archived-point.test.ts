@@ -4,7 +4,7 @@ import { createPointSelectionActivities } from '../../activities/restore/resolve
 import type { Services } from '../../activities/runtime/services.ts'
 import { parseConfig } from '../../src/config/load.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
-import type { PointSummary } from '../../src/core/records.ts'
+import type { PointSummary } from '../../src/core/records/schemas.ts'
 import { point } from '../support/retention.ts'
 
 const config = parseConfig(

@@ -1,6 +1,6 @@
 import { expect, it } from 'vitest'
 import { withProgress } from '../../activities/runtime/heartbeat-context.ts'
-import type { Artifact } from '../../src/core/records.ts'
+import type { Artifact } from '../../src/core/records/schemas.ts'
 import { inActivity } from '../support/activity.ts'
 
 const artifact = (part: string): Artifact => ({

@@ -1,6 +1,6 @@
 import { expect, it } from 'vitest'
 import { findGreaterLoss } from '../../src/contract/decisions.ts'
-import { waitingIncidents } from '../../src/notify/incidents.ts'
+import { waitingIncidents } from '../../src/monitoring/notify/incidents.ts'
 
 const preview = (names: string, isBackedUp: boolean) => ({
   fingerprint: 'a',

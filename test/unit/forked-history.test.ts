@@ -1,14 +1,14 @@
 /** Tests which recovery points are outside the current history of their source, and how the rules that select recovery points treat them. */
 import { describe, expect, it } from 'vitest'
-import { planDelta } from '../../src/core/delta-policy.ts'
-import { markForks } from '../../src/core/forked-history.ts'
-import type { PointSummary, TimelinePosition } from '../../src/core/records.ts'
-import { findReplicaLagStart } from '../../src/core/replication-policy.ts'
-import { planRetention, type RetentionRules } from '../../src/core/retention-policy.ts'
-import { choosePoint, requireDefaultPoint, selectDefaultPoint } from '../../src/core/select-point.ts'
+import { planDelta } from '../../src/core/points/delta-policy.ts'
+import { markForks } from '../../src/core/points/forked-history.ts'
+import type { PointSummary, TimelinePosition } from '../../src/core/records/schemas.ts'
+import { findReplicaLagStart } from '../../src/core/retention/replication-policy.ts'
+import { planRetention, type RetentionRules } from '../../src/core/retention/retention-policy.ts'
+import { choosePoint, requireDefaultPoint, selectDefaultPoint } from '../../src/core/points/select-point.ts'
 import { warningsOf } from '../support/warnings.ts'
 import { selectIncrementalBase } from '../../src/repository/catalog/select-backup-base.ts'
-import { computeSourceStatus } from '../../src/status/recovery-objectives.ts'
+import { computeSourceStatus } from '../../src/monitoring/status/recovery-objectives.ts'
 import { NONE, NOW, point, verified } from '../support/retention.ts'
 
 const lsn = (megabytes: number) => `0/${(megabytes * 2 ** 20 + 256).toString(16).toUpperCase()}`

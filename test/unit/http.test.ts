@@ -2,7 +2,7 @@ import { once } from 'node:events'
 import { createServer } from 'node:http'
 import type { AddressInfo } from 'node:net'
 import { afterAll, beforeAll, expect, it } from 'vitest'
-import { requestText, withResponse } from '../../src/network/http.ts'
+import { requestText, withResponse } from '../../src/util/network/http.ts'
 
 const server = createServer((request, response) => {
   if (request.url === '/moved') response.writeHead(302, { location: '/echo' }).end()

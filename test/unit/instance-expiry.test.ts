@@ -8,7 +8,7 @@ import { readInstanceRecord, recordInstance, writeInstanceRecord } from '../../a
 import { expireInstances } from '../../activities/restore/instances.ts'
 import type { Services } from '../../activities/runtime/services.ts'
 import { INSTANCE_RECORD_FILE } from '../../src/driver-kit/scratch-dir.ts'
-import { run } from '../../src/process/run.ts'
+import { run } from '../../src/util/process/run.ts'
 
 /** Creates an overdue instance with one file. `duringQuery` runs while the expiry waits for Temporal. */
 async function createInstance(duringQuery = async (_file: string) => {}) {

@@ -1,5 +1,5 @@
 import { expect, it } from 'vitest'
-import { bandwidthSchema } from '../../src/schema/windows-and-bandwidth.ts'
+import { bandwidthSchema } from '../../src/util/settings/windows-and-bandwidth.ts'
 import { createLimits, createBandwidthSchedule } from '../../workers/services.ts'
 
 it('uses the bandwidth limit of the first matching window, then the general limit, then no limit', () => {

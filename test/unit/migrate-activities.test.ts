@@ -6,7 +6,7 @@ import { spawn } from 'node:child_process'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { createMigrateActivities } from '../../activities/restore/migrate.ts'
 import type { Services } from '../../activities/runtime/services.ts'
-import { markerEnv, stopMarked } from '../../src/process/find-processes.ts'
+import { markerEnv, stopMarked } from '../../src/util/process/find-processes.ts'
 import { inActivity } from '../support/activity.ts'
 
 let dir: string

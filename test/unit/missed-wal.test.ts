@@ -1,8 +1,8 @@
 /** Tests which WAL a repository must get from the others, and that WAL from after a failover leaves no gap. */
 import { expect, test } from 'vitest'
-import { listMissedWal } from '../../src/core/missed-wal.ts'
-import { computePitrWindows, type PitrBase } from '../../src/core/pitr-plan.ts'
-import { segmentName, type WalArchiveListing } from '../../src/core/wal-lsns.ts'
+import { listMissedWal } from '../../src/core/wal/missed-wal.ts'
+import { computePitrWindows, type PitrBase } from '../../src/core/wal/pitr-plan.ts'
+import { segmentName, type WalArchiveListing } from '../../src/core/wal/lsns.ts'
 
 const wal = (timeline: number, number: number) => segmentName({ timeline, number }, 2 ** 24)
 const at = (minute: number) => new Date(minute * 60_000).toISOString()

@@ -1,7 +1,7 @@
 /** Tests when an outdated page index leads to a full backup. */
 import { expect, it } from 'vitest'
-import { planDelta } from '../../src/core/delta-policy.ts'
-import type { PointSummary } from '../../src/core/records.ts'
+import { planDelta } from '../../src/core/points/delta-policy.ts'
+import type { PointSummary } from '../../src/core/records/schemas.ts'
 
 const NOW = Date.parse('2026-01-15T12:00:00Z')
 const point = (id: string, minutesAgo: number, more: Partial<PointSummary>) =>

@@ -4,13 +4,13 @@
  */
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
-import { formatPointId } from '../../src/core/ids.ts'
-import { choosePitrBase } from '../../src/core/pitr-plan.ts'
-import { describeVerificationFailure, findUnclearedFailures } from '../../src/core/verification-failures.ts'
-import type { PointSummary } from '../../src/core/records.ts'
-import { planRetention } from '../../src/core/retention-policy.ts'
-import { type WalArchiveListing, listBranchTimelines, formatLsn, segmentName } from '../../src/core/wal-lsns.ts'
-import { type ArchivedBackup, listWindowBaseLabels, planWalExpiry } from '../../src/core/wal-retention.ts'
+import { formatPointId } from '../../src/core/points/ids.ts'
+import { choosePitrBase } from '../../src/core/wal/pitr-plan.ts'
+import { describeVerificationFailure, findUnclearedFailures } from '../../src/core/points/verification-failures.ts'
+import type { PointSummary } from '../../src/core/records/schemas.ts'
+import { planRetention } from '../../src/core/retention/retention-policy.ts'
+import { type WalArchiveListing, listBranchTimelines, formatLsn, segmentName } from '../../src/core/wal/lsns.ts'
+import { type ArchivedBackup, listWindowBaseLabels, planWalExpiry } from '../../src/core/wal/wal-retention.ts'
 import { NONE, point } from '../support/retention.ts'
 
 const SEGMENT = 16 * 1024 * 1024

@@ -1,11 +1,11 @@
 import { existsSync } from 'node:fs'
 import { rm } from 'node:fs/promises'
 import { expect, it, onTestFinished } from 'vitest'
-import { createProcessTempDir, removeOrphanedTempDirs } from '../../src/filesystem/process-temp-dir.ts'
-import { run } from '../../src/process/run.ts'
+import { createProcessTempDir, removeOrphanedTempDirs } from '../../src/util/filesystem/process-temp-dir.ts'
+import { run } from '../../src/util/process/run.ts'
 
 it('removes the temporary directories of ended processes, and keeps those of running ones', async () => {
-  const url = new URL('../../src/filesystem/process-temp-dir.ts', import.meta.url)
+  const url = new URL('../../src/util/filesystem/process-temp-dir.ts', import.meta.url)
   const script = `process.stdout.write(await (await import('${url}')).createProcessTempDir('test'))`
   const { stdout: orphaned } = await run({ program: process.execPath, args: ['--input-type=module', '-e', script] })
   const own = await createProcessTempDir('test')

@@ -1,7 +1,7 @@
 /** Tests the wording of the preview of a restore in place. */
 import { expect, it } from 'vitest'
 import { describeRestorePreview } from '../../activities/restore/describe-preview.ts'
-import type { Manifest } from '../../src/core/records.ts'
+import type { Manifest } from '../../src/core/records/schemas.ts'
 
 it('does not present omitted role passwords as a loss', () => {
   const omissions = [

@@ -1,8 +1,8 @@
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
-import { POINT_KINDS } from '../../src/core/ids.ts'
-import type { PointSummary } from '../../src/core/records.ts'
-import { planRetention, type RetentionRules } from '../../src/core/retention-policy.ts'
+import { POINT_KINDS } from '../../src/core/points/ids.ts'
+import type { PointSummary } from '../../src/core/records/schemas.ts'
+import { planRetention, type RetentionRules } from '../../src/core/retention/retention-policy.ts'
 import { anyRules, histories, SOURCES, withMore } from '../support/histories.ts'
 import { NOW, point, verified } from '../support/retention.ts'
 

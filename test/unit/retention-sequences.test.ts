@@ -1,9 +1,9 @@
 /** Plays sequences of backups against retention and the shrink guard. The oracle restates docs/retention.md and shares no code with them. */
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
-import type { PointSummary } from '../../src/core/records.ts'
-import { planRetention } from '../../src/core/retention-policy.ts'
-import { checkShrink, findShrinkHold, findUnacceptedShrink } from '../../src/core/shrink.ts'
+import type { PointSummary } from '../../src/core/records/schemas.ts'
+import { planRetention } from '../../src/core/retention/retention-policy.ts'
+import { checkShrink, findShrinkHold, findUnacceptedShrink } from '../../src/core/retention/shrink.ts'
 import { failed, NOW, point, verified } from '../support/retention.ts'
 
 const HOUR = 3_600_000

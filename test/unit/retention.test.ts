@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
-import type { PointSummary } from '../../src/core/records.ts'
-import { planRetention, type RetentionRules } from '../../src/core/retention-policy.ts'
+import type { PointSummary } from '../../src/core/records/schemas.ts'
+import { planRetention, type RetentionRules } from '../../src/core/retention/retention-policy.ts'
 import { failed, NONE, NOW, point, verified } from '../support/retention.ts'
 
 /** The start of the day after the newest recovery point, when every recovery point counts. */

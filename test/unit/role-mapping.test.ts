@@ -1,5 +1,5 @@
 import { expect, it } from 'vitest'
-import { listRoles, replaceRoles } from '../../src/postgres/role-mapping.ts'
+import { listRoles, replaceRoles } from '../../src/postgres/sql/role-mapping.ts'
 
 const rename = (sql: string) => replaceRoles(sql, (role) => ({ app: 'new', 'A "b" TO c': 'other' })[role])
 

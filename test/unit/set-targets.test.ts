@@ -2,7 +2,7 @@
 import { expect, it } from 'vitest'
 import type { Services } from '../../activities/runtime/services.ts'
 import { createSetActivities } from '../../activities/backup/sets.ts'
-import { NEW_INSTANCE_FINGERPRINT } from '../../src/core/ids.ts'
+import { NEW_INSTANCE_FINGERPRINT } from '../../src/core/points/ids.ts'
 import { inActivity } from '../support/activity.ts'
 
 const readTargetFingerprint = (driver: object) =>

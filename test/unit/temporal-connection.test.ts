@@ -3,7 +3,7 @@ import { once } from 'node:events'
 import { createServer } from 'node:http2'
 import type { AddressInfo } from 'node:net'
 import { expect, it, onTestFinished } from 'vitest'
-import { openConnection } from '../../src/network/temporal-connection.ts'
+import { openConnection } from '../../src/util/network/temporal-connection.ts'
 
 const GRPC = { cancelled: 1, unimplemented: 12, unavailable: 14 }
 

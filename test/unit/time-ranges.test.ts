@@ -1,6 +1,6 @@
 /** Tests the choice of a random moment that several sources can be restored to. */
 import { expect, test } from 'vitest'
-import { intersectRanges, pickRandomTime } from '../../src/core/time-ranges.ts'
+import { intersectRanges, pickRandomTime } from '../../src/core/time/time-ranges.ts'
 
 const range = (from: number, to: number) => ({ from, to })
 

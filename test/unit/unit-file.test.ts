@@ -1,6 +1,6 @@
 import { expect, it } from 'vitest'
 import type { Config } from '../../src/config/schema.ts'
-import { renderUnit, type ServiceDefinition } from '../../src/service/unit-file.ts'
+import { renderUnit, type ServiceDefinition } from '../../src/cli/systemd/unit-file.ts'
 
 function render(config: object, settings: Partial<ServiceDefinition> = {}): string[] {
   const access = { tokensFile: '/etc/holdfast/tokens.json', sessionsDir: '/etc/holdfast/sessions', restoreDirs: [] as string[] }

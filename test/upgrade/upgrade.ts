@@ -7,9 +7,9 @@ import { unpackRelease } from '../../scripts/package/install.ts'
 import { type Cleanup, createCleanup } from '../../scripts/quickstart/stack.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { createAccessibleTempDir, createCluster } from '../../scripts/toolbox/postgres.ts'
-import { until } from '../../src/concurrency/wait.ts'
-import { connectClient } from '../../src/network/temporal-connection.ts'
-import { run, startDaemon } from '../../src/process/run.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
+import { connectClient } from '../../src/util/network/temporal-connection.ts'
+import { run, startDaemon } from '../../src/util/process/run.ts'
 import { postponeInitSchedules } from '../support/postpone-schedules.ts'
 
 interface UpgradeOptions {

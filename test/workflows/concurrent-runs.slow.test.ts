@@ -2,7 +2,7 @@
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { createLockActivities } from '../../activities/runtime/lock-client.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { lockQuery, viewQuery } from '../../src/contract/updates-and-signals.ts'
 import { FACTS, failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
 import { createGate, FINGERPRINT, nonRetryableFailure, POINT, sourceFakes } from '../support/workflows/source.ts'

@@ -11,7 +11,7 @@ import {
   skipStep,
   viewQuery,
 } from '../../src/contract/updates-and-signals.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { failoverGroupFakes } from '../support/workflows/pair.ts'
 import { nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { failureOf, type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'

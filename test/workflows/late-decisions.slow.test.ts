@@ -1,6 +1,6 @@
 /** Tests confirmations and approvals that arrive after their deadline, while no worker was running to notice the deadline. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { confirmRun, updateRun } from '../../src/temporal/runs/control.ts'
 import { toFailure } from '../../src/temporal/runs/convert-failure.ts'
 import { failoverGroupFakes } from '../support/workflows/pair.ts'

@@ -7,7 +7,7 @@ import type { RepositoryDriver, Services } from '../../activities/runtime/servic
 import { parseConfig } from '../../src/config/load.ts'
 import type { Config } from '../../src/config/schema.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { createMemoryStore } from '../support/memory-store.ts'
 import { reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { addPoint, catalogOn, buildTestVerificationRecord } from '../support/catalog.ts'

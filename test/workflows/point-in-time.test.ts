@@ -2,7 +2,7 @@
 import { rename } from 'node:fs/promises'
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, afterEach, beforeAll, describe, expect, test } from 'vitest'
-import { formatPointId } from '../../src/core/ids.ts'
+import { formatPointId } from '../../src/core/points/ids.ts'
 import { warningsOf } from '../support/warnings.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'
 import { type CopiedSource, copiedSource } from '../support/workflows/replicas.ts'

@@ -1,8 +1,8 @@
 /** Tests the recovery of a whole backup set, with fake restore activities. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { confirmUpdate } from '../../src/contract/decisions.ts'
-import { NEW_INSTANCE_FINGERPRINT } from '../../src/core/ids.ts'
-import type { SetMember } from '../../src/core/sets.ts'
+import { NEW_INSTANCE_FINGERPRINT } from '../../src/core/points/ids.ts'
+import type { SetMember } from '../../src/core/points/sets.ts'
 import { formatWarning, toWarnings } from '../../src/core/warnings.ts'
 import { warningsOf } from '../support/warnings.ts'
 import { awaitDecision, awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'

@@ -1,6 +1,6 @@
 /** Tests how a restore drill handles failures and cancellations, with fake activities. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import { listRuns } from '../../src/status/read-temporal.ts'
+import { listRuns } from '../../src/monitoring/status/read-temporal.ts'
 import { createGate, nonRetryableFailure, POINT, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 

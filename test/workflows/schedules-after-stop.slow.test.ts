@@ -7,8 +7,8 @@ import type { Client } from '@temporalio/client'
 import { expect, it, onTestFinished } from 'vitest'
 import { startTemporal } from '../../scripts/toolbox/temporal.ts'
 import { parseConfig } from '../../src/config/load.ts'
-import { until } from '../../src/concurrency/wait.ts'
-import { connectClient } from '../../src/network/temporal-connection.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
+import { connectClient } from '../../src/util/network/temporal-connection.ts'
 import { reconcileSchedules } from '../../src/temporal/schedules.ts'
 
 const config = parseConfig(

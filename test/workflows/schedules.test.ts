@@ -6,9 +6,9 @@ import { parseConfig } from '../../src/config/load.ts'
 import type { Config } from '../../src/config/schema.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { WORKFLOWS } from '../../src/contract/inputs.ts'
-import { until } from '../../src/concurrency/wait.ts'
-import { inspectSchedules } from '../../src/status/schedule-health.ts'
-import { connectClient } from '../../src/network/temporal-connection.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
+import { inspectSchedules } from '../../src/monitoring/status/schedule-health.ts'
+import { connectClient } from '../../src/util/network/temporal-connection.ts'
 import { NOTIFY_SCHEDULE_ID, planSchedules, reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 
@@ -355,7 +355,7 @@ describe('connectClient', () => {
   it('uses the credentials of a profile only for the address of that profile and its standby', async () => {
     Object.assign(process.env, { TEMPORAL_ADDRESS: 'cloud.example:7233', TEMPORAL_API_KEY: 'a key for the cloud' })
     try {
-      const { connectionSettings } = await import('../../src/network/temporal-connection.ts')
+      const { connectionSettings } = await import('../../src/util/network/temporal-connection.ts')
       expect(connectionSettings(server.address)).toEqual({ address: server.address })
       expect(connectionSettings('cloud.example:7233')).toMatchObject({ apiKey: 'a key for the cloud', tls: true })
       const standby = connectionSettings('west.example:7233', { address: 'cloud.example:7233' })

@@ -1,6 +1,6 @@
 /** Tests the time windows of scheduled backups. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import { until } from '../../src/concurrency/wait.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { createGate, awaitFailureDetails, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 

@@ -1,6 +1,6 @@
 /** The steps for a site that is a Patroni cluster. One node stands for the site in all other steps: its leader, or its last leader. */
 import type { FailoverPlan, SiteFacts } from '../../src/contract/failover.ts'
-import { parseLsn } from '../../src/core/wal-lsns.ts'
+import { parseLsn } from '../../src/core/wal/lsns.ts'
 import { siteWorker } from '../lib/activity-options.ts'
 import type { GroupJob } from './step-runner.ts'
 import { tolerate } from '../lib/failure.ts'

@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict'
 import { cp, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { run } from '../../../src/process/run.ts'
+import { run } from '../../../src/util/process/run.ts'
 import { findDebianMirror } from '../../toolbox/debian-release.ts'
 import { createPostgresDir } from '../../toolbox/postgres.ts'
 import { type Application, buildCommand, DATABASE } from '../application.ts'

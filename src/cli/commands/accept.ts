@@ -40,7 +40,7 @@ function acceptShrink(context: CommandContext, { name: source, point, repository
 }
 
 async function acceptDrop(context: CommandContext, { name: source, requestedBy: actor, reason }: OptionValues) {
-  const discovery = await import('../../storage/discover-databases.ts')
+  const discovery = await import('../../config/discovery/discover-databases.ts')
   await withServices(context, (services, config) => discovery.acceptDrop(config, services, source, { actor, reason }))
   context.output.result({ source }, [`Accepted that the database of ${source} was dropped. Its recovery points stay`])
 }

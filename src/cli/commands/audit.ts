@@ -15,8 +15,8 @@ export function addAuditCommands(program: CliCommand): void {
 }
 
 async function verifyAuditLog(context: CommandContext): Promise<number> {
-  const { describeChain, isChainDamaged, listIntegrityProblems } = await import('../../reports/audit-integrity.ts')
-  const integrity = await withServices(context, (await import('../../reports/record-completeness.ts')).verifyRecords)
+  const { describeChain, isChainDamaged, listIntegrityProblems } = await import('../../monitoring/reports/audit-integrity.ts')
+  const integrity = await withServices(context, (await import('../../monitoring/reports/record-completeness.ts')).verifyRecords)
   const { ok, chains, missingRecords, temporal } = integrity
   const isShortened = (writer: string) => listMissingKeys(missingRecords).some((key) => key.startsWith(`${AUDIT_SCOPE}/${writer}/`))
   const isDamaged = chains.some(isChainDamaged)
@@ -55,7 +55,7 @@ export function acceptMissingRecords(context: CommandContext, { name: repository
   return withServices(context, async (services, config) => {
     const catalog = await services.catalog(repository)
     await catalog.checkRepositoryId()
-    const { missingRecords } = await (await import('../../reports/record-completeness.ts')).verifyRecords(services, config)
+    const { missingRecords } = await (await import('../../monitoring/reports/record-completeness.ts')).verifyRecords(services, config)
     const missing = missingRecords.filter((found) => found.repository === repository)
     const keys = listMissingKeys(missing)
     if (String(keys.length) !== confirm)
@@ -73,7 +73,9 @@ export function acceptMissingRecords(context: CommandContext, { name: repository
       outcome: 'success',
       report,
     }
-    await (await import('../../storage/audit-replication.ts')).appendToAuditLogs(services, config, record, { preferred: repository })
+    await (await import('../../repository/catalog/audit-replication.ts')).appendToAuditLogs(services, config, record, {
+      preferred: repository,
+    })
     for (const { scope, keys } of missing) await catalog.signDeletion(scope, keys)
     context.output.result(report, [`Accepted the loss of ${plural(keys.length, 'record')} in ${repository}.`])
   })

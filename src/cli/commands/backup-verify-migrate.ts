@@ -5,12 +5,12 @@ import { VERIFICATION_DEPTHS } from '../../contract/queues-and-roles.ts'
 import type { BackupResult, BackupSetResult, MigrationResult, VerificationResult } from '../../contract/results.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
-import type { PointSummary, VerificationDepth } from '../../core/records.ts'
-import { isRestoreDepth } from '../../core/verification-depths.ts'
-import { newestFirst } from '../../core/select-point.ts'
-import { getDepthRank } from '../../core/verification-failures.ts'
+import type { PointSummary, VerificationDepth } from '../../core/records/schemas.ts'
+import { isRestoreDepth } from '../../core/points/verification-depths.ts'
+import { newestFirst } from '../../core/points/select-point.ts'
+import { getDepthRank } from '../../core/points/verification-failures.ts'
 import { formatConnectCommand } from '../../core/shell.ts'
-import { findArchiveClass } from '../../core/storage-classes.ts'
+import { findArchiveClass } from '../../core/retention/storage-classes.ts'
 import { validateWorkflowInput } from '../../temporal/runs/control.ts'
 import { type Failure, toFailure } from '../../temporal/runs/convert-failure.ts'
 import { formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
@@ -101,7 +101,7 @@ async function runBackup(context: CommandContext, { all, detach, tag: tags, ...o
 /** Backs up every source, and returns the exit code of the first failure. Stops if Temporal is unreachable or the user presses Ctrl-C. */
 async function backUpAllSources(context: CommandContext, options: OptionValues): Promise<number> {
   const config = await loadCommandConfig(context)
-  const { isDropped, requireInventories } = await import('../../config/server-sources.ts')
+  const { isDropped, requireInventories } = await import('../../config/discovery/server-sources.ts')
   requireInventories(config)
   const sources = Object.keys(config.sources).filter((source) => !isDropped(config, source))
   if (sources.length === 0) throw errors.notFound('The configuration has no source', { next: 'add one to sources in holdfast.yaml' })
@@ -235,9 +235,9 @@ export async function verifyUnverifiedPoints(
 function listPointsToVerify(context: CommandContext, { source, repository }: BulkVerifyOptions) {
   return withServices(context, async (services, config) => {
     // Loaded here, so that `holdfast backup` starts without the repository code.
-    const { includeIfRetired } = await import('../../storage/retired-sources.ts')
+    const { includeIfRetired } = await import('../../config/discovery/retired-sources.ts')
     getSourceConfig(await includeIfRetired(services, config, source), source)
-    const { listRecoveryPoints } = await import('../../status/list-points.ts')
+    const { listRecoveryPoints } = await import('../../monitoring/status/list-points.ts')
     if (repository === undefined) return listRecoveryPoints(services, config, source)
     return (await services.catalog(repository)).scan(source)
   })

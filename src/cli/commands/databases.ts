@@ -1,5 +1,5 @@
 /** Implements `database`, for the databases that server sources have discovered. */
-import { requireInventories } from '../../config/server-sources.ts'
+import { requireInventories } from '../../config/discovery/server-sources.ts'
 import { printable } from '../../core/format.ts'
 import { loadCommandConfig } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'

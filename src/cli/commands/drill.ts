@@ -10,8 +10,8 @@ import { DRILL_UPDATES } from '../../contract/updates-and-signals.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { formatLocalTime } from '../../core/format.ts'
 import { reportPagePath } from '../../contract/urls.ts'
-import { createDrillInspector, describeDrillState } from '../../status/drills.ts'
-import { findFirstDrillStarts } from '../../status/read-temporal.ts'
+import { createDrillInspector, describeDrillState } from '../../monitoring/status/drills.ts'
+import { findFirstDrillStarts } from '../../monitoring/status/read-temporal.ts'
 import { updateRun } from '../../temporal/runs/control.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
 import { findNextDrillTime, findOpenDrill, listOpenDrills, takeOverNextDrill } from '../../temporal/runs/find-drill.ts'
@@ -65,7 +65,7 @@ export function addDrillCommands(program: CliCommand): void {
 const VERDICT_EXIT_CODES = { passed: EXIT.ok, failed: EXIT.integrity, interrupted: EXIT.busy, cancelled: EXIT.refused }
 
 async function runDrill(context: CommandContext, { name, detach, ...options }: OptionValues): Promise<number> {
-  const { findPageUrl } = await import('../../server/sessions.ts')
+  const { findPageUrl } = await import('../../web/sessions.ts')
   const config = await loadConfig(context.options.config)
   if (!options['scope']) getDrillConfig(config, name)
   const pageUrl = await findPageUrl(config)

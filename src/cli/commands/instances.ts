@@ -1,7 +1,7 @@
 /** Implements `instance`, which lists, keeps and discards restored instances, and copies tables back from them. */
 import { Option, type OptionValues } from 'commander'
 import { getSourceConfig } from '../../config/lookup.ts'
-import { includeIfRetired } from '../../storage/retired-sources.ts'
+import { includeIfRetired } from '../../config/discovery/retired-sources.ts'
 import type { ListedInstance } from '../../contract/instances.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { formatBytes, formatDuration } from '../../core/format.ts'
@@ -78,7 +78,7 @@ export function addInstanceCommands(program: CliCommand): void {
 
 async function printKeptDatabases(context: CommandContext, { source }: OptionValues): Promise<void> {
   if (!source) throw errors.inputInvalid('--kept-databases needs a source', { next: 'holdfast instance list --help' })
-  const { listKeptDatabases } = await import('../../status/kept-databases.ts')
+  const { listKeptDatabases } = await import('../../monitoring/status/kept-databases.ts')
   const databases = await withServices(context, (services, config) =>
     listKeptDatabases(services, config, source, () => services.liveConnection(source)),
   )

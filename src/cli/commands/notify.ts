@@ -6,7 +6,7 @@ import type { CommandContext } from '../context.ts'
 /** Tests one channel or all channels from this machine, and returns the exit code. */
 export async function testChannels({ options, output }: CommandContext, channel?: string): Promise<number> {
   const config = await loadConfig(options.config)
-  const { sendTestMessages } = await import('../../notify/test-message.ts')
+  const { sendTestMessages } = await import('../../monitoring/notify/test-message.ts')
   const results = await sendTestMessages(config, channel)
   const ok = results.every((result) => result.ok)
   const lines = results.map(({ channel, ok, problem }) => (ok ? `sent    ${channel}` : `FAILED  ${channel}: ${problem}`))

@@ -2,12 +2,12 @@
 import { Option, type OptionValues } from 'commander'
 import type { Config } from '../../config/schema.ts'
 import type { ImportResult, ReplicationReport } from '../../contract/results.ts'
-import { describePages } from '../../core/page-report.ts'
-import { describeParents } from '../../core/delta-policy.ts'
+import { describePages } from '../../core/points/page-report.ts'
+import { describeParents } from '../../core/points/delta-policy.ts'
 import { abbreviateRecipient, formatBytes, formatLocalTime, formatShortList, getLocalTimeZone } from '../../core/format.ts'
 import { errors, EXIT } from '../../core/errors.ts'
-import { POINT_KINDS } from '../../core/ids.ts'
-import { omissionLines } from '../../core/omissions.ts'
+import { POINT_KINDS } from '../../core/points/ids.ts'
+import { omissionLines } from '../../core/points/omissions.ts'
 import {
   type Artifact,
   type Hold,
@@ -15,16 +15,22 @@ import {
   type Manifest,
   type PointSummary,
   type VerificationRecord,
-} from '../../core/records.ts'
-import { choosePoint } from '../../core/select-point.ts'
-import { describeTableShrinks, findShrinkHold, findUnacceptedShrink, listOtherTableShrinks, shrinkWarning } from '../../core/shrink.ts'
+} from '../../core/records/schemas.ts'
+import { choosePoint } from '../../core/points/select-point.ts'
+import {
+  describeTableShrinks,
+  findShrinkHold,
+  findUnacceptedShrink,
+  listOtherTableShrinks,
+  shrinkWarning,
+} from '../../core/retention/shrink.ts'
 import { listOwnerIds } from '../../repository/catalog/layout.ts'
-import { hasSeparateArchives, listPointsWithForks } from '../../status/archived-timelines.ts'
-import { listRetiredSources } from '../../storage/retired-sources.ts'
-import { suggestUndelete } from '../../storage/undelete.ts'
-import { listRecoveryPoints, openPoint, type PointListing } from '../../status/list-points.ts'
-import { computeSourceStats } from '../../status/growth-stats.ts'
-import { addFreedBytes, formatFreedBytes, type PointWithCost } from '../../status/storage-costs.ts'
+import { hasSeparateArchives, listPointsWithForks } from '../../monitoring/status/archived-timelines.ts'
+import { listRetiredSources } from '../../config/discovery/retired-sources.ts'
+import { suggestUndelete } from '../../repository/undelete.ts'
+import { listRecoveryPoints, openPoint, type PointListing } from '../../monitoring/status/list-points.ts'
+import { computeSourceStats } from '../../monitoring/status/growth-stats.ts'
+import { addFreedBytes, formatFreedBytes, type PointWithCost } from '../../monitoring/status/storage-costs.ts'
 import { formatPruned, formatWarnings, type Lines } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import {
@@ -43,9 +49,9 @@ import { formatReplicas, formatRetiredSources, formatSourceStats, formatUntruste
 import { formatColumns } from '../output.ts'
 import { addDiffCommand } from './diff.ts'
 import { addHistoryCommand } from './history.ts'
-import { describeFork, FORK_LABELS } from '../../core/forked-history.ts'
+import { describeFork, FORK_LABELS } from '../../core/points/forked-history.ts'
 import { formatWarning } from '../../core/warnings.ts'
-import { describeNewerRecords } from '../../core/verification-failures.ts'
+import { describeNewerRecords } from '../../core/points/verification-failures.ts'
 
 /** Registers `point` and its subcommands. */
 export function addPointCommands(program: CliCommand): void {
@@ -187,7 +193,9 @@ async function loadPointListing(context: CommandContext, source?: string): Promi
   return withServices(context, async (services, config) => {
     // Only the archives of some sources need Temporal, whose client takes long to load.
     const needsTemporal = Object.values(config.sources).some(hasSeparateArchives)
-    const connection = needsTemporal ? (await import('../../network/temporal-connection.ts')).createConnection(config.temporal) : undefined
+    const connection = needsTemporal
+      ? (await import('../../util/network/temporal-connection.ts')).createConnection(config.temporal)
+      : undefined
     const found = await listPointsWithForks({ config, services, client: connection?.connected }, source).finally(() => connection?.close())
     if (source !== undefined && !config.sources[source] && found.points.length === 0) {
       const next = `use one of ${Object.keys(config.sources).join(', ') || 'none'}`

@@ -3,7 +3,7 @@ import type { RetentionReport } from '../../contract/results.ts'
 import { countDeleted, countEntries, type RetentionList } from '../../contract/retention-report.ts'
 import { formatBytes } from '../../core/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import type { WalPruneReport } from '../../core/wal-retention.ts'
+import type { WalPruneReport } from '../../core/wal/wal-retention.ts'
 
 /** Registers `prune`. */
 export function addPruneCommand(program: CliCommand): void {

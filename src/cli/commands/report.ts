@@ -2,9 +2,9 @@
 import { writeFile } from 'node:fs/promises'
 import { extname } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
-import type { Report } from '../../reports/document.ts'
-import type { ReportFormat } from '../../reports/formats.ts'
-import { parsePeriod } from '../../reports/period.ts'
+import type { Report } from '../../monitoring/reports/document.ts'
+import type { ReportFormat } from '../../monitoring/reports/formats.ts'
+import { parsePeriod } from '../../monitoring/reports/period.ts'
 import { type CommandContext, oneOf, withServices } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 
@@ -35,19 +35,19 @@ async function buildReportOnPeriod(context: CommandContext, options: ReportOptio
   if (options.run !== undefined)
     throw errors.inputInvalid('A report is on either a run or a period', { object: '--since', next: `holdfast report ${options.run}` })
   const period = parsePeriod(options)
-  const { buildPeriodReport } = await import('../../reports/period-report.ts')
+  const { buildPeriodReport } = await import('../../monitoring/reports/period-report.ts')
   return withServices(context, (services, config) => buildPeriodReport(services, config, period))
 }
 
 async function buildReport(context: CommandContext, { run }: ReportOptions): Promise<Report> {
   if (run === undefined)
     throw errors.inputInvalid('Cannot make a report: no run is named', { object: 'run', next: 'holdfast report latest' })
-  const { readRunReport } = await import('../../reports/run-document.ts')
+  const { readRunReport } = await import('../../monitoring/reports/run-document.ts')
   return withServices(context, (services, config) => readRunReport(services, config, run))
 }
 
 async function printReport({ options, output }: CommandContext, report: Report, { format, output: file }: ReportOptions): Promise<void> {
-  const { REPORT_FORMATS } = await import('../../reports/formats.ts')
+  const { REPORT_FORMATS } = await import('../../monitoring/reports/formats.ts')
   const byExtension = Object.values(REPORT_FORMATS).find(({ extension }) => extension === extname(file ?? '').toLowerCase())
   const { render } = format ? REPORT_FORMATS[format] : (byExtension ?? REPORT_FORMATS[options.json ? 'json' : 'markdown'])
   if (file === undefined) return output.result(report.data, [render(report).trimEnd()])

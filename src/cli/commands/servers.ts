@@ -4,14 +4,14 @@ import { setTimeout as delay } from 'node:timers/promises'
 import type { OptionValues } from 'commander'
 import type { Config } from '../../config/schema.ts'
 import { readConfigSummary } from '../../config/temporal-endpoint.ts'
-import type { RunningWebServer } from '../../server/listen.ts'
+import type { RunningWebServer } from '../../web/listen.ts'
 import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { VERSION } from '../../core/version.ts'
-import { redact } from '../../observability/redaction.ts'
-import { resolveStateDir } from '../../process/state-lock.ts'
-import { takeReadinessNotifier } from '../../process/systemd.ts'
-import { createSignInLink, findPageUrl, SIGN_IN_LINK_TERMS } from '../../server/sessions.ts'
+import { redact } from '../../util/logging/redaction.ts'
+import { resolveStateDir } from '../../util/process/state-lock.ts'
+import { takeReadinessNotifier } from '../../util/process/systemd.ts'
+import { createSignInLink, findPageUrl, SIGN_IN_LINK_TERMS } from '../../web/sessions.ts'
 import { DEFAULT_WEB_PORT, temporalUiUrl } from '../../contract/urls.ts'
 import { NO_SANDBOX_RISK } from '../../temporal/task-queues.ts'
 import { planSchedules } from '../../temporal/schedules.ts'
@@ -63,7 +63,7 @@ export function addServerCommands(program: CliCommand): void {
     .addOption(byOption('person whom the agent acts for'))
     .option('--page <url>', 'address of the web UI, where a person confirms requests')
     .handle(async (context, { requestedBy: name, page: pageUrl }) => {
-      const { serveStdin } = await import('../../server/mcp/server.ts')
+      const { serveStdin } = await import('../../web/mcp/server.ts')
       await withServices(context, (services, config) => serveStdin({ services, config, name, pageUrl }))
     })
 }
@@ -128,7 +128,7 @@ async function runServer(context: CommandContext, values: OptionValues): Promise
   const listenOptions = parseListenOptions(values)
   const notifyReady = takeReadinessNotifier()
   // Imported lazily, so that other commands do not load Fastify.
-  const { servePage } = await import('../../server/listen.ts')
+  const { servePage } = await import('../../web/listen.ts')
   await withServices(context, (services, config) =>
     servePage({ services, config, ...listenOptions }, async (page) => {
       const { url, canAct } = page
@@ -141,7 +141,7 @@ async function runServer(context: CommandContext, values: OptionValues): Promise
 
 /** Follows the discovered databases and the takeovers, for as long as the process runs. A failed reload is repeated in the next round. */
 async function followConfig({ wiring, options }: CommandContext, page: RunningWebServer, initial: Config): Promise<never> {
-  const { DISCOVERY_INTERVAL_MS, loadInventories } = await import('../../storage/load-inventories.ts')
+  const { DISCOVERY_INTERVAL_MS, loadInventories } = await import('../../config/discovery/load-inventories.ts')
   const { endpoint: written } = await readConfigSummary(options.config).catch(() => ({ endpoint: initial.temporal }))
   let shown = initial
   const refresh = async () => {

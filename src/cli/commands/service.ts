@@ -4,17 +4,11 @@ import { resolve } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { Argument, type OptionValues } from 'commander'
 import { errors } from '../../core/errors.ts'
-import { run } from '../../process/run.ts'
-import { resolveStateDir } from '../../process/state-lock.ts'
-import { findPageUrl } from '../../server/sessions.ts'
-import { installService, uninstallService } from '../../service/install.ts'
-import {
-  ENVIRONMENT_FILE,
-  findHardeningObstacle,
-  type ServiceCommand,
-  type ServiceDefinition,
-  UNIT_NAMES,
-} from '../../service/unit-file.ts'
+import { run } from '../../util/process/run.ts'
+import { resolveStateDir } from '../../util/process/state-lock.ts'
+import { findPageUrl } from '../../web/sessions.ts'
+import { installService, uninstallService } from '../systemd/install.ts'
+import { ENVIRONMENT_FILE, findHardeningObstacle, type ServiceCommand, type ServiceDefinition, UNIT_NAMES } from '../systemd/unit-file.ts'
 import { listRequiredQueues } from '../../temporal/task-queues.ts'
 import { type CommandContext, loadCommandConfig } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'

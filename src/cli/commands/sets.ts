@@ -1,6 +1,6 @@
 /** Implements `set`, for sets of sources that are backed up and restored together. */
 import { getConfigEntry } from '../../config/lookup.ts'
-import type { SetRecord } from '../../core/sets.ts'
+import type { SetRecord } from '../../core/points/sets.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import {

@@ -3,15 +3,15 @@ import type { Client } from '@temporalio/client'
 import type { Config } from '../../config/schema.ts'
 import { EXIT } from '../../core/errors.ts'
 import { formatProgress, readActivityProgress, type RunListing } from '../../temporal/runs/describe.ts'
-import { createOverviewCollector } from '../../status/collect.ts'
-import { describeDrillState } from '../../status/drills.ts'
-import type { Overview } from '../../status/health.ts'
-import { EXPORT_KIT_COMMAND, findKitReminder } from '../../status/recovery-kit.ts'
+import { createOverviewCollector } from '../../monitoring/status/collect.ts'
+import { describeDrillState } from '../../monitoring/status/drills.ts'
+import type { Overview } from '../../monitoring/status/health.ts'
+import { EXPORT_KIT_COMMAND, findKitReminder } from '../../monitoring/status/recovery-kit.ts'
 import { describeMissingSandboxes } from '../../temporal/task-queues.ts'
 import { type CommandContext, withServices } from '../context.ts'
-import type { OpenedServices } from '../../status/opened-services.ts'
-import { describeTableShrinks } from '../../core/shrink.ts'
-import { isAwaitingConfirmation } from '../../status/failover-groups.ts'
+import type { OpenedServices } from '../../monitoring/status/opened-services.ts'
+import { describeTableShrinks } from '../../core/retention/shrink.ts'
+import { isAwaitingConfirmation } from '../../monitoring/status/failover-groups.ts'
 import { formatConfirmCommand } from '../../temporal/runs/format-decision.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import {
@@ -51,7 +51,7 @@ export function addStatusCommand(program: CliCommand): void {
 }
 
 async function collectStatus(services: OpenedServices, config: Config): Promise<Status> {
-  const { createConnection, missingNamespace } = await import('../../network/temporal-connection.ts')
+  const { createConnection, missingNamespace } = await import('../../util/network/temporal-connection.ts')
   const connection = createConnection(config.temporal)
   const client = async (): Promise<Client> => {
     const connected = await connection.connected()

@@ -9,10 +9,10 @@ import { CONTROL_QUEUE } from '../../contract/queues-and-roles.ts'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { selectNewestTakeover, type Takeover } from '../../core/takeovers.ts'
-import { resolveStateDir } from '../../process/state-lock.ts'
-import { listRuns, typesQuery, VISIBLE_TYPES } from '../../status/read-temporal.ts'
-import { loadInventories } from '../../storage/load-inventories.ts'
+import { selectNewestTakeover, type Takeover } from '../../core/records/takeovers.ts'
+import { resolveStateDir } from '../../util/process/state-lock.ts'
+import { listRuns, typesQuery, VISIBLE_TYPES } from '../../monitoring/status/read-temporal.ts'
+import { loadInventories } from '../../config/discovery/load-inventories.ts'
 import { claimRepositories } from '../../temporal/repository-ownership.ts'
 import { ignoreMissingWorkflow, readGroupObservations } from '../../temporal/group-watch.ts'
 import { readOwnership } from '../../temporal/notices.ts'
@@ -136,7 +136,7 @@ async function findConfigFile({ options }: CommandContext, { kit, into, passphra
 
 /** @throws TEMPORAL_UNREACHABLE if the server that is to take over does not answer. `setting` is the key of its address. */
 async function requireServer(server: Config['temporal'], setting: string): Promise<void> {
-  const { connectClient } = await import('../../network/temporal-connection.ts')
+  const { connectClient } = await import('../../util/network/temporal-connection.ts')
   const client = await connectClient(server).catch((cause: unknown) => {
     if (!hasErrorCode(cause, 'TEMPORAL_UNREACHABLE')) throw cause
     throw errors.temporalUnreachable(`Cannot take over, and nothing was changed: ${messageOf(cause)}`, {
@@ -154,7 +154,7 @@ async function requireServer(server: Config['temporal'], setting: string): Promi
  * @throws BUSY if it still works on a run that changes a live system.
  */
 async function inspectFormerServer(server: Config['temporal']): Promise<(Takeover | undefined)[]> {
-  const { withShortConnection } = await import('../../network/temporal-connection.ts')
+  const { withShortConnection } = await import('../../util/network/temporal-connection.ts')
   const inspect = async (client: Client) => ({
     ...(await readOwnership(client)),
     runs: await listRuns(client, `${typesQuery(LIVE_TYPES)} AND ExecutionStatus = 'Running'`, 10),

@@ -13,7 +13,7 @@ import {
 } from '@aws-sdk/client-s3'
 import { amendError, ERRORS, hasErrorCode, HoldfastError } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
-import { watchRequest } from '../../concurrency/watchdog.ts'
+import { watchRequest } from '../../util/concurrency/watchdog.ts'
 import { createBackoffFactory } from '../../repository/stores/backoff.ts'
 import { createS3Client, toS3StoreError } from '../../repository/stores/s3-client.ts'
 import type { Job } from '../../driver-kit/job.ts'

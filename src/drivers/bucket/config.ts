@@ -6,11 +6,11 @@ import {
   buildSchedulesSchema,
   buildRestoreSchema,
   buildVerifySchema,
-} from '../../schema/source-common.ts'
-import { retention } from '../../schema/retention.ts'
-import { awsKey, credential, duration, file, plainUrl, secret, size } from '../../schema/values.ts'
+} from '../../driver-kit/source-config.ts'
+import { retention } from '../../driver-kit/retention-config.ts'
+import { awsKey, credential, duration, file, plainUrl, secret, size } from '../../util/settings/values.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
-import { withKind } from '../../schema/setting-kinds.ts'
+import { withKind } from '../../util/settings/setting-kinds.ts'
 
 const objectCheck = z.strictObject({
   name: checkNameSchema,

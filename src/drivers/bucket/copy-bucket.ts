@@ -3,7 +3,7 @@
  * index of versions.
  */
 import { errors } from '../../core/errors.ts'
-import type { Inventory, Manifest } from '../../core/records.ts'
+import type { Inventory, Manifest } from '../../core/records/schemas.ts'
 import { type BucketClient, type BucketLocation, isSeaweedFs, overrideBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { groupVersionsByKey, type ListedVersion, listVersions } from './listing.ts'

@@ -3,7 +3,7 @@ import type { Readable } from 'node:stream'
 import { GetObjectCommand, ListObjectsV2Command, ListObjectVersionsCommand, type ListObjectVersionsCommandOutput } from '@aws-sdk/client-s3'
 import { errors } from '../../core/errors.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
-import { mapConcurrently } from '../../concurrency/parallel.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import {
   decodeListedKey,
   hasMoreObjects,

@@ -1,7 +1,7 @@
 /** Selects object keys for a backup or restore by exact key, by prefix (ending in a slash) or by glob. */
 import picomatch from 'picomatch'
-import { excludedBy, type OmissionCollector } from '../../core/omissions.ts'
-import type { Manifest } from '../../core/records.ts'
+import { excludedBy, type OmissionCollector } from '../../core/points/omissions.ts'
+import type { Manifest } from '../../core/records/schemas.ts'
 import { errors } from '../../core/errors.ts'
 import { createOwnKeyTest, NO_OWN_STORAGE, OWN_STORAGE } from '../../driver-kit/own-storage.ts'
 import type { BucketJob, BucketLocation } from './client.ts'

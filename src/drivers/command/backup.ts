@@ -3,11 +3,11 @@
  * 0.
  */
 import { errors } from '../../core/errors.ts'
-import type { Artifact, Inventory } from '../../core/records.ts'
-import { startChain } from '../../process/pipeline.ts'
-import { requireProgram } from '../../process/command.ts'
+import type { Artifact, Inventory } from '../../core/records/schemas.ts'
+import { startChain } from '../../util/process/pipeline.ts'
+import { requireProgram } from '../../util/process/command.ts'
 import type { BackupJob, PreflightResult } from '../../driver-kit/job.ts'
-import type { BackupOutput } from '../../core/driver-results.ts'
+import type { BackupOutput } from '../../core/records/driver-results.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { requiredCheck } from '../../driver-kit/checks.ts'
 import type { CommandSourceConfig } from './config.ts'

@@ -6,10 +6,10 @@ import {
   buildSchedulesSchema,
   buildStallTimeoutSchema,
   buildVerifySchema,
-} from '../../schema/source-common.ts'
-import { credential, duration } from '../../schema/values.ts'
+} from '../../driver-kit/source-config.ts'
+import { credential, duration } from '../../util/settings/values.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
-import { withKind } from '../../schema/setting-kinds.ts'
+import { withKind } from '../../util/settings/setting-kinds.ts'
 
 const argument = z
   .string()

@@ -1,10 +1,10 @@
 /** Runs the commands of a `command` source with its environment and timeout, redacts secrets, and parses their output. */
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { parseDurationMs } from '../../core/format.ts'
-import type { VerificationCheck } from '../../core/records.ts'
-import { maskSecrets } from '../../observability/redaction.ts'
-import type { Command } from '../../process/command.ts'
-import { run, type RunResult } from '../../process/run.ts'
+import type { VerificationCheck } from '../../core/records/schemas.ts'
+import { maskSecrets } from '../../util/logging/redaction.ts'
+import type { Command } from '../../util/process/command.ts'
+import { run, type RunResult } from '../../util/process/run.ts'
 import type { Job } from '../../driver-kit/job.ts'
 import type { CommandSourceConfig } from './config.ts'
 

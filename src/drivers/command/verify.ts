@@ -1,6 +1,6 @@
 /** Verifies restored data of a `command` source with the recorded counts, the `verify` command and the user-defined checks. */
 import { messageOf } from '../../core/errors.ts'
-import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
+import type { Inventory, Manifest, VerificationCheck } from '../../core/records/schemas.ts'
 import type { UserDefinedCheck } from '../../driver-kit/job.ts'
 import { equalCheck, rethrowWorkerError } from '../../driver-kit/checks.ts'
 import { ANY_EXIT_CODE, type CommandJob, type CommandVariables, parseCounts, parseTapOutput, runCommand } from './runner.ts'

@@ -5,9 +5,9 @@
  */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
-import { VANISHED } from '../../core/omissions.ts'
-import type { MappedFiles } from '../../process/procfs.ts'
-import { noteProgress } from '../../concurrency/watchdog.ts'
+import { VANISHED } from '../../core/points/omissions.ts'
+import type { MappedFiles } from '../../util/process/procfs.ts'
+import { noteProgress } from '../../util/concurrency/watchdog.ts'
 import { hashZeros } from '../../driver-kit/tar-reader.ts'
 import { type BytePath, formatPath } from './paths.ts'
 import { MAX_BUFFERED_SCAN_BYTES, SECRET_RULES_VERSION, secretContentReason, SecretScanner } from './secrets.ts'

@@ -1,7 +1,7 @@
 /** Configuration schema of the `files` driver. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../schema/source-common.ts'
-import { duration, localPath, verbatim } from '../../schema/values.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../driver-kit/source-config.ts'
+import { duration, localPath, verbatim } from '../../util/settings/values.ts'
 import { SECRET_NAMES } from './secrets.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
 

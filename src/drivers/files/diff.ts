@@ -1,8 +1,8 @@
 /** Computes what a restore would change in a live directory tree, without modifying the tree. */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { messageOf } from '../../core/errors.ts'
-import { readChunks } from '../../concurrency/watchdog.ts'
-import { ifMissing } from '../../filesystem/missing-files.ts'
+import { readChunks } from '../../util/concurrency/watchdog.ts'
+import { ifMissing } from '../../util/filesystem/missing-files.ts'
 import { filterItems } from '../../driver-kit/sorted-index.ts'
 import { filterRequestedEntries, resolveRequestedPaths, type TreeReadJob } from './extract.ts'
 import { getRecordedMounts, listMounts } from './mounts.ts'

@@ -3,10 +3,10 @@
  * encryption, so only this driver needs to support GPG. Such artifacts are marked with `inner: 'gpg'` and `innerRecipients`.
  */
 import { errors, HoldfastError } from '../../core/errors.ts'
-import type { Artifact } from '../../core/records.ts'
-import { startChain } from '../../process/pipeline.ts'
-import type { Command } from '../../process/command.ts'
-import { noteProgress } from '../../concurrency/watchdog.ts'
+import type { Artifact } from '../../core/records/schemas.ts'
+import { startChain } from '../../util/process/pipeline.ts'
+import type { Command } from '../../util/process/command.ts'
+import { noteProgress } from '../../util/concurrency/watchdog.ts'
 import type { ChunkWriter } from '../../repository/delta/chunk-writer.ts'
 import type { BackupJob, RestoreJob } from '../../driver-kit/job.ts'
 import { openPartWriter } from '../../driver-kit/part-writer.ts'

@@ -1,9 +1,9 @@
 /** Finds the files that a process has open for writing. A `write` that is still running changes such a file after its timestamps. */
 import { lstat, readdir, readFile, readlink } from 'node:fs/promises'
 import { basename } from 'node:path'
-import { forEachConcurrently } from '../../concurrency/parallel.ts'
-import { noteProgress } from '../../concurrency/watchdog.ts'
-import { listPids } from '../../process/procfs.ts'
+import { forEachConcurrently } from '../../util/concurrency/parallel.ts'
+import { noteProgress } from '../../util/concurrency/watchdog.ts'
+import { listPids } from '../../util/process/procfs.ts'
 import type { WalkedPath } from './selection.ts'
 
 /**

@@ -1,8 +1,8 @@
 /** Records the names of the users and groups that own files, and finds their IDs on the machine that restores the files. */
-import type { Manifest } from '../../core/records.ts'
+import type { Manifest } from '../../core/records/schemas.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import type { Warning } from '../../core/warnings.ts'
-import { run } from '../../process/run.ts'
+import { run } from '../../util/process/run.ts'
 import type { TreeEntry } from './tree-index.ts'
 
 /** The name of each owner by decimal ID, or null if the ID had no account. Stored in the manifest as `consistency.owners`. */

@@ -1,6 +1,6 @@
 /** Read-only checks before a backup of files: GNU tar, the selected files, GPG keys and the git repository. */
 import { errors, messageOf } from '../../core/errors.ts'
-import { run } from '../../process/run.ts'
+import { run } from '../../util/process/run.ts'
 import type { Job, PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
 import { requiredCheck, warningCheck } from '../../driver-kit/checks.ts'
 import type { FilesSourceConfig } from './config.ts'

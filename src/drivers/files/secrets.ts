@@ -3,7 +3,7 @@
  * and results never contain the matched text.
  */
 import { crc32 } from 'node:zlib'
-import { excludedBy, type OmissionReason } from '../../core/omissions.ts'
+import { excludedBy, type OmissionReason } from '../../core/points/omissions.ts'
 
 /**
  * File names that usually hold secrets, and the default of `secrets.exclude`. SSH keys are listed by exact name, because `id_*` would also

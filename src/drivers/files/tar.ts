@@ -1,7 +1,7 @@
 /** Runs GNU tar to archive or extract a directory tree, and interprets its messages. */
 import { errors, type HoldfastError } from '../../core/errors.ts'
-import { type ChainStageResult, startChain } from '../../process/pipeline.ts'
-import type { Command } from '../../process/command.ts'
+import { type ChainStageResult, startChain } from '../../util/process/pipeline.ts'
+import type { Command } from '../../util/process/command.ts'
 import { BLOCK_BYTES, readTar, roundUpToBlock, type TarPiece } from '../../driver-kit/tar-reader.ts'
 import { type BytePath, toBytes } from './paths.ts'
 import type { TreeEntry } from './tree-index.ts'

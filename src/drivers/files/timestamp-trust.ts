@@ -7,7 +7,7 @@
  */
 import { hash } from 'node:crypto'
 import { crc32 } from 'node:zlib'
-import type { Manifest } from '../../core/records.ts'
+import type { Manifest } from '../../core/records/schemas.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
 import type { BackupJob } from '../../driver-kit/job.ts'
 import type { FilesSourceConfig } from './config.ts'

@@ -2,7 +2,7 @@
 import { json } from 'node:stream/consumers'
 import { blake3 } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
-import type { Artifact } from '../../core/records.ts'
+import type { Artifact } from '../../core/records/schemas.ts'
 import type { RestoreJob } from '../../driver-kit/job.ts'
 import { requireManifestPart } from '../../driver-kit/manifest.ts'
 import type { ConsumerInfo, StreamConfig, StreamInfo, StreamState } from './client.ts'

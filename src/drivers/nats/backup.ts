@@ -1,10 +1,10 @@
 /** Backs up NATS streams: uploads a snapshot of each stream and records its consumers and the inventory for verification. */
 import { errors } from '../../core/errors.ts'
 import { parseSizeBytes } from '../../core/format.ts'
-import { createOmissions, excludedBy, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
-import type { Artifact, Inventory } from '../../core/records.ts'
+import { createOmissions, excludedBy, type OmissionCollector, VANISHED } from '../../core/points/omissions.ts'
+import type { Artifact, Inventory } from '../../core/records/schemas.ts'
 import type { BackupJob } from '../../driver-kit/job.ts'
-import type { BackupOutput } from '../../core/driver-results.ts'
+import type { BackupOutput } from '../../core/records/driver-results.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { sumFacts } from '../../driver-kit/manifest.ts'
 import { type ConsumersRecord, STREAM_PARTS, streamFolderName, type StreamRecord } from './artifacts.ts'

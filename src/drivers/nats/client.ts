@@ -16,8 +16,8 @@ import {
   nkeyAuthenticator,
 } from 'nats'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import { explainNetworkError } from '../../network/network-errors.ts'
-import { run } from '../../process/run.ts'
+import { explainNetworkError } from '../../util/network/network-errors.ts'
+import { run } from '../../util/process/run.ts'
 import type { Job } from '../../driver-kit/job.ts'
 import type { NatsSourceConfig } from './config.ts'
 

@@ -6,10 +6,10 @@ import {
   buildSchedulesSchema,
   buildRestoreSchema,
   buildVerifySchema,
-} from '../../schema/source-common.ts'
-import { credentialFile, file, program, secret, size } from '../../schema/values.ts'
+} from '../../driver-kit/source-config.ts'
+import { credentialFile, file, program, secret, size } from '../../util/settings/values.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
-import { withKind } from '../../schema/setting-kinds.ts'
+import { withKind } from '../../util/settings/setting-kinds.ts'
 
 const userCheckSchema = z.strictObject({
   name: checkNameSchema,

@@ -6,7 +6,7 @@
  */
 import { Readable } from 'node:stream'
 import type { DriverContext } from '../../core/progress.ts'
-import { forEachConcurrently } from '../../concurrency/parallel.ts'
+import { forEachConcurrently } from '../../util/concurrency/parallel.ts'
 import { findMessage, type JetStream, listSubjects, type StoredMessage, streamInfo } from './client.ts'
 import { copyObjects } from './copy-objects.ts'
 import { countRemovedMessages, hasOwnTtl, type SnapshotExtension } from './inventory.ts'

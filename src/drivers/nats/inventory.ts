@@ -7,7 +7,7 @@ import { blake3 } from '@napi-rs/blake-hash'
 import canonicalize from 'canonicalize'
 import type { DriverContext } from '../../core/progress.ts'
 import type { Facts } from '../../driver-kit/checks.ts'
-import { createUnorderedDigest } from '../../filesystem/digest.ts'
+import { createUnorderedDigest } from '../../util/filesystem/digest.ts'
 import {
   type ConsumerConfig,
   type ConsumerInfo,

@@ -1,7 +1,7 @@
 /** Loads a snapshot into a NATS server as a stream that clients cannot publish to yet, and recreates missing consumers. */
 import { createReadStream } from 'node:fs'
 import { errors, HoldfastError } from '../../core/errors.ts'
-import { becomesTrue } from '../../concurrency/wait.ts'
+import { becomesTrue } from '../../util/concurrency/wait.ts'
 import {
   API_ERRORS,
   type ConsumerInfo,

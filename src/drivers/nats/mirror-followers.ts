@@ -7,7 +7,7 @@
  * - A mirror that is ahead of the restored origin would skip new messages that reuse old sequence numbers. Such a restore is refused.
  */
 import { errors } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
+import type { Manifest } from '../../core/records/schemas.ts'
 import {
   isOffline,
   isOlder,

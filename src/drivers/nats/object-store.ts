@@ -5,10 +5,10 @@
  * @see https://github.com/nats-io/nats-architecture-and-design/blob/main/adr/ADR-20.md
  */
 import { createHash } from 'node:crypto'
-import { createOmissions, type OmissionReason, omittedNames } from '../../core/omissions.ts'
+import { createOmissions, type OmissionReason, omittedNames } from '../../core/points/omissions.ts'
 import type { DriverContext } from '../../core/progress.ts'
-import type { VerificationCheck } from '../../core/records.ts'
-import { forEachConcurrently } from '../../concurrency/parallel.ts'
+import type { VerificationCheck } from '../../core/records/schemas.ts'
+import { forEachConcurrently } from '../../util/concurrency/parallel.ts'
 import { findMessage, type JetStream, listSubjects, type StoredMessage } from './client.ts'
 
 /** Matches the metadata of all objects. The bucket is a wildcard, because a mirror keeps the subjects of its origin. */

@@ -9,7 +9,7 @@ import { randomBytes } from 'node:crypto'
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { amendError, errors, HoldfastError } from '../../core/errors.ts'
-import { omissionWarnings } from '../../core/omissions.ts'
+import { omissionWarnings } from '../../core/points/omissions.ts'
 import type { ConfirmedJob, InPlaceCommitResult } from '../../driver-kit/driver.ts'
 import { type NatsRestoreJob, readStoredStream, selectStreamsToRestore, type StoredStream } from './artifacts.ts'
 import {

@@ -6,8 +6,8 @@
  */
 import { join } from 'node:path'
 import { hasErrorCode } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
-import { openJournal } from '../../filesystem/durable-files.ts'
+import type { Manifest } from '../../core/records/schemas.ts'
+import { openJournal } from '../../util/filesystem/durable-files.ts'
 import { API_ERRORS, findMessage, findStream, ifApiError, type JetStream, requestNewSubject } from './client.ts'
 import { hasRoomForStreams } from './server-limits.ts'
 import { JOURNAL_STREAM_PREFIX } from './stream-selection.ts'

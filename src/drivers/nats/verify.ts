@@ -2,8 +2,8 @@
 import { readFile } from 'node:fs/promises'
 import { HoldfastError } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
-import type { Manifest, VerificationCheck } from '../../core/records.ts'
-import { becomesTrue } from '../../concurrency/wait.ts'
+import type { Manifest, VerificationCheck } from '../../core/records/schemas.ts'
+import { becomesTrue } from '../../util/concurrency/wait.ts'
 import type { VerifyJob } from '../../driver-kit/job.ts'
 import { equalCheck, type Facts, runCheck } from '../../driver-kit/checks.ts'
 import {

@@ -1,12 +1,12 @@
 /** Reads column definitions and constraints from the catalog, to detect and correct what pg_dump omits. */
 import { hash } from 'node:crypto'
-import type { VerificationCheck } from '../../core/records.ts'
-import { type Client, queryColumn, queryRows } from '../../postgres/client.ts'
-import { digestSettingsSql } from '../../postgres/content-digests.ts'
-import { collectReachable, FIRST_USER_OID } from '../../postgres/dependencies.ts'
-import { groupColumnTypes } from '../../postgres/live-tables.ts'
-import { CATALOG_SETTINGS } from '../../postgres/session-settings.ts'
-import { matchQuoting, unquoteKeywords } from '../../postgres/sql-text.ts'
+import type { VerificationCheck } from '../../core/records/schemas.ts'
+import { type Client, queryColumn, queryRows } from '../../postgres/connection/client.ts'
+import { digestSettingsSql } from '../../postgres/verify/content-digests.ts'
+import { collectReachable, FIRST_USER_OID } from '../../postgres/restore/dependencies.ts'
+import { groupColumnTypes } from '../../postgres/restore/live-tables.ts'
+import { CATALOG_SETTINGS } from '../../postgres/connection/session-settings.ts'
+import { matchQuoting, unquoteKeywords } from '../../postgres/sql/sql-text.ts'
 import { equalCheck } from '../../driver-kit/checks.ts'
 
 /** All names are quoted for SQL. */

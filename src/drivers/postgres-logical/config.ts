@@ -1,10 +1,10 @@
 /** Configuration of a postgres-logical source. */
 import { z } from 'zod'
-import { buildSchedulesSchema, buildVerifySchema, checkNameSchema } from '../../schema/source-common.ts'
-import { command, duration, name, verbatim } from '../../schema/values.ts'
+import { buildSchedulesSchema, buildVerifySchema, checkNameSchema } from '../../driver-kit/source-config.ts'
+import { command, duration, name, verbatim } from '../../util/settings/values.ts'
 import { postgresSourceFields, getPostgresTraits } from '../../postgres/config.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
-import { standbyStepsSchema } from '../../schema/plan-steps.ts'
+import { standbyStepsSchema } from '../../applications/plan-steps-config.ts'
 
 const IDENTIFIER = '[a-z_][a-z0-9_]*'
 const identifier = z.string().regex(new RegExp(`^${IDENTIFIER}$`), 'use lower case letters, digits and "_", like global_seq')

@@ -4,11 +4,11 @@
  */
 import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import type { Manifest, TimelinePosition } from '../../core/records.ts'
-import { type Client, queryRow } from '../../postgres/client.ts'
+import type { Manifest, TimelinePosition } from '../../core/records/schemas.ts'
+import { type Client, queryRow } from '../../postgres/connection/client.ts'
 import { findBinDir, parseMajorVersion, readProgramVersion, readServerVersion } from '../../postgres/programs.ts'
-import type { DumpSelection } from '../../postgres/table-selection.ts'
-import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
+import type { DumpSelection } from '../../postgres/backup/table-selection.ts'
+import { quoteIdentifier, quoteLiteral } from '../../postgres/sql/quote.ts'
 import type { RestoreJob } from '../../driver-kit/job.ts'
 
 /** The database properties that the manifest records for a restore. */

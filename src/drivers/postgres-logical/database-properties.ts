@@ -3,9 +3,9 @@
  * values, so the superuser runs no text of a dump.
  */
 import pg from 'pg'
-import { type Client, queryRow } from '../../postgres/client.ts'
-import { type DatabaseProperties, type DatabaseSetting, splitLibraryList } from '../../postgres/server-settings.ts'
-import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
+import { type Client, queryRow } from '../../postgres/connection/client.ts'
+import { type DatabaseProperties, type DatabaseSetting, splitLibraryList } from '../../postgres/server/server-settings.ts'
+import { quoteIdentifier, quoteLiteral } from '../../postgres/sql/quote.ts'
 import { formatUnpackCommand } from './load/load-problems.ts'
 import { type LoadJob, type LoadTarget, withLoadSession } from './load/load-job.ts'
 

@@ -1,9 +1,9 @@
 /** Replaces a live database with a staging database: swaps the names atomically, and handles its replication slots and subscriptions. */
 import { errors, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
-import { type Client, queryColumn, queryRows, queryValue, withClient } from '../../postgres/client.ts'
-import { quoteIdentifier } from '../../postgres/sql.ts'
-import { becomesTrue, until } from '../../concurrency/wait.ts'
+import { type Client, queryColumn, queryRows, queryValue, withClient } from '../../postgres/connection/client.ts'
+import { quoteIdentifier } from '../../postgres/sql/quote.ts'
+import { becomesTrue, until } from '../../util/concurrency/wait.ts'
 import { CAN_END_SESSION_SQL, describeForeignSessions } from './restore-target.ts'
 
 interface DatabaseSwapOptions extends Pick<DriverContext, 'onProgress'> {

@@ -1,7 +1,7 @@
 /** Driver that backs up a PostgreSQL database with pg_dump from one snapshot, and verifies a restore table by table. */
 import { join } from 'node:path'
-import { markWalPosition } from '../../postgres/backup-sessions.ts'
-import { destroyInstance } from '../../postgres/isolated-instance.ts'
+import { markWalPosition } from '../../postgres/backup/backup-sessions.ts'
+import { destroyInstance } from '../../postgres/instance/isolated-instance.ts'
 import type { Driver } from '../../driver-kit/driver.ts'
 import { backUpDatabase } from './backup.ts'
 import type { EventsConfig, EventStoreConfig, LogicalSourceConfig } from './config.ts'

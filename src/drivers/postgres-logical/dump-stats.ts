@@ -1,12 +1,12 @@
 /** Runs measure-program.ts on pg_dump's output, and converts the statistics of dumps to the manifest's format. */
 import { json } from 'node:stream/consumers'
 import { fileURLToPath } from 'node:url'
-import type { DatabaseContent } from '../../core/records.ts'
-import { describeEntry } from '../../postgres/dump-toc.ts'
-import { unquoteIdentifier } from '../../postgres/sql.ts'
-import { startChain } from '../../process/pipeline.ts'
-import type { Command } from '../../process/command.ts'
-import { nodeCommand } from '../../process/compile-cache.ts'
+import type { DatabaseContent } from '../../core/records/schemas.ts'
+import { describeEntry } from '../../postgres/backup/dump-toc.ts'
+import { unquoteIdentifier } from '../../postgres/sql/quote.ts'
+import { startChain } from '../../util/process/pipeline.ts'
+import type { Command } from '../../util/process/command.ts'
+import { nodeCommand } from '../../util/process/compile-cache.ts'
 import { hashDefinitions, listDefinitions } from './definitions/list-definitions.ts'
 import type { DumpStats } from './dump/measure-archive.ts'
 

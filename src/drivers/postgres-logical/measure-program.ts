@@ -7,7 +7,7 @@
  */
 import { writeFileSync } from 'node:fs'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import { RowDigest } from '../../postgres/row-digest.ts'
+import { RowDigest } from '../../postgres/verify/row-digest.ts'
 import { openArchive, readChunksSync } from './dump/measure-archive.ts'
 
 async function measure(mode: string | undefined): Promise<unknown> {

@@ -2,13 +2,13 @@
  * Ends the sessions that are still in a replaced database on the server's replicas. A replica replays the rename without ending them, so
  * they would go on reading the old data.
  */
-import { becomesTrue } from '../../concurrency/wait.ts'
+import { becomesTrue } from '../../util/concurrency/wait.ts'
 import { messageOf } from '../../core/errors.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
-import { type Client, queryRow, queryRows, queryValue, withClient } from '../../postgres/client.ts'
-import type { ServerAddress } from '../../postgres/connection-parameters.ts'
-import { listConfiguredServers, parseConnection } from '../../postgres/conninfo.ts'
-import { listAddresses, pinServer } from '../../postgres/select-server.ts'
+import { type Client, queryRow, queryRows, queryValue, withClient } from '../../postgres/connection/client.ts'
+import type { ServerAddress } from '../../postgres/connection/connection-parameters.ts'
+import { listConfiguredServers, parseConnection } from '../../postgres/connection/conninfo.ts'
+import { listAddresses, pinServer } from '../../postgres/connection/select-server.ts'
 import { CAN_END_SESSION_SQL, findDatabaseOid } from './restore-target.ts'
 
 /** The time limit for each step on a replica: the login, the replay of the rename, and the exit of the sessions. */

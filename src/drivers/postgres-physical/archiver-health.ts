@@ -1,8 +1,8 @@
 /** Checks that a cluster archives its WAL, and forces a WAL switch to bring the archive up to date. */
 import { errors } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
-import { type Client, queryRow, queryValue, withClient } from '../../postgres/client.ts'
-import { becomesTrue } from '../../concurrency/wait.ts'
+import { type Client, queryRow, queryValue, withClient } from '../../postgres/connection/client.ts'
+import { becomesTrue } from '../../util/concurrency/wait.ts'
 import type { SourcePreflightCheck } from '../../driver-kit/job.ts'
 import { noteCheck, requiredCheck } from '../../driver-kit/checks.ts'
 import type { ArchiverDescription, WalArchive } from './engine.ts'

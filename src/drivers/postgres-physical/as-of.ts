@@ -1,7 +1,7 @@
 /** Guards a restore in place with `--as-of`: the cluster replays an earlier state of its WAL archive, but then writes to the present one. */
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
-import { parseSegmentTimeline, type WalArchiveListing } from '../../core/wal-lsns.ts'
+import type { Manifest } from '../../core/records/schemas.ts'
+import { parseSegmentTimeline, type WalArchiveListing } from '../../core/wal/lsns.ts'
 import type { SourceContext } from '../../driver-kit/job.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import type { PhysicalEngine, WalArchive } from './engine.ts'

@@ -1,9 +1,9 @@
 /** Locates a physical backup in the history of its cluster, and checks the WAL archive for a server that was promoted in its place. */
-import type { BackupOutput } from '../../core/driver-results.ts'
+import type { BackupOutput } from '../../core/records/driver-results.ts'
 import { messageOf } from '../../core/errors.ts'
-import { isInHistory } from '../../core/forked-history.ts'
-import type { TimelinePosition, TimelineSighting } from '../../core/records.ts'
-import type { WalArchiveListing } from '../../core/wal-lsns.ts'
+import { isInHistory } from '../../core/points/forked-history.ts'
+import type { TimelinePosition, TimelineSighting } from '../../core/records/schemas.ts'
+import type { WalArchiveListing } from '../../core/wal/lsns.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import type { WalArchive } from './engine.ts'
 import { type PhysicalBackup, findNewestTimeline } from './pitr-bases.ts'

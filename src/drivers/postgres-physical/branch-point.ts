@@ -5,8 +5,8 @@
  * @see https://www.postgresql.org/docs/current/continuous-archiving.html#BACKUP-TIMELINES
  */
 import { join } from 'node:path'
-import { parseHistory, parseLsn, segmentName, segmentNumberBefore, timelineAt } from '../../core/wal-lsns.ts'
-import { readHistoryFile } from '../../postgres/wal-files.ts'
+import { parseHistory, parseLsn, segmentName, segmentNumberBefore, timelineAt } from '../../core/wal/lsns.ts'
+import { readHistoryFile } from '../../postgres/replication/wal-files.ts'
 import { readControlData } from './recovery-settings.ts'
 
 /** A position in the WAL: the end of the last replayed record, and its timeline. */

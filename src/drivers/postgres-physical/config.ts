@@ -1,11 +1,11 @@
 /** Configuration schema of the postgres-physical driver. `engine` selects the program that takes the backups. */
 import { z } from 'zod'
-import { buildSchedulesSchema } from '../../schema/source-common.ts'
-import { command, duration, name, programConfig, serverPath, taskHost } from '../../schema/values.ts'
+import { buildSchedulesSchema } from '../../driver-kit/source-config.ts'
+import { command, duration, name, programConfig, serverPath, taskHost } from '../../util/settings/values.ts'
 import { postgresSourceFields, getPostgresTraits } from '../../postgres/config.ts'
 import { describeDriver, listArchives } from '../../driver-kit/description.ts'
 import { listPgbackrestRepositories } from './pgbackrest/repositories.ts'
-import { checkNodes, nodeSchema, patroniSchema } from '../../schema/nodes.ts'
+import { checkNodes, nodeSchema, patroniSchema } from '../../postgres/patroni/config.ts'
 
 const clusterFields = {
   driver: z.literal('postgres-physical'),

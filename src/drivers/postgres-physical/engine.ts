@@ -1,12 +1,12 @@
 /** The interface between the shared code of the physical driver and an engine, which takes the backups and archives the WAL. */
 import type { DriverContext } from '../../core/progress.ts'
-import type { Manifest, TimelinePosition } from '../../core/records.ts'
-import type { WalArchiveListing } from '../../core/wal-lsns.ts'
-import type { Client } from '../../postgres/client.ts'
+import type { Manifest, TimelinePosition } from '../../core/records/schemas.ts'
+import type { WalArchiveListing } from '../../core/wal/lsns.ts'
+import type { Client } from '../../postgres/connection/client.ts'
 import type { PointInTime } from '../../driver-kit/capabilities.ts'
 import type { Driver, RequiredProgram } from '../../driver-kit/driver.ts'
 import type { BackupJob, Job, PreflightResult, RestoreJob, SourceContext, SourcePreflightCheck } from '../../driver-kit/job.ts'
-import type { BackupOutput } from '../../core/driver-results.ts'
+import type { BackupOutput } from '../../core/records/driver-results.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 
 /** The parts of the driver that differ between pgBackRest and pg_basebackup. */

@@ -1,8 +1,8 @@
 /** Lets a replay cross a timeline switch at which a prepared transaction was open. */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { parseLsn, segmentName, segmentNameInHistory, segmentNumberAt } from '../../core/wal-lsns.ts'
-import { giveToPostgres } from '../../postgres/isolated-instance.ts'
+import { parseLsn, segmentName, segmentNameInHistory, segmentNumberAt } from '../../core/wal/lsns.ts'
+import { giveToPostgres } from '../../postgres/instance/isolated-instance.ts'
 import { getRequiredSettings, readControlData } from './recovery-settings.ts'
 import type { ArchivedWal } from './time-target.ts'
 

@@ -1,7 +1,7 @@
 /** Reports databases that an unfinished DROP DATABASE has made invalid (`datconnlimit = -2`). They accept no connections. */
-import type { VerificationCheck } from '../../core/records.ts'
+import type { VerificationCheck } from '../../core/records/schemas.ts'
 import type { Warning } from '../../core/warnings.ts'
-import { type Client, queryRows } from '../../postgres/client.ts'
+import { type Client, queryRows } from '../../postgres/connection/client.ts'
 
 /** `isBeingDropped` is true if replay has stopped while the transaction that deletes the row was running. */
 const INVALID_DATABASES_SQL = `select quote_ident(datname) as name,

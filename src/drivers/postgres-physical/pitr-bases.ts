@@ -2,9 +2,9 @@
  * Converts the manifests of physical backups to the input for point-in-time recovery planning, and selects the base backup for a target.
  */
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import { choosePitrBase, computePitrWindows, type PitrBase, type PitrChoice, type RecoveryWindows } from '../../core/pitr-plan.ts'
-import type { Manifest, TimelineSighting } from '../../core/records.ts'
-import { parseSegmentTimeline, type WalArchiveListing } from '../../core/wal-lsns.ts'
+import { choosePitrBase, computePitrWindows, type PitrBase, type PitrChoice, type RecoveryWindows } from '../../core/wal/pitr-plan.ts'
+import type { Manifest, TimelineSighting } from '../../core/records/schemas.ts'
+import { parseSegmentTimeline, type WalArchiveListing } from '../../core/wal/lsns.ts'
 import type { ReplayStopTarget } from '../../driver-kit/job.ts'
 
 /** A physical backup as recorded in a manifest, whether its files are in pgBackRest or in the recovery point. */

@@ -1,7 +1,7 @@
 /** Read-only checks of a cluster before a physical backup. */
 import { parseDurationSeconds } from '../../core/format.ts'
-import { type Client, queryRow, withClient } from '../../postgres/client.ts'
-import { checkClusterExtensions, checkCollations, readClusterExtensions } from '../../postgres/collations-and-extensions.ts'
+import { type Client, queryRow, withClient } from '../../postgres/connection/client.ts'
+import { checkClusterExtensions, checkCollations, readClusterExtensions } from '../../postgres/backup/collations-and-extensions.ts'
 import type { Job, PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
 import { adviceCheck, requiredCheck, warningCheck } from '../../driver-kit/checks.ts'
 import { checkArchiveHealth, readArchiveHealth } from './archiver-health.ts'

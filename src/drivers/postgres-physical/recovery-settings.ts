@@ -6,11 +6,11 @@ import { chmod, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { run } from '../../process/run.ts'
+import { run } from '../../util/process/run.ts'
 import type { ReplayStopTarget } from '../../driver-kit/job.ts'
-import { giveToPostgres, resolvePostgresUser } from '../../postgres/isolated-instance.ts'
+import { giveToPostgres, resolvePostgresUser } from '../../postgres/instance/isolated-instance.ts'
 import { parseControlData } from '../../postgres/programs.ts'
-import { formatSettings } from '../../postgres/server-settings.ts'
+import { formatSettings } from '../../postgres/server/server-settings.ts'
 
 /** Where replay stops: at a restore target, or at the end of the backup (`immediate`). Convert a time with `findStopLsn` first. */
 export type RecoveryStop = ReplayStopTarget | { immediate: true }

@@ -1,16 +1,16 @@
 /** Checks that Holdfast may stop and replace the server in a data directory: it is the source's server, and no other program controls it. */
 import { join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import { resolvesToThisMachine } from '../../network/local-address.ts'
-import { queryRows } from '../../postgres/client.ts'
-import { detectClusterManager } from '../../postgres/cluster-managers.ts'
-import { listConfiguredServers, parseConnection } from '../../postgres/conninfo.ts'
-import { identifyServer } from '../../postgres/server-identity.ts'
-import { processesIn } from '../../process/find-processes.ts'
+import { resolvesToThisMachine } from '../../util/network/local-address.ts'
+import { queryRows } from '../../postgres/connection/client.ts'
+import { detectClusterManager } from '../../postgres/replication/cluster-managers.ts'
+import { listConfiguredServers, parseConnection } from '../../postgres/connection/conninfo.ts'
+import { identifyServer } from '../../postgres/server/server-identity.ts'
+import { processesIn } from '../../util/process/find-processes.ts'
 import type { LiveCluster } from './live-cluster.ts'
-import { getBastion } from '../../postgres/configured-connection.ts'
-import { pathExists } from '../../filesystem/missing-files.ts'
-import { callPatroni, checkMembersListed, readMember, requireControl } from '../../patroni/api.ts'
+import { getBastion } from '../../postgres/connection/configured-connection.ts'
+import { pathExists } from '../../util/filesystem/missing-files.ts'
+import { callPatroni, checkMembersListed, readMember, requireControl } from '../../postgres/patroni/api.ts'
 
 /**
  * Requires that a restore in place may replace the cluster. Changes nothing.

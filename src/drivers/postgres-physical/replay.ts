@@ -4,10 +4,10 @@
  */
 import { open } from 'node:fs/promises'
 import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
-import { until } from '../../concurrency/wait.ts'
+import { until } from '../../util/concurrency/wait.ts'
 import type { DriverContext } from '../../core/progress.ts'
-import { queryRow, withClient } from '../../postgres/client.ts'
-import { findRunningInstance } from '../../postgres/isolated-instance.ts'
+import { queryRow, withClient } from '../../postgres/connection/client.ts'
+import { findRunningInstance } from '../../postgres/instance/isolated-instance.ts'
 
 export interface ReplayStopPosition {
   lsn: string

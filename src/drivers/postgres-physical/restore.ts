@@ -2,12 +2,12 @@
 import { chmod, copyFile, rename, stat, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import { omittedNames } from '../../core/omissions.ts'
-import { choosePitrBase, describeTarget, parseRecoveryTarget, toWalTarget } from '../../core/pitr-plan.ts'
-import type { Manifest, Omission } from '../../core/records.ts'
-import { newestSegment, parseLsn, segmentName, segmentNumberBefore, timelineAt, type WalArchiveListing } from '../../core/wal-lsns.ts'
+import { omittedNames } from '../../core/points/omissions.ts'
+import { choosePitrBase, describeTarget, parseRecoveryTarget, toWalTarget } from '../../core/wal/pitr-plan.ts'
+import type { Manifest, Omission } from '../../core/records/schemas.ts'
+import { newestSegment, parseLsn, segmentName, segmentNumberBefore, timelineAt, type WalArchiveListing } from '../../core/wal/lsns.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
-import { formatConnection, withClient } from '../../postgres/client.ts'
+import { formatConnection, withClient } from '../../postgres/connection/client.ts'
 import {
   giveToPostgres,
   giveToScratchUser,
@@ -17,14 +17,14 @@ import {
   scratchSocketDir,
   startInstance,
   stopInstance,
-} from '../../postgres/isolated-instance.ts'
-import { listCollationWarnings } from '../../postgres/collations-and-extensions.ts'
+} from '../../postgres/instance/isolated-instance.ts'
+import { listCollationWarnings } from '../../postgres/backup/collations-and-extensions.ts'
 import { findBinDir, parseMajorVersion, readProgramVersion } from '../../postgres/programs.ts'
-import { configureScratchInstance } from '../../postgres/scratch-settings.ts'
-import { listPhysicalOmissions } from '../../postgres/table-selection.ts'
-import { SCRATCH_USER } from '../../process/launch.ts'
+import { configureScratchInstance } from '../../postgres/instance/scratch-settings.ts'
+import { listPhysicalOmissions } from '../../postgres/backup/table-selection.ts'
+import { SCRATCH_USER } from '../../util/process/launch.ts'
 import type { ReplayStopTarget, RestoredInstance, RestoreJob, RestoreOutput } from '../../driver-kit/job.ts'
-import { requireFreeSpace } from '../../filesystem/free-space.ts'
+import { requireFreeSpace } from '../../util/filesystem/free-space.ts'
 import { installWalRequestScript, serveWal, walRequestCommand, walRequestDir } from './basebackup/serve-wal.ts'
 import { describeBranch, isBranchAt, readBranchPoint } from './branch-point.ts'
 import { downloadBundledWal, hasBundledWal, preferBundledWal } from './bundled-wal.ts'

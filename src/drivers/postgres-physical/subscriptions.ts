@@ -7,7 +7,7 @@
 import { stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { messageOf } from '../../core/errors.ts'
-import { queryColumn, queryValue, withClient } from '../../postgres/client.ts'
+import { queryColumn, queryValue, withClient } from '../../postgres/connection/client.ts'
 import { removeSubscriptionHold } from './in-place-recovery.ts'
 import type { LiveCluster } from './live-cluster.ts'
 

@@ -8,7 +8,7 @@
 import { mkdir, open, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import type { PitrBase } from '../../core/pitr-plan.ts'
+import type { PitrBase } from '../../core/wal/pitr-plan.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import {
   formatLsn,
@@ -19,9 +19,9 @@ import {
   segmentNumberAt,
   segmentNumberBefore,
   type WalArchiveListing,
-} from '../../core/wal-lsns.ts'
-import { giveToPostgres, makePostgresFolder } from '../../postgres/isolated-instance.ts'
-import { run } from '../../process/run.ts'
+} from '../../core/wal/lsns.ts'
+import { giveToPostgres, makePostgresFolder } from '../../postgres/instance/isolated-instance.ts'
+import { run } from '../../util/process/run.ts'
 
 /** The archived WAL that follows a base backup. */
 export interface ArchivedWal extends DriverContext {

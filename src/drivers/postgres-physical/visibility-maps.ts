@@ -7,9 +7,9 @@
 import { glob, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { DriverContext } from '../../core/progress.ts'
-import type { VerificationCheck } from '../../core/records.ts'
-import { type Client, queryColumn, queryRows, queryValue, withClient } from '../../postgres/client.ts'
-import { NO_EVENT_TRIGGERS } from '../../postgres/session-settings.ts'
+import type { VerificationCheck } from '../../core/records/schemas.ts'
+import { type Client, queryColumn, queryRows, queryValue, withClient } from '../../postgres/connection/client.ts'
+import { NO_EVENT_TRIGGERS } from '../../postgres/connection/session-settings.ts'
 import { runCheck } from '../../driver-kit/checks.ts'
 
 /**

@@ -4,8 +4,8 @@
  * Qdrant chooses the names of snapshots. Cleanup therefore needs the notes to distinguish the snapshots of a killed backup attempt from
  * snapshots that other users created.
  */
-import type { OmissionReason } from '../../core/omissions.ts'
-import { parsePointId } from '../../core/ids.ts'
+import type { OmissionReason } from '../../core/points/omissions.ts'
+import { parsePointId } from '../../core/points/ids.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { getHttpStatus, ignoreNotFound, type QdrantServer } from './client.ts'
 import {

@@ -1,10 +1,10 @@
 /** Backs up Qdrant: stores the snapshots in the repository, exports the points and builds the inventory for verification. */
 import { Readable } from 'node:stream'
 import { errors, messageOf } from '../../core/errors.ts'
-import { createOmissions, type OmissionCollector, type OmissionReason, VANISHED } from '../../core/omissions.ts'
-import type { Artifact, Inventory } from '../../core/records.ts'
+import { createOmissions, type OmissionCollector, type OmissionReason, VANISHED } from '../../core/points/omissions.ts'
+import type { Artifact, Inventory } from '../../core/records/schemas.ts'
 import type { BackupJob } from '../../driver-kit/job.ts'
-import type { BackupOutput } from '../../core/driver-results.ts'
+import type { BackupOutput } from '../../core/records/driver-results.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { sumFacts } from '../../driver-kit/manifest.ts'
 import { type CollectionNote, readNotes, type SnapshotNote } from './backup-notes.ts'

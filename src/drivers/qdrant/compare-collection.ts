@@ -1,6 +1,6 @@
 /** Compares a restored Qdrant collection with the inventory and the recorded settings of its recovery point. */
 import { messageOf } from '../../core/errors.ts'
-import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
+import type { Inventory, Manifest, VerificationCheck } from '../../core/records/schemas.ts'
 import type { VerifyJob } from '../../driver-kit/job.ts'
 import { getHttpStatus } from './client.ts'
 import { type CollectionCopy, listOverriddenSettings, openCopyReader, withoutLimits } from './collection-copy.ts'

@@ -5,8 +5,8 @@
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Schemas } from '@qdrant/js-client-rest'
-import { becomesTrue } from '../../concurrency/wait.ts'
-import { asPolling } from '../../concurrency/watchdog.ts'
+import { becomesTrue } from '../../util/concurrency/wait.ts'
+import { asPolling } from '../../util/concurrency/watchdog.ts'
 import type { QdrantNodes, QdrantServer } from './client.ts'
 import { getCollectionInfo } from './collections.ts'
 import type { PointReader } from './read-points.ts'

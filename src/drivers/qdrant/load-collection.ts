@@ -2,7 +2,7 @@
 import { blake3 } from '@napi-rs/blake-hash'
 import type { Schemas } from '@qdrant/js-client-rest'
 import { errors } from '../../core/errors.ts'
-import type { Artifact, VerificationCheck } from '../../core/records.ts'
+import type { Artifact, VerificationCheck } from '../../core/records/schemas.ts'
 import type { RestoreJob } from '../../driver-kit/job.ts'
 import { equalCheck } from '../../driver-kit/checks.ts'
 import { readPart } from '../../driver-kit/manifest.ts'

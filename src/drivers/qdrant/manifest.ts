@@ -1,6 +1,6 @@
 /** Defines the artifacts and inventory entries in the manifest of a Qdrant recovery point. */
 import { errors } from '../../core/errors.ts'
-import type { Artifact, Manifest } from '../../core/records.ts'
+import type { Artifact, Manifest } from '../../core/records/schemas.ts'
 import type { DriverRestoreOptions } from '../../driver-kit/job.ts'
 import type { CollectionSettings } from './collections.ts'
 import type { QdrantShard } from './shards.ts'

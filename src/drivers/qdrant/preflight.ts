@@ -1,7 +1,7 @@
 /** Read-only checks that a Qdrant backup can succeed. */
 import type { PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
 import { adviceCheck, noteCheck, requiredCheck, warningCheck } from '../../driver-kit/checks.ts'
-import { isUnencryptedRemoteUrl } from '../../network/http.ts'
+import { isUnencryptedRemoteUrl } from '../../util/network/http.ts'
 import { openNodes, type QdrantJob, type QdrantNodes } from './client.ts'
 import { type CollectionSettings, getCollectionInfo, getServerVersion, listSourceCollections } from './collections.ts'
 import { getDenseVectors } from './settings.ts'

@@ -5,7 +5,7 @@
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import { blake3 } from '@napi-rs/blake-hash'
-import { allowSilence } from '../../concurrency/watchdog.ts'
+import { allowSilence } from '../../util/concurrency/watchdog.ts'
 import type { QdrantServer } from './client.ts'
 import { getCollectionInfo, SLOW } from './collections.ts'
 import { canonicalJson, normalizePoint, type PointReference, type QdrantPoint, type QdrantPointId, type ShardKey } from './sample-points.ts'

@@ -1,6 +1,6 @@
 /** Serializes, digests and compares Qdrant points. */
 import { blake3 } from '@napi-rs/blake-hash'
-import { createUnorderedDigest } from '../../filesystem/digest.ts'
+import { createUnorderedDigest } from '../../util/filesystem/digest.ts'
 
 export type QdrantPointId = number | bigint | string
 

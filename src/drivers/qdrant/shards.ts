@@ -1,8 +1,8 @@
 /** Reads the shard layout of a Qdrant collection, recreates its shard keys, and waits for its replicas. */
 import type { Schemas } from '@qdrant/js-client-rest'
 import { errors } from '../../core/errors.ts'
-import { becomesTrue } from '../../concurrency/wait.ts'
-import { allowSilence } from '../../concurrency/watchdog.ts'
+import { becomesTrue } from '../../util/concurrency/wait.ts'
+import { allowSilence } from '../../util/concurrency/watchdog.ts'
 import { ignoreNotFound, type QdrantNodes, type QdrantServer } from './client.ts'
 import { type CollectionSettings, getCollectionInfo, SLOW } from './collections.ts'
 import { canonicalJson, type ShardKey } from './sample-points.ts'

@@ -4,8 +4,8 @@
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import { parsePointId } from '../../core/ids.ts'
-import { excludedBy, VANISHED } from '../../core/omissions.ts'
+import { parsePointId } from '../../core/points/ids.ts'
+import { excludedBy, VANISHED } from '../../core/points/omissions.ts'
 import type { BackupRequest, SnapshotHandle } from '../../driver-kit/job.ts'
 import {
   type CollectionNote,

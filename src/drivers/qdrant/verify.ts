@@ -1,6 +1,6 @@
 /** Verifies restored Qdrant collections against their recovery point, and runs user-defined checks. */
 import { readFile } from 'node:fs/promises'
-import type { VerificationCheck } from '../../core/records.ts'
+import type { VerificationCheck } from '../../core/records/schemas.ts'
 import type { UserDefinedCheck, VerifyJob } from '../../driver-kit/job.ts'
 import { equalCheck, runCheck } from '../../driver-kit/checks.ts'
 import { type CollectionCopy, openCopyReader, planCopy, withoutLimits } from './collection-copy.ts'

@@ -1,6 +1,6 @@
 /** Decides which Qdrant server versions can load the snapshots of a backup. */
 import { errors } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
+import type { Manifest } from '../../core/records/schemas.ts'
 import { hasExports } from './manifest.ts'
 
 /**

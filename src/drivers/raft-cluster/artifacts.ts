@@ -2,7 +2,7 @@
 import { hash } from 'node:crypto'
 import { isAbsolute, join, relative } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
+import type { Manifest } from '../../core/records/schemas.ts'
 import type { RestoreJob } from '../../driver-kit/job.ts'
 import { requireManifestPart } from '../../driver-kit/manifest.ts'
 import { serverDir } from '../../driver-kit/scratch-server.ts'

@@ -1,9 +1,9 @@
 /** Configuration schema for Raft cluster sources: the nodes, their metrics and their WAL archive. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../schema/source-common.ts'
-import { command, duration, name, program, serverPath, verbatim } from '../../schema/values.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../driver-kit/source-config.ts'
+import { command, duration, name, program, serverPath, verbatim } from '../../util/settings/values.ts'
 import { describeDriver, listArchives } from '../../driver-kit/description.ts'
-import { withKind } from '../../schema/setting-kinds.ts'
+import { withKind } from '../../util/settings/setting-kinds.ts'
 
 const folder = serverPath.regex(/^\/.*[^/]$/, 'write the full path, like /var/lib/neumann')
 const metric = (description: string, name: string) => z.string().default(name).describe(description)

@@ -2,7 +2,7 @@
  * Driver for Raft clusters that have an admin API. Supports hot backups (a snapshot), cold backups (a snapshot and the store, with writes
  * paused) and point-in-time recovery. A restore writes to one node, and the other nodes replicate from it.
  */
-import type { Manifest } from '../../core/records.ts'
+import type { Manifest } from '../../core/records/schemas.ts'
 import type { BackupDueResult } from '../../driver-kit/capabilities.ts'
 import type { Driver } from '../../driver-kit/driver.ts'
 import { getInventoryValue } from './artifacts.ts'

@@ -2,9 +2,9 @@
 import { rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
-import { type RecoveryTargetSpec, toWalTarget } from '../../core/pitr-plan.ts'
-import { startChain } from '../../process/pipeline.ts'
+import type { Manifest } from '../../core/records/schemas.ts'
+import { type RecoveryTargetSpec, toWalTarget } from '../../core/wal/pitr-plan.ts'
+import { startChain } from '../../util/process/pipeline.ts'
 import type { InPlace } from '../../driver-kit/driver.ts'
 import { readPart } from '../../driver-kit/manifest.ts'
 import {

@@ -2,8 +2,8 @@
 import { dirname } from 'node:path'
 import { amendError, errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { parseDurationMs } from '../../core/format.ts'
-import { run } from '../../process/run.ts'
-import { until } from '../../concurrency/wait.ts'
+import { run } from '../../util/process/run.ts'
+import { until } from '../../util/concurrency/wait.ts'
 import { configPart, getInventoryValue, type RaftRestoreJob, unpackPart } from './artifacts.ts'
 import {
   buildOfflineCommand,

@@ -1,13 +1,13 @@
 /** Prunes old snapshots on the nodes and selects obsolete WAL segments. */
 import type { SnapshotExpiry } from '../../contract/results.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { findEntryGaps } from '../../core/wal-entry-ranges.ts'
-import type { Manifest } from '../../core/records.ts'
+import { findEntryGaps } from '../../core/wal/entry-ranges.ts'
+import type { Manifest } from '../../core/records/schemas.ts'
 import type { WalPruneRequest, SnapshotRetentionRequest } from '../../driver-kit/capabilities.ts'
 import { digestFiles, getInventoryValue, listNodeFiles, SNAPSHOTS_DIR } from './artifacts.ts'
 import { type Cluster, listReachableNodes, type RaftJob, type RaftNode, runOnNode, sh } from './client.ts'
 import { getArchiveName, parseSegments } from './wal.ts'
-import { planArchivePruning, type WalPrunePlan } from '../../core/wal-retention.ts'
+import { planArchivePruning, type WalPrunePlan } from '../../core/wal/wal-retention.ts'
 
 /**
  * Deletes snapshots that are older than `keep` and contained in a verified recovery point. Always keeps each node's newest snapshot.

@@ -6,7 +6,7 @@
  */
 import { dirname, join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
-import { formatKeyTimestamp } from '../../core/ids.ts'
+import { formatKeyTimestamp } from '../../core/points/ids.ts'
 import type { ConfirmedJob, InPlaceCommitResult } from '../../driver-kit/driver.ts'
 import { type RaftRestoreJob, STATE_DIRS } from './artifacts.ts'
 import { existsOnNode, listNodes, listReachableNodes, type RaftNode, readNodeFile, runOnNode, sh, writeNodeFile } from './client.ts'

@@ -1,8 +1,8 @@
 /** Restores a recovery point to a local data directory and, if `scratch` is configured, starts a node on a copy of it. */
 import { join } from 'node:path'
 import { hasErrorCode } from '../../core/errors.ts'
-import { toWalTarget } from '../../core/pitr-plan.ts'
-import { run } from '../../process/run.ts'
+import { toWalTarget } from '../../core/wal/pitr-plan.ts'
+import { run } from '../../util/process/run.ts'
 import type { RestoreOutput } from '../../driver-kit/job.ts'
 import {
   configPart,

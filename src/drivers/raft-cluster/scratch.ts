@@ -4,7 +4,7 @@
  */
 import { cp, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { allowSilence, LOCAL_IO_MS } from '../../concurrency/watchdog.ts'
+import { allowSilence, LOCAL_IO_MS } from '../../util/concurrency/watchdog.ts'
 import type { ScratchJob } from '../../driver-kit/job.ts'
 import { ensureServer, findFreePorts } from '../../driver-kit/scratch-server.ts'
 import { relativeConfigDir, restoredDataDir, scratchNodeDir } from './artifacts.ts'

@@ -7,8 +7,8 @@
 import { join } from 'node:path'
 import { amendError, errors, hasErrorCode } from '../../core/errors.ts'
 import { parseDurationMs } from '../../core/format.ts'
-import { parseJsonObject } from '../../network/http.ts'
-import { until } from '../../concurrency/wait.ts'
+import { parseJsonObject } from '../../util/network/http.ts'
+import { until } from '../../util/concurrency/wait.ts'
 import type { BackupRequest, SnapshotHandle } from '../../driver-kit/job.ts'
 import { diffListings, digestFiles, listNodeFiles, SNAPSHOTS_DIR } from './artifacts.ts'
 import {

@@ -1,8 +1,8 @@
 /** Verifies restored Raft data: file checksums, the engine's own check, and queries on a scratch node. */
 import { errors, messageOf } from '../../core/errors.ts'
-import type { VerificationCheck } from '../../core/records.ts'
-import { run } from '../../process/run.ts'
-import { LOCAL_IO_MS } from '../../concurrency/watchdog.ts'
+import type { VerificationCheck } from '../../core/records/schemas.ts'
+import { run } from '../../util/process/run.ts'
+import { LOCAL_IO_MS } from '../../util/concurrency/watchdog.ts'
 import type { VerifyJob } from '../../driver-kit/job.ts'
 import { equalCheck, runCheck, rethrowWorkerError } from '../../driver-kit/checks.ts'
 import { digestFiles, getInventoryValue, listStateFiles, restoredDataDir, sumFileBytes } from './artifacts.ts'

@@ -6,10 +6,10 @@ import {
   buildSchedulesSchema,
   buildRestoreSchema,
   buildVerifySchema,
-} from '../../schema/source-common.ts'
-import { address, credentialFile, file, program, reference, secret, serverPath } from '../../schema/values.ts'
+} from '../../driver-kit/source-config.ts'
+import { address, credentialFile, file, program, reference, secret, serverPath } from '../../util/settings/values.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
-import { withKind } from '../../schema/setting-kinds.ts'
+import { withKind } from '../../util/settings/setting-kinds.ts'
 
 const db = z.number().int().nonnegative().default(0).describe('database number')
 

@@ -7,8 +7,8 @@ import { createInterface } from 'node:readline'
 import type { Readable } from 'node:stream'
 import { blake3 } from '@napi-rs/blake-hash'
 import { errors, messageOf } from '../../core/errors.ts'
-import { until } from '../../concurrency/wait.ts'
-import { createUnorderedDigest } from '../../filesystem/digest.ts'
+import { until } from '../../util/concurrency/wait.ts'
+import { createUnorderedDigest } from '../../util/filesystem/digest.ts'
 import { inDatabase, type RedisClient } from './client.ts'
 import {
   type GraphConstraint,

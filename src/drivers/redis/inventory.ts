@@ -3,7 +3,7 @@
  * of the same file must reproduce.
  */
 import type { DriverContext } from '../../core/progress.ts'
-import type { Inventory } from '../../core/records.ts'
+import type { Inventory } from '../../core/records/schemas.ts'
 import { inDatabase, parseEngine, readInfo, readKeyspace, type RedisClient, type RedisInfo } from './client.ts'
 import { graphDigest } from './graph-export.ts'
 import { countGraph } from './graph-read.ts'

@@ -1,7 +1,7 @@
 /** Names and selects the artifacts and inventory entries in the manifest of a Redis recovery point. */
 import { blake3 } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
-import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
+import type { Artifact, Inventory, Manifest } from '../../core/records/schemas.ts'
 import type { DriverRestoreOptions } from '../../driver-kit/job.ts'
 import { ACL_PART } from './acl.ts'
 

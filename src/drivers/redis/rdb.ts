@@ -3,10 +3,10 @@ import { link, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { addAbortSignal } from 'node:stream'
 import { errors, messageOf } from '../../core/errors.ts'
-import { run } from '../../process/run.ts'
-import { sandboxedReader } from '../../process/sandbox.ts'
-import { until } from '../../concurrency/wait.ts'
-import { copyLargeFile, watchRequest } from '../../concurrency/watchdog.ts'
+import { run } from '../../util/process/run.ts'
+import { sandboxedReader } from '../../util/process/sandbox.ts'
+import { until } from '../../util/concurrency/wait.ts'
+import { copyLargeFile, watchRequest } from '../../util/concurrency/watchdog.ts'
 import {
   getWriteRefusal,
   parseEngine,

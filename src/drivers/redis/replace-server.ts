@@ -8,10 +8,10 @@ import { randomBytes } from 'node:crypto'
 import { tmpdir } from 'node:os'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
-import { until } from '../../concurrency/wait.ts'
+import { until } from '../../util/concurrency/wait.ts'
 import type { ConfirmedJob, InPlaceCommitResult, StageResult } from '../../driver-kit/driver.ts'
 import { requireChecksPassed } from '../../driver-kit/checks.ts'
-import { requireFreeSpace } from '../../filesystem/free-space.ts'
+import { requireFreeSpace } from '../../util/filesystem/free-space.ts'
 import { findFreePorts, removeServerDir, resetServerDir } from '../../driver-kit/scratch-server.ts'
 import {
   compareVersions,

@@ -1,7 +1,7 @@
 /** Detects Sentinels that monitor the live server, because they would start a failover during a restore in place. */
 import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { becomesTrue } from '../../concurrency/wait.ts'
+import { becomesTrue } from '../../util/concurrency/wait.ts'
 import { readInfo, type RedisClient, type RedisJob, resolveEndpoint, withLiveServer, withServer } from './client.ts'
 
 /** Channel on which each Sentinel announces itself every two seconds, on every server that it monitors. */

@@ -1,7 +1,7 @@
 /** Verifies the Cypher exports of a recovery point, from which single graphs are restored. */
 import { join } from 'node:path'
 import { hasErrorCode, messageOf } from '../../core/errors.ts'
-import type { VerificationCheck } from '../../core/records.ts'
+import type { VerificationCheck } from '../../core/records/schemas.ts'
 import type { VerifyJob } from '../../driver-kit/job.ts'
 import { compareFacts } from '../../driver-kit/checks.ts'
 import { withServerDir } from '../../driver-kit/scratch-server.ts'

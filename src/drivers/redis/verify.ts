@@ -2,7 +2,7 @@
 import { link } from 'node:fs/promises'
 import { join } from 'node:path'
 import { messageOf } from '../../core/errors.ts'
-import type { Inventory, VerificationCheck } from '../../core/records.ts'
+import type { Inventory, VerificationCheck } from '../../core/records/schemas.ts'
 import type { UserDefinedCheck, VerifyJob } from '../../driver-kit/job.ts'
 import { compareFacts, compareInventories, runCheck, rethrowWorkerError } from '../../driver-kit/checks.ts'
 import { withServerDir } from '../../driver-kit/scratch-server.ts'

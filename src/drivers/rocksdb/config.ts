@@ -6,9 +6,9 @@ import {
   freshnessSchema,
   buildSchedulesSchema,
   buildVerifySchema,
-} from '../../schema/source-common.ts'
-import { retention } from '../../schema/retention.ts'
-import { command, program, serverPath, taskHost, verbatim } from '../../schema/values.ts'
+} from '../../driver-kit/source-config.ts'
+import { retention } from '../../driver-kit/retention-config.ts'
+import { command, program, serverPath, taskHost, verbatim } from '../../util/settings/values.ts'
 import type { Job } from '../../driver-kit/job.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
 

@@ -2,11 +2,11 @@
 import { lstat, readdir, rm } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import { formatKeyTimestamp } from '../../core/ids.ts'
+import { formatKeyTimestamp } from '../../core/points/ids.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { toWarnings } from '../../core/warnings.ts'
-import { run } from '../../process/run.ts'
-import { ifMissing } from '../../filesystem/missing-files.ts'
+import { run } from '../../util/process/run.ts'
+import { ifMissing } from '../../util/filesystem/missing-files.ts'
 import type { InPlace } from '../../driver-kit/driver.ts'
 import type { RestoreJob } from '../../driver-kit/job.ts'
 import {
@@ -20,7 +20,7 @@ import {
   swapDirectory,
   tryStartService,
 } from '../../driver-kit/directory-swap.ts'
-import { requireFreeSpace } from '../../filesystem/free-space.ts'
+import { requireFreeSpace } from '../../util/filesystem/free-space.ts'
 import { requireNoOwnStorage } from '../../driver-kit/own-storage.ts'
 import { copySiteFiles, describeFiles, listSiteFiles } from '../../driver-kit/site-files.ts'
 import type { RocksdbSourceConfig } from './config.ts'

@@ -3,9 +3,9 @@
  * the exit code alone is unreliable.
  */
 import { errors, type HoldfastError } from '../../core/errors.ts'
-import { startChain } from '../../process/pipeline.ts'
-import { type RunResult, run } from '../../process/run.ts'
-import { sandboxedReader } from '../../process/sandbox.ts'
+import { startChain } from '../../util/process/pipeline.ts'
+import { type RunResult, run } from '../../util/process/run.ts'
+import { sandboxedReader } from '../../util/process/sandbox.ts'
 import type { RocksdbJob } from './config.ts'
 
 /** Runs `ldb` on the directory `db`. Exit code 1 does not throw, because `ldb` uses it for many outcomes. The caller must interpret it. */

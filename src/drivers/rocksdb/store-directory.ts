@@ -4,9 +4,9 @@ import { link, mkdir, readdir, readFile, readlink, realpath, rm, stat } from 'no
 import { dirname, join, relative } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, type HoldfastError } from '../../core/errors.ts'
-import { DENIED, listPids, readProc } from '../../process/procfs.ts'
-import { copyLargeFile } from '../../concurrency/watchdog.ts'
-import { ifMissing } from '../../filesystem/missing-files.ts'
+import { DENIED, listPids, readProc } from '../../util/process/procfs.ts'
+import { copyLargeFile } from '../../util/concurrency/watchdog.ts'
+import { ifMissing } from '../../util/filesystem/missing-files.ts'
 
 export interface RocksdbFile {
   /** Path of the file, relative to the RocksDB directory. */

@@ -2,9 +2,9 @@
 import { join } from 'node:path'
 import { createInterface } from 'node:readline'
 import { errors } from '../../core/errors.ts'
-import type { OmissionReason } from '../../core/omissions.ts'
-import { startChain } from '../../process/pipeline.ts'
-import { noteProgress } from '../../concurrency/watchdog.ts'
+import type { OmissionReason } from '../../core/points/omissions.ts'
+import { startChain } from '../../util/process/pipeline.ts'
+import { noteProgress } from '../../util/concurrency/watchdog.ts'
 import type { RocksdbJob } from './config.ts'
 import { listWalFiles, readOption } from './wal.ts'
 

@@ -1,7 +1,7 @@
 /** The configuration of a SQLite source. */
 import { z } from 'zod'
-import { buildSchedulesSchema, buildVerifySchema, commonSourceFields } from '../../schema/source-common.ts'
-import { duration, verbatim } from '../../schema/values.ts'
+import { buildSchedulesSchema, buildVerifySchema, commonSourceFields } from '../../driver-kit/source-config.ts'
+import { duration, verbatim } from '../../util/settings/values.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
 
 /** A user-defined check in `verify.checks`. */

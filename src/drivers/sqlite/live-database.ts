@@ -5,10 +5,10 @@ import { basename, dirname } from 'node:path'
 import { pathToFileURL } from 'node:url'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { parseDurationMs } from '../../core/format.ts'
-import { DENIED, listPids, readProc } from '../../process/procfs.ts'
-import { ifMissing } from '../../filesystem/missing-files.ts'
+import { DENIED, listPids, readProc } from '../../util/process/procfs.ts'
+import { ifMissing } from '../../util/filesystem/missing-files.ts'
 import { listMountPoints } from '../../driver-kit/directory-swap.ts'
-import { requireFreeSpace } from '../../filesystem/free-space.ts'
+import { requireFreeSpace } from '../../util/filesystem/free-space.ts'
 import { runSqlite, type SqliteJob } from './sqlite3.ts'
 
 /** Returns the status of the database file, or undefined if it is missing. Throws SOURCE_UNFIT if the worker cannot safely open it. */

@@ -2,8 +2,8 @@
 import { pathToFileURL } from 'node:url'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { parseDurationMs } from '../../core/format.ts'
-import { run } from '../../process/run.ts'
-import { sandboxedReader } from '../../process/sandbox.ts'
+import { run } from '../../util/process/run.ts'
+import { sandboxedReader } from '../../util/process/sandbox.ts'
 import type { Job } from '../../driver-kit/job.ts'
 import type { SqliteConfig } from './config.ts'
 

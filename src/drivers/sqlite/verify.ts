@@ -1,9 +1,9 @@
 /** Reads the inventory of a database copy, and compares a restored copy with its manifest. */
 import { createHash } from 'node:crypto'
 import { messageOf } from '../../core/errors.ts'
-import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
+import type { Inventory, Manifest, VerificationCheck } from '../../core/records/schemas.ts'
 import { compareInventories, runCheck, rethrowWorkerError } from '../../driver-kit/checks.ts'
-import { digestOfFile } from '../../filesystem/digest.ts'
+import { digestOfFile } from '../../util/filesystem/digest.ts'
 import { requireManifestPart } from '../../driver-kit/manifest.ts'
 import { getSqliteStderr, runSqlite, SCHEMA_ERROR, type SqliteJob } from './sqlite3.ts'
 

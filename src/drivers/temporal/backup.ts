@@ -5,13 +5,13 @@
 import { Readable } from 'node:stream'
 import { messageOf } from '../../core/errors.ts'
 import { parseDurationMs } from '../../core/format.ts'
-import { createOmissions, excludedBy } from '../../core/omissions.ts'
-import type { Artifact, Inventory } from '../../core/records.ts'
-import { mapOrdered } from '../../concurrency/parallel.ts'
-import { run } from '../../process/run.ts'
+import { createOmissions, excludedBy } from '../../core/points/omissions.ts'
+import type { Artifact, Inventory } from '../../core/records/schemas.ts'
+import { mapOrdered } from '../../util/concurrency/parallel.ts'
+import { run } from '../../util/process/run.ts'
 import { type ExecutionInfo, type NamespaceSession, paginate } from './source-namespace.ts'
 import type { BackupJob, PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
-import type { BackupOutput } from '../../core/driver-results.ts'
+import type { BackupOutput } from '../../core/records/driver-results.ts'
 import { noteCheck, warningCheck } from '../../driver-kit/checks.ts'
 import {
   getBundleArtifacts,

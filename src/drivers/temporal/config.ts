@@ -6,8 +6,8 @@ import {
   buildSchedulesSchema,
   buildRestoreSchema,
   buildVerifySchema,
-} from '../../schema/source-common.ts'
-import { credential, duration, program, reference, secret } from '../../schema/values.ts'
+} from '../../driver-kit/source-config.ts'
+import { credential, duration, program, reference, secret } from '../../util/settings/values.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
 
 const WORKFLOW_STATUS = ['Running', 'Completed', 'Failed', 'Canceled', 'Terminated', 'ContinuedAsNew', 'TimedOut'] as const

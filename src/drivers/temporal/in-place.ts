@@ -1,6 +1,6 @@
 /** Restores the settings, search attributes and schedules of a live namespace in place, after checking for conflicts. */
 import { errors } from '../../core/errors.ts'
-import { connectionSettings } from '../../network/temporal-connection.ts'
+import { connectionSettings } from '../../util/network/temporal-connection.ts'
 import { type NamespaceSession, withNamespaceSession } from './source-namespace.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult, LiveTarget } from '../../driver-kit/driver.ts'
 import { requireChecksPassed } from '../../driver-kit/checks.ts'

@@ -1,7 +1,7 @@
 /** Reads, creates and updates the settings and search attributes of a namespace. */
 import { canonicalBytes } from '../../repository/catalog/signing.ts'
 import { errors } from '../../core/errors.ts'
-import { until } from '../../concurrency/wait.ts'
+import { until } from '../../util/concurrency/wait.ts'
 import {
   createNamespaceEndpoint,
   getGrpcStatusCode,

@@ -1,8 +1,8 @@
 /** Reads and recreates schedules through the raw gRPC API, because the SDK's schedule objects drop fields that they do not know. */
 import { randomUUID } from 'node:crypto'
-import type { Manifest } from '../../core/records.ts'
-import { mapConcurrently, mapOrdered } from '../../concurrency/parallel.ts'
-import { until } from '../../concurrency/wait.ts'
+import type { Manifest } from '../../core/records/schemas.ts'
+import { mapConcurrently, mapOrdered } from '../../util/concurrency/parallel.ts'
+import { until } from '../../util/concurrency/wait.ts'
 import { blake3Hex, canonicalBytes } from '../../repository/catalog/signing.ts'
 import {
   GRPC,

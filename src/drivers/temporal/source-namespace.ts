@@ -6,7 +6,7 @@ import { type Connection, isGrpcServiceError, type ConnectionOptions } from '@te
 import proto, { type temporal } from '@temporalio/proto'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { ClusterConfig } from './config.ts'
-import { openConnection } from '../../network/temporal-connection.ts'
+import { openConnection } from '../../util/network/temporal-connection.ts'
 
 /** A namespace and its connection options. `options` resolves secret references. */
 interface NamespaceEndpoint {

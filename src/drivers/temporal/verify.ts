@@ -1,7 +1,7 @@
 /** Verifies a restored scratch namespace and its history files against the manifest, and runs the user's checks. */
 import { readFile, stat } from 'node:fs/promises'
 import { messageOf } from '../../core/errors.ts'
-import type { VerificationCheck } from '../../core/records.ts'
+import type { VerificationCheck } from '../../core/records/schemas.ts'
 import { blake3Hex } from '../../repository/catalog/signing.ts'
 import type { NamespaceSession } from './source-namespace.ts'
 import type { UserDefinedCheck } from '../../driver-kit/job.ts'

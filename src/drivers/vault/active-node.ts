@@ -1,6 +1,6 @@
 /** Chooses the active node of a Vault cluster, and sends snapshots only to it. A standby may accept a snapshot without restoring it. */
 import { errors } from '../../core/errors.ts'
-import { until } from '../../concurrency/wait.ts'
+import { until } from '../../util/concurrency/wait.ts'
 import { FORCE_SNAPSHOT_PATH, type LeaderStatus, openVault, type VaultClient, type VaultJob } from './client.ts'
 
 /** Returns the active node of the source's cluster: the configured node, or the node that its `sys/leader` names. */

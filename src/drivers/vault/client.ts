@@ -4,7 +4,7 @@ import { stat } from 'node:fs/promises'
 import { text as readText } from 'node:stream/consumers'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { parseDurationMs } from '../../core/format.ts'
-import { type HttpRequest, parseJsonObject, readCaFile, requestText, withResponse } from '../../network/http.ts'
+import { type HttpRequest, parseJsonObject, readCaFile, requestText, withResponse } from '../../util/network/http.ts'
 import type { Job } from '../../driver-kit/job.ts'
 import type { VaultSourceConfig } from './config.ts'
 

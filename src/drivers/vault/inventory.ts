@@ -1,9 +1,9 @@
 /** Lists a Vault's mounts, auth methods and key counts, and compares them with a manifest. */
-import type { Inventory, VerificationCheck } from '../../core/records.ts'
-import { noteProgress } from '../../concurrency/watchdog.ts'
+import type { Inventory, VerificationCheck } from '../../core/records/schemas.ts'
+import { noteProgress } from '../../util/concurrency/watchdog.ts'
 import type { VerifyJob } from '../../driver-kit/job.ts'
 import { compareFacts } from '../../driver-kit/checks.ts'
-import { createUnorderedDigest } from '../../filesystem/digest.ts'
+import { createUnorderedDigest } from '../../util/filesystem/digest.ts'
 import { encodePath, type VaultClient } from './client.ts'
 
 type Mounts = Record<string, { type: string; options?: Record<string, string> | null }>

@@ -1,5 +1,5 @@
 /** Read-only checks that a Vault can be backed up and restored. */
-import { isUnencryptedRemoteUrl } from '../../network/http.ts'
+import { isUnencryptedRemoteUrl } from '../../util/network/http.ts'
 import type { PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
 import { noteCheck, requiredCheck } from '../../driver-kit/checks.ts'
 import { FORCE_SNAPSHOT_PATH, openVault, SNAPSHOT_PATH, toNamespacePrefix, type VaultClient, type VaultJob } from './client.ts'

@@ -4,7 +4,7 @@
  */
 import { hash } from 'node:crypto'
 import { errors, messageOf } from '../../core/errors.ts'
-import type { Inventory } from '../../core/records.ts'
+import type { Inventory } from '../../core/records/schemas.ts'
 import type { RestoreJob } from '../../driver-kit/job.ts'
 import { openVault, type VaultEndpoint, type VaultJob } from './client.ts'
 import type { ScratchServerConfig, VaultSourceConfig } from './config.ts'

@@ -4,7 +4,7 @@ import { once } from 'node:events'
 import { pipeline } from 'node:stream'
 import { createGunzip } from 'node:zlib'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import { readChunks } from '../../concurrency/watchdog.ts'
+import { readChunks } from '../../util/concurrency/watchdog.ts'
 import { readTar } from '../../driver-kit/tar-reader.ts'
 
 /** The manifest's inventory entry for a snapshot. `meta.json` and `state.bin` hold the SHA-256 of the archive files with those names. */

@@ -1,7 +1,7 @@
 /** Verifies a Vault backup: the snapshot's checksums and, if a scratch server is configured, the restored contents. */
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { createSilentContext } from '../../core/progress.ts'
-import type { VerificationCheck } from '../../core/records.ts'
+import type { VerificationCheck } from '../../core/records/schemas.ts'
 import type { VerifyJob } from '../../driver-kit/job.ts'
 import { runCheck } from '../../driver-kit/checks.ts'
 import { encodePath, openVault, toNamespacePrefix, type VaultClient } from './client.ts'

@@ -1,8 +1,8 @@
 /** Checks the WAL archiver and the replication slots of a running site. */
 import { messageOf } from '../../core/errors.ts'
-import type { HealthCheckResult } from '../../core/driver-results.ts'
+import type { HealthCheckResult } from '../../core/records/driver-results.ts'
 import type { StanzaRepositories } from '../../drivers/postgres-physical/pgbackrest/wal-commands.ts'
-import { queryRow } from '../../postgres/client.ts'
+import { queryRow } from '../../postgres/connection/client.ts'
 import { checkIdleSlots } from '../lag-and-slots.ts'
 import { type Site, siteConnectionString } from '../site.ts'
 import { checkProbePrivileges } from '../watch/probe.ts'

@@ -4,7 +4,7 @@
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError } from '../../core/errors.ts'
-import { type Client, queryRows, queryValue, withClient } from '../../postgres/client.ts'
+import { type Client, queryRows, queryValue, withClient } from '../../postgres/connection/client.ts'
 import { type Site, siteConnectionString, withSite } from '../site.ts'
 import { awaitPrimary, withClientSession } from './client-connection.ts'
 

@@ -1,8 +1,8 @@
 /** Checks the path that clients use to reach the primary, which may lead through DNS and a connection pooler. */
-import { resolveSecret } from '../../schema/secrets.ts'
+import { resolveSecret } from '../../util/settings/secrets.ts'
 import { errors, messageOf } from '../../core/errors.ts'
-import { type Client, describeConnection, queryRow, withClient } from '../../postgres/client.ts'
-import { becomesTrue } from '../../concurrency/wait.ts'
+import { type Client, describeConnection, queryRow, withClient } from '../../postgres/connection/client.ts'
+import { becomesTrue } from '../../util/concurrency/wait.ts'
 
 const SESSION_TIMEOUT_MS = 10_000
 

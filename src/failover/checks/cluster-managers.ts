@@ -1,6 +1,6 @@
 /** Reports another cluster manager on a site. Such a program reacts to a fence by restarting the server or promoting the standby itself. */
 import type { ClusterManagerFinding } from '../../contract/failover.ts'
-import { detectClusterManager } from '../../postgres/cluster-managers.ts'
+import { detectClusterManager } from '../../postgres/replication/cluster-managers.ts'
 import { querySite, type Site } from '../site.ts'
 
 /**

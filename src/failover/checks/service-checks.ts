@@ -2,8 +2,8 @@
 import type { CheckConfig } from '../../config/schema.ts'
 import { errors } from '../../core/errors.ts'
 import { secondsSince } from '../../core/format.ts'
-import { describeCheckError, describeCheckValue, runUserSql } from '../../postgres/verification-checks.ts'
-import { withResponse } from '../../network/http.ts'
+import { describeCheckError, describeCheckValue, runUserSql } from '../../postgres/verify/verification-checks.ts'
+import { withResponse } from '../../util/network/http.ts'
 
 export interface ProbeOutcome {
   ok: boolean

@@ -1,7 +1,7 @@
 /** Checks that the `archive_command` and `restore_command` of a site use every pgBackRest repository of the group's source. */
 import { listEngineRepositories } from '../../config/lookup.ts'
 import type { Config, FailoverGroupConfig } from '../../config/schema.ts'
-import type { HealthCheckResult } from '../../core/driver-results.ts'
+import type { HealthCheckResult } from '../../core/records/driver-results.ts'
 import { checkWalCommand, type StanzaRepositories } from '../../drivers/postgres-physical/pgbackrest/wal-commands.ts'
 import { querySite, type Site } from '../site.ts'
 

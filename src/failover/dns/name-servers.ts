@@ -2,8 +2,8 @@
 import { lookup } from 'node:dns/promises'
 import { isIP } from 'node:net'
 import { errors, messageOf } from '../../core/errors.ts'
-import { run } from '../../process/run.ts'
-import { becomesTrue } from '../../concurrency/wait.ts'
+import { run } from '../../util/process/run.ts'
+import { becomesTrue } from '../../util/concurrency/wait.ts'
 import {
   ADDRESS_RECORD_TYPES,
   describeRecordState,

@@ -2,7 +2,7 @@
 import { Resolver } from 'node:dns/promises'
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { run } from '../../process/run.ts'
+import { run } from '../../util/process/run.ts'
 
 interface ZoneRecord {
   name: string

@@ -5,7 +5,7 @@
  */
 import { isIP } from 'node:net'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import type { HealthCheckResult } from '../../core/driver-results.ts'
+import type { HealthCheckResult } from '../../core/records/driver-results.ts'
 
 /** The DNS records that share a name and a type, such as all A records of a host name. */
 export interface DnsRecordSet {

@@ -4,10 +4,10 @@
  * Each change is a compare-and-set on the server, so that a stale attempt of an older run cannot move the record again.
  */
 import type { Rfc2136Config } from '../../config/schema.ts'
-import { resolveSecret } from '../../schema/secrets.ts'
+import { resolveSecret } from '../../util/settings/secrets.ts'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { secondsSince } from '../../core/format.ts'
-import { run } from '../../process/run.ts'
+import { run } from '../../util/process/run.ts'
 import { confirmOnNameServers, listAuthoritativeServers, queryCnameConflicts, queryRecordState } from './name-servers.ts'
 import {
   ADDRESS_RECORD_TYPES,

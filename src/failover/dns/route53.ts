@@ -16,12 +16,12 @@ import {
   type ResourceRecordSet,
   Route53Client,
 } from '@aws-sdk/client-route-53'
-import { readAllPages } from '../../network/pages.ts'
+import { readAllPages } from '../../util/network/pages.ts'
 import type { Route53Config } from '../../config/schema.ts'
-import { resolveSecret } from '../../schema/secrets.ts'
+import { resolveSecret } from '../../util/settings/secrets.ts'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { secondsSince } from '../../core/format.ts'
-import { becomesTrue } from '../../concurrency/wait.ts'
+import { becomesTrue } from '../../util/concurrency/wait.ts'
 import { confirmOnNameServers } from './name-servers.ts'
 import {
   ADDRESS_RECORD_TYPES,

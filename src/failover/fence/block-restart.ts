@@ -8,7 +8,7 @@ import { rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { secondsSince } from '../../core/format.ts'
-import type { Command } from '../../process/command.ts'
+import type { Command } from '../../util/process/command.ts'
 import { blockedControlFile, controlFile, isStartBlocked, readSiteControlData, type SiteControlData } from '../control-data.ts'
 import { raiseEpoch, runUnderEpoch } from '../epoch.ts'
 import { removePromotionIntents } from '../promotion-records.ts'
@@ -27,9 +27,9 @@ import {
   type SiteStopResult,
   stopSite,
 } from './stop-server.ts'
-import { run } from '../../process/run.ts'
+import { run } from '../../util/process/run.ts'
 import { isPatroni, isPatroniListening, type PatroniSite, pauseForFence } from '../patroni/cluster.ts'
-import { becomesTrue } from '../../concurrency/wait.ts'
+import { becomesTrue } from '../../util/concurrency/wait.ts'
 
 export interface FenceOptions extends SiteStopOptions {
   /** The standby that will be promoted. If set, all other replication clients are disconnected before the stop. */

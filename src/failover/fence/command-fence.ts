@@ -2,8 +2,8 @@
 import type { CommandFenceConfig, FailoverGroupConfig } from '../../config/schema.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import { secondsSince } from '../../core/format.ts'
-import { run, type RunResult } from '../../process/run.ts'
-import { until } from '../../concurrency/wait.ts'
+import { run, type RunResult } from '../../util/process/run.ts'
+import { until } from '../../util/concurrency/wait.ts'
 
 interface CommandFence {
   isolate: string[]

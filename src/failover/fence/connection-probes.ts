@@ -2,7 +2,7 @@
 import { connect, type Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { PortState, SiteFacts } from '../../contract/failover.ts'
-import { type Client, closeSession, connect as openSession, queryColumn } from '../../postgres/client.ts'
+import { type Client, closeSession, connect as openSession, queryColumn } from '../../postgres/connection/client.ts'
 import { listNodes, querySite, type Site, siteConnectionString } from '../site.ts'
 
 /**

@@ -5,11 +5,11 @@
  * @see https://www.postgresql.org/docs/current/warm-standby.html#STREAMING-REPLICATION
  */
 import type { ReadinessCheck } from '../../contract/failover.ts'
-import { type Client, queryRows } from '../../postgres/client.ts'
-import { processExists, sendSignal } from '../../process/procfs.ts'
-import { becomesTrue } from '../../concurrency/wait.ts'
+import { type Client, queryRows } from '../../postgres/connection/client.ts'
+import { processExists, sendSignal } from '../../util/process/procfs.ts'
+import { becomesTrue } from '../../util/concurrency/wait.ts'
 import { isPatroni } from '../patroni/cluster.ts'
-import { listMemberSlots } from '../../patroni/api.ts'
+import { listMemberSlots } from '../../postgres/patroni/api.ts'
 import { listNodes, listSitePids, querySite, type Site, withSite } from '../site.ts'
 import { requestShutdown } from './stop-server.ts'
 

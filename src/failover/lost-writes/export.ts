@@ -7,20 +7,26 @@ import { chmod, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import { parseLsn, parseSegmentTimeline } from '../../core/wal-lsns.ts'
+import { parseLsn, parseSegmentTimeline } from '../../core/wal/lsns.ts'
 import { toWarnings } from '../../core/warnings.ts'
-import { formatConnection, queryRows, queryValue, withClient, withDatabase } from '../../postgres/client.ts'
-import { giveToScratchUser, giveTreeToPostgres, ISOLATION_SETTINGS, startInstance, stopInstance } from '../../postgres/isolated-instance.ts'
-import { pathExists } from '../../filesystem/missing-files.ts'
+import { formatConnection, queryRows, queryValue, withClient, withDatabase } from '../../postgres/connection/client.ts'
+import {
+  giveToScratchUser,
+  giveTreeToPostgres,
+  ISOLATION_SETTINGS,
+  startInstance,
+  stopInstance,
+} from '../../postgres/instance/isolated-instance.ts'
+import { pathExists } from '../../util/filesystem/missing-files.ts'
 import { readSiteControlData } from '../control-data.ts'
 import { type DivergencePoint, ensureOldDataCopy, hasOldDataCopy, isDivergenceKnown, writeOldDataRecord } from '../rebuild/old-data-dir.ts'
 import { getRebuildPaths, makeStartableAsPrimary } from '../rebuild/progress-file.ts'
 import type { Site } from '../site.ts'
-import type { ArchiveGet } from '../../postgres/wal-files.ts'
+import type { ArchiveGet } from '../../postgres/replication/wal-files.ts'
 import { checkSharedCatalogs, exportDatabase, type LostRows, type RowSink, selectDatabaseChanges } from './rows.ts'
 import { scanCommitsAfter, type WalScanResult } from './wal-scan.ts'
-import { createProcessTempDir } from '../../filesystem/process-temp-dir.ts'
-import { findLastSharedTimeline } from '../../postgres/wal-files.ts'
+import { createProcessTempDir } from '../../util/filesystem/process-temp-dir.ts'
+import { findLastSharedTimeline } from '../../postgres/replication/wal-files.ts'
 
 export interface LostWrites extends LostRows {
   unknown: false

@@ -4,10 +4,10 @@
  */
 import { join } from 'node:path'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
-import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/client.ts'
-import { longRunningEnvironment } from '../../postgres/session-settings.ts'
-import { quoteIdentifier } from '../../postgres/sql.ts'
-import { HIDE_USER_CODE_SQL, IS_SAFE_TO_QUERY_SQL } from '../../postgres/user-code.ts'
+import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/connection/client.ts'
+import { longRunningEnvironment } from '../../postgres/connection/session-settings.ts'
+import { quoteIdentifier } from '../../postgres/sql/quote.ts'
+import { HIDE_USER_CODE_SQL, IS_SAFE_TO_QUERY_SQL } from '../../postgres/privileges/user-code.ts'
 import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
 import type { RowChangeCounts } from './wal-scan.ts'
 

@@ -3,9 +3,9 @@ import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Readable } from 'node:stream'
 import { errors } from '../../core/errors.ts'
-import { formatLsn, parseLsn } from '../../core/wal-lsns.ts'
+import { formatLsn, parseLsn } from '../../core/wal/lsns.ts'
 import { parseMajorVersion, readProgramVersion } from '../../postgres/programs.ts'
-import { startChain } from '../../process/pipeline.ts'
+import { startChain } from '../../util/process/pipeline.ts'
 import {
   type CollectedSegments,
   collectSegments,
@@ -17,7 +17,7 @@ import {
   segmentStart,
   type WalSegmentSource,
   xidPrecedes,
-} from '../../postgres/wal-files.ts'
+} from '../../postgres/replication/wal-files.ts'
 
 interface WalScanRequest extends WalSegmentSource {
   binDir: string

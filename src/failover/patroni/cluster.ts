@@ -7,9 +7,9 @@
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { parse } from 'yaml'
-import { isPortOpen } from '../../concurrency/wait.ts'
+import { isPortOpen } from '../../util/concurrency/wait.ts'
 import { errors, hasErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
-import { parseJsonObject } from '../../network/http.ts'
+import { parseJsonObject } from '../../util/network/http.ts'
 import {
   changeClusterConfig,
   type ClusterConfig,
@@ -19,8 +19,8 @@ import {
   type PatroniNode,
   readClusterConfig,
   setPaused,
-} from '../../patroni/api.ts'
-import { run, type RunResult } from '../../process/run.ts'
+} from '../../postgres/patroni/api.ts'
+import { run, type RunResult } from '../../util/process/run.ts'
 import { runUnderEpoch } from '../epoch.ts'
 import { formatNodeAddresses, listNodes, type Site } from '../site.ts'
 

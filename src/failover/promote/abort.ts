@@ -1,8 +1,8 @@
 /** Aborts a failover before the promotion: revokes any pending promotion of the standby and lifts the fence of the primary. */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { until } from '../../concurrency/wait.ts'
-import { pathExists } from '../../filesystem/missing-files.ts'
+import { until } from '../../util/concurrency/wait.ts'
+import { pathExists } from '../../util/filesystem/missing-files.ts'
 import { raiseEpoch } from '../epoch.ts'
 import { runSupervisorCommand, unblockStart } from '../fence/block-restart.ts'
 import { awaitNoProcesses, killSiteProcesses } from '../fence/stop-server.ts'
@@ -11,7 +11,7 @@ import { isPromoted } from './promote.ts'
 import { listPromotionIntents, removePromotionIntents } from '../promotion-records.ts'
 import { resumeRestoreCommand } from './stalled-restore-command.ts'
 import { isPatroni, resumeAfterFence } from '../patroni/cluster.ts'
-import { readClusterConfig } from '../../patroni/api.ts'
+import { readClusterConfig } from '../../postgres/patroni/api.ts'
 
 interface RevokeResult {
   epoch: number

@@ -2,11 +2,11 @@
 import { readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
-import { parseLsn, parseSegmentTimeline, type TimelineFork } from '../../core/wal-lsns.ts'
-import { queryValue } from '../../postgres/client.ts'
-import { run } from '../../process/run.ts'
-import { becomesTrue, until } from '../../concurrency/wait.ts'
-import { ifMissing, pathExists } from '../../filesystem/missing-files.ts'
+import { parseLsn, parseSegmentTimeline, type TimelineFork } from '../../core/wal/lsns.ts'
+import { queryValue } from '../../postgres/connection/client.ts'
+import { run } from '../../util/process/run.ts'
+import { becomesTrue, until } from '../../util/concurrency/wait.ts'
+import { ifMissing, pathExists } from '../../util/filesystem/missing-files.ts'
 import { type ArchivePush, listUnarchivedWal, markArchived } from '../archive-status.ts'
 import { adviseOnPausedReplay } from '../checks/standby-settings.ts'
 import { readSiteControlData, type SiteControlData, withControlFileDir } from '../control-data.ts'
@@ -21,9 +21,9 @@ import {
   segmentNameAt,
   segmentStart,
   findLastSharedTimeline,
-} from '../../postgres/wal-files.ts'
+} from '../../postgres/replication/wal-files.ts'
 import { endRecoveryConflicts, readTimelineBranchPoint } from './promote.ts'
-import { createProcessTempDir } from '../../filesystem/process-temp-dir.ts'
+import { createProcessTempDir } from '../../util/filesystem/process-temp-dir.ts'
 
 interface DrainResult {
   /**

@@ -7,9 +7,9 @@
  */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { queryColumn } from '../../postgres/client.ts'
-import { editConfigFile, reloadConfigFiles } from '../../postgres/config-files.ts'
-import { readJson, writeDurably } from '../../filesystem/durable-files.ts'
+import { queryColumn } from '../../postgres/connection/client.ts'
+import { editConfigFile, reloadConfigFiles } from '../../postgres/server/config-files.ts'
+import { readJson, writeDurably } from '../../util/filesystem/durable-files.ts'
 import { readSiteSetting } from '../archive-status.ts'
 import { ensureEpochFolder, epochFolder } from '../epoch.ts'
 import { type Site, siteConnectionString } from '../site.ts'

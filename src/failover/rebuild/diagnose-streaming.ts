@@ -1,7 +1,7 @@
 /** Finds out why a standby does not stream. The primary cannot tell, and the location of the standby's server log is unknown. */
 import { join } from 'node:path'
-import { formatConnection, parseAnyConnection } from '../../postgres/conninfo.ts'
-import { run } from '../../process/run.ts'
+import { formatConnection, parseAnyConnection } from '../../postgres/connection/conninfo.ts'
+import { run } from '../../util/process/run.ts'
 import { readSiteSetting } from '../archive-status.ts'
 import { listSitePids, type Site, toSiteCommand } from '../site.ts'
 

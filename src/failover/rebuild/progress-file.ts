@@ -3,7 +3,7 @@ import { randomUUID } from 'node:crypto'
 import { rm } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import { readJson, removeDurably, renameDurably, writeDurably } from '../../filesystem/durable-files.ts'
+import { readJson, removeDurably, renameDurably, writeDurably } from '../../util/filesystem/durable-files.ts'
 import { blockedControlFile, controlFile, isStartBlocked } from '../control-data.ts'
 
 export interface RebuildPaths {

@@ -5,9 +5,9 @@ import { dirname, join } from 'node:path'
 import type { Rfc2136Config } from '../../config/schema.ts'
 import { amendError, hasErrorCode } from '../../core/errors.ts'
 import { ensureServer, findFreePorts } from '../../driver-kit/scratch-server.ts'
-import { giveToPostgres, makePostgresFolder } from '../../postgres/isolated-instance.ts'
-import { findProgram } from '../../process/command.ts'
-import { SCRATCH_USER } from '../../process/launch.ts'
+import { giveToPostgres, makePostgresFolder } from '../../postgres/instance/isolated-instance.ts'
+import { findProgram } from '../../util/process/command.ts'
+import { SCRATCH_USER } from '../../util/process/launch.ts'
 import { isServingZone, writeNamedConfig } from '../dns/named-config.ts'
 
 /** The top-level domain `test` is reserved (RFC 6761), so this zone cannot shadow a real one. */

@@ -7,12 +7,12 @@
 import { randomBytes, randomInt } from 'node:crypto'
 import { rename, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { failoverGroup } from '../../schema/failover-groups.ts'
+import { failoverGroup } from '../../config/sections/failover-groups.ts'
 import type { FailoverGroupConfig } from '../../config/schema.ts'
 import { findFreePorts } from '../../driver-kit/scratch-server.ts'
 import { STAGING_CONFIG_FILES } from '../../drivers/postgres-physical/in-place-recovery.ts'
 import { getRequiredSettings, readControlData } from '../../drivers/postgres-physical/recovery-settings.ts'
-import { queryColumn, withClient } from '../../postgres/client.ts'
+import { queryColumn, withClient } from '../../postgres/connection/client.ts'
 import {
   giveToPostgres,
   ISOLATION_SETTINGS,
@@ -20,12 +20,12 @@ import {
   stopInstance,
   readScratchSettings,
   selectPreloadSettings,
-} from '../../postgres/isolated-instance.ts'
-import { formatSettings } from '../../postgres/server-settings.ts'
-import { quoteIdentifier, quoteLiteral } from '../../postgres/sql.ts'
-import { SCRATCH_USER } from '../../process/launch.ts'
-import { writeDurably } from '../../filesystem/durable-files.ts'
-import { toSuperuserConnection } from '../../postgres/restore-sessions.ts'
+} from '../../postgres/instance/isolated-instance.ts'
+import { formatSettings } from '../../postgres/server/server-settings.ts'
+import { quoteIdentifier, quoteLiteral } from '../../postgres/sql/quote.ts'
+import { SCRATCH_USER } from '../../util/process/launch.ts'
+import { writeDurably } from '../../util/filesystem/durable-files.ts'
+import { toSuperuserConnection } from '../../postgres/restore/restore-sessions.ts'
 import { raiseEpoch } from '../epoch.ts'
 import { runSupervisorCommand } from '../fence/block-restart.ts'
 import { reclone } from '../rebuild/reclone.ts'

@@ -1,8 +1,8 @@
 /** Starts and stops the servers of a rehearsal, each in its own sandbox that reaches only the other server. */
 import { join } from 'node:path'
-import { findRunningInstance, ISOLATION_SETTINGS, sandboxPostgres } from '../../postgres/isolated-instance.ts'
-import type { Command } from '../../process/command.ts'
-import type { Endpoint } from '../../process/sandbox.ts'
+import { findRunningInstance, ISOLATION_SETTINGS, sandboxPostgres } from '../../postgres/instance/isolated-instance.ts'
+import type { Command } from '../../util/process/command.ts'
+import type { Endpoint } from '../../util/process/sandbox.ts'
 import { getRebuildPaths } from '../rebuild/progress-file.ts'
 import type { Site } from '../site.ts'
 

@@ -8,9 +8,9 @@ import { appendFile, readFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Rfc2136Config } from '../../config/schema.ts'
-import { type Client, withClient } from '../../postgres/client.ts'
-import { quoteIdentifier } from '../../postgres/sql.ts'
-import { ifMissing } from '../../filesystem/missing-files.ts'
+import { type Client, withClient } from '../../postgres/connection/client.ts'
+import { quoteIdentifier } from '../../postgres/sql/quote.ts'
+import { ifMissing } from '../../util/filesystem/missing-files.ts'
 import { querySite, type Site, siteConnectionString } from '../site.ts'
 
 /** A write whose commit `site` confirmed at the time `at`, in epoch milliseconds. */

@@ -2,10 +2,10 @@
 import { join } from 'node:path'
 import type { SiteConfig } from '../../config/schema.ts'
 import { doubleQuote, quoteShellArg } from '../../core/shell.ts'
-import { formatConnection } from '../../postgres/conninfo.ts'
-import { quoteLiteral } from '../../postgres/sql.ts'
-import { formatSettings } from '../../postgres/server-settings.ts'
-import { LIFTED_SETTING } from '../../postgres/standby-names.ts'
+import { formatConnection } from '../../postgres/connection/conninfo.ts'
+import { quoteLiteral } from '../../postgres/sql/quote.ts'
+import { formatSettings } from '../../postgres/server/server-settings.ts'
+import { LIFTED_SETTING } from '../../postgres/replication/standby-names.ts'
 import { blockedControlFile, controlFile } from '../control-data.ts'
 import { findFenceCommand } from '../fence/command-fence.ts'
 import { REMOVE_RULES_SCRIPT } from '../rebuild/close-to-clients.ts'
@@ -14,7 +14,7 @@ import { formatDnsChange } from '../steps/dns.ts'
 import { getStepHost, getStepType, listSteps } from '../steps/registry.ts'
 import type { SwitchContext } from '../steps/step-type.ts'
 import { formatCommand, formatPsql, formatSecret, formatTemplate } from './shell.ts'
-import type { FailoverGroupConfig } from '../../schema/failover-groups.ts'
+import type { FailoverGroupConfig } from '../../config/sections/failover-groups.ts'
 
 type GroupSwitch = SwitchContext & { group: FailoverGroupConfig }
 

@@ -1,6 +1,6 @@
 /** Formats values of the configuration for the shell commands of a runbook. The output never contains a secret, only the way to read it. */
 import { doubleQuote, quoteShellArg } from '../../core/shell.ts'
-import { hasCommandReference } from '../../schema/secrets.ts'
+import { hasCommandReference } from '../../util/settings/secrets.ts'
 
 const REFERENCE = /\$\{(env|file):([^}]+)\}/g
 /** Matches a password or a query parameter in a URL or connection string, from which references were removed. */

@@ -3,7 +3,7 @@ import type { ApplicationState } from '../../contract/application-holds.ts'
 import { openApplication } from '../../applications/application.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
 import type { ApplicationConfig, ApplicationStepConfig } from '../../config/schema.ts'
-import { requireProgram } from '../../process/command.ts'
+import { requireProgram } from '../../util/process/command.ts'
 import { formatCommand } from '../runbook/shell.ts'
 import type { StepType, SwitchContext } from './step-type.ts'
 

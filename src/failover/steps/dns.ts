@@ -2,7 +2,7 @@
 import type { DnsStepConfig, Rfc2136Config, Route53Config, TrafficConfig } from '../../config/schema.ts'
 import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { requireProgram } from '../../process/command.ts'
+import { requireProgram } from '../../util/process/command.ts'
 import { createDnsProvider } from '../dns/provider.ts'
 import {
   ADDRESS_RECORD_TYPES,

@@ -1,11 +1,11 @@
 /** The step that calls an HTTP endpoint. Messages name only the origin of a URL, because its path and the response may be secret. */
 import type { HttpStepConfig, HttpStepRequest } from '../../config/schema.ts'
-import { isSecretHeader } from '../../schema/plan-steps.ts'
-import { isLiteralSecret, resolveSecret } from '../../schema/secrets.ts'
+import { isSecretHeader } from '../../applications/plan-steps-config.ts'
+import { isLiteralSecret, resolveSecret } from '../../util/settings/secrets.ts'
 import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { withResponse } from '../../network/http.ts'
-import { isPortOpen } from '../../concurrency/wait.ts'
+import { withResponse } from '../../util/network/http.ts'
+import { isPortOpen } from '../../util/concurrency/wait.ts'
 import { formatSecret, formatTemplate } from '../runbook/shell.ts'
 import type { StepJob, StepType } from './step-type.ts'
 

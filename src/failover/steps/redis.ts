@@ -4,10 +4,10 @@
  * @see https://redis.io/docs/latest/commands/failover/
  */
 import type { RedisStepConfig } from '../../config/schema.ts'
-import { resolveSecret } from '../../schema/secrets.ts'
+import { resolveSecret } from '../../util/settings/secrets.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import type { RedisClient, RedisInfo } from '../../drivers/redis/client.ts'
-import { until } from '../../concurrency/wait.ts'
+import { until } from '../../util/concurrency/wait.ts'
 import { parseNameServer } from '../dns/records.ts'
 import { formatCommand, formatSecret } from '../runbook/shell.ts'
 import type { StepJob, StepType } from './step-type.ts'

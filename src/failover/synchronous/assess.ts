@@ -1,8 +1,8 @@
 /** Judges synchronous replication from the facts of both sites: whether it works after a switch, and whether a crash lost no commit. */
 import type { FailoverMode, FailoverPlan, SiteFacts, SynchronousState } from '../../contract/failover.ts'
 import { formatDuration } from '../../core/format.ts'
-import { parseLsn } from '../../core/wal-lsns.ts'
-import { isSatisfiedBy, listsStandby, listStreaming, parseStandbyNames } from '../../postgres/standby-names.ts'
+import { parseLsn } from '../../core/wal/lsns.ts'
+import { isSatisfiedBy, listsStandby, listStreaming, parseStandbyNames } from '../../postgres/replication/standby-names.ts'
 
 /** The sites of a plan. `from` is the primary, or was the primary until it failed. */
 export interface SynchronousInput {

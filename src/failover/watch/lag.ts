@@ -2,7 +2,7 @@
 import type { GroupAlarm, GroupObservation, SiteProbe } from '../../contract/group-watch.ts'
 import { checkLagLimit, parseLagLimit } from '../../core/failover-lag-limit.ts'
 import { formatBytes, formatDuration } from '../../core/format.ts'
-import { parseLsn } from '../../core/wal-lsns.ts'
+import { parseLsn } from '../../core/wal/lsns.ts'
 
 /** How long the lag may exceed the limit before an alarm. A burst of writes usually takes less. */
 const MAX_LAGGING_MS = 60_000

@@ -8,10 +8,10 @@ import {
   listStoredObjects,
   type Manifest,
   verificationRecordSchema,
-} from '../../core/records.ts'
+} from '../../core/records/schemas.ts'
 import type { RotatedHeaderLookup } from '../stream/key-rotation.ts'
 import { putOnce, type Store } from '../stores/store.ts'
-import { mapConcurrently } from '../../concurrency/parallel.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import {
   dataPrefix,
   holdsPrefix,
@@ -25,7 +25,7 @@ import {
 } from './layout.ts'
 import { readManifest, pointNotFoundError } from './manifests.ts'
 import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
-import { isHoldOrRelease } from '../../core/record-features.ts'
+import { isHoldOrRelease } from '../../core/records/record-features.ts'
 import { ignoreErrorCodes } from '../../core/errors.ts'
 
 type PointRef = Pick<Manifest, 'source' | 'id'>

@@ -1,6 +1,6 @@
 /** Verifies one chain of the audit log in one repository. A chain reveals edits and gaps, but not the removal of its newest records. */
-import type { AuditRecord } from '../../core/audit-record.ts'
-import { mapConcurrently } from '../../concurrency/parallel.ts'
+import type { AuditRecord } from '../../core/records/audit-record.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { readLink } from './audit-log.ts'
 import { listAuditNumbers } from './layout.ts'
 import type { CatalogReadContext } from './signed-records.ts'

@@ -1,8 +1,8 @@
 /** Reads and writes the inventory of a server source: the signed record that says which database each of its sources stands for. */
 import { z } from 'zod'
 import { errors } from '../../core/errors.ts'
-import { defineRecord, isoTime } from '../../core/records.ts'
-import { name } from '../../schema/values.ts'
+import { defineRecord, isoTime } from '../../core/records/schemas.ts'
+import { name } from '../../util/settings/values.ts'
 import { putOnce } from '../stores/store.ts'
 import { INVENTORIES_ROOT, listKeyNumbers, numberedKey } from './layout.ts'
 import { type CatalogContext, type CatalogReadContext, findValidRecord, signRecord } from './signed-records.ts'

@@ -6,7 +6,7 @@
 import type { ExpectedRecords } from '../../contract/expected-records.ts'
 import { errors, hasErrorCode, type HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
 import { formatShortList } from '../../core/format.ts'
-import { indexPoints, listDependents } from '../../core/point-index.ts'
+import { indexPoints, listDependents } from '../../core/points/point-index.ts'
 import { readObject, abortPendingUploads, type Store } from '../stores/store.ts'
 import {
   manifestKey,

@@ -4,7 +4,7 @@
  */
 import { z } from 'zod'
 import { isIntegrityError, hasErrorCode } from '../../core/errors.ts'
-import { type PointSummary, defineRecord } from '../../core/records.ts'
+import { type PointSummary, defineRecord } from '../../core/records/schemas.ts'
 import { type Store, tolerateDeniedCleanup } from '../stores/store.ts'
 import { indexPrefix, numberedKey, listKeyNumbers } from './layout.ts'
 import { type CatalogContext, readRecord, signRecord, type CatalogProblem, type CatalogReadContext } from './signed-records.ts'

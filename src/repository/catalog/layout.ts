@@ -1,7 +1,7 @@
 /** Builds, parses and lists the object keys of a repository, as specified in docs/format.md. */
 import { AUDIT_SCOPE, type MissingRecords } from '../../contract/expected-records.ts'
 import { errors } from '../../core/errors.ts'
-import { parsePointId, formatKeyTimestamp } from '../../core/ids.ts'
+import { parsePointId, formatKeyTimestamp } from '../../core/points/ids.ts'
 import { PROBE_ROOT } from '../stores/probe.ts'
 import { findKeyProblem, listObjects, type StoreReader, type ObjectInfo } from '../stores/store.ts'
 

@@ -2,10 +2,10 @@
  * Lists and summarizes the recovery points of a repository. Every listing asks the store which objects exist. The in-memory cache and the
  * stored index only save reading records that have not changed.
  */
-import type { PointSummary } from '../../core/records.ts'
-import { listShrinkHolds } from '../../core/shrink.ts'
+import type { PointSummary } from '../../core/records/schemas.ts'
+import { listShrinkHolds } from '../../core/retention/shrink.ts'
 import { compareKeys, type ObjectInfo } from '../stores/store.ts'
-import { mapConcurrently } from '../../concurrency/parallel.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { type IndexEntry, readGeneration, writeGeneration } from './index-cache.ts'
 import { parsePointKey, CATALOG_ROOT, sourcePrefix, type PointObject } from './layout.ts'
 import { type PublishedManifest, readManifest } from './manifests.ts'
@@ -21,9 +21,9 @@ import {
 } from './signed-records.ts'
 import { blake3Hex } from './signing.ts'
 import { summarizePoint } from './point-summary.ts'
-import { markForks } from '../../core/forked-history.ts'
-import { KNOWN_FEATURES, KNOWN_DRIVERS } from '../../core/record-features.ts'
-import { KNOWN_DIGEST_METHODS, requireKnownDigestMethod } from '../../core/digest-methods.ts'
+import { markForks } from '../../core/points/forked-history.ts'
+import { KNOWN_FEATURES, KNOWN_DRIVERS } from '../../core/records/record-features.ts'
+import { KNOWN_DIGEST_METHODS, requireKnownDigestMethod } from '../../core/points/digest-methods.ts'
 
 /** The recovery points of a repository, and the invalid records found while listing them. */
 export interface CatalogListing {

@@ -1,8 +1,8 @@
 /** Publishes and reads manifests. A manifest is written once, after all of its artifacts are confirmed to be in the store. */
 import { errors, type HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
-import { listStoredObjects, type Manifest, manifestSchema, type VerificationCheck } from '../../core/records.ts'
+import { listStoredObjects, type Manifest, manifestSchema, type VerificationCheck } from '../../core/records/schemas.ts'
 import type { StoreReader, Store } from '../stores/store.ts'
-import { mapConcurrently } from '../../concurrency/parallel.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { dataPrefix, listOwnerIds, manifestKey, reservationKey, type SourceObjects } from './layout.ts'
 import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
 

@@ -1,7 +1,7 @@
 /** Defines what a process remembers about a repository between operations, so that it does not read unchanged records again. */
-import type { AuditRecord } from '../../core/audit-record.ts'
-import type { PointSummary } from '../../core/records.ts'
-import { createSemaphore, type Semaphore } from '../../concurrency/semaphore.ts'
+import type { AuditRecord } from '../../core/records/audit-record.ts'
+import type { PointSummary } from '../../core/records/schemas.ts'
+import { createSemaphore, type Semaphore } from '../../util/concurrency/semaphore.ts'
 import type { IndexEntry, IndexGeneration } from './index-cache.ts'
 import type { SourceObjects } from './layout.ts'
 import type { CatalogContext, CatalogProblem } from './signed-records.ts'

@@ -1,7 +1,7 @@
 /** Recognizes the records that a newer version of Holdfast wrote, and that this version cannot read. */
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { formatShortList } from '../../core/format.ts'
-import { KNOWN_FEATURES, KNOWN_DRIVERS } from '../../core/record-features.ts'
+import { KNOWN_FEATURES, KNOWN_DRIVERS } from '../../core/records/record-features.ts'
 import { VERSION } from '../../core/version.ts'
 import { parsePointKey } from './layout.ts'
 import type { Warning } from '../../core/warnings.ts'

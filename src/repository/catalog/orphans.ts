@@ -1,5 +1,5 @@
 /** Deletes orphans: objects and incomplete uploads left behind by failed backups, stale attempts and interrupted deletions. */
-import type { Manifest } from '../../core/records.ts'
+import type { Manifest } from '../../core/records/schemas.ts'
 import {
   manifestKey,
   parsePointKey,

@@ -1,8 +1,8 @@
 /** Stores the temporary state of a running backup: the reservation of its ID, and the staged result that awaits publication. */
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
-import { type PointKind, formatPointId } from '../../core/ids.ts'
-import type { Manifest } from '../../core/records.ts'
-import type { BackupOutput } from '../../core/driver-results.ts'
+import { type PointKind, formatPointId } from '../../core/points/ids.ts'
+import type { Manifest } from '../../core/records/schemas.ts'
+import type { BackupOutput } from '../../core/records/driver-results.ts'
 import { readObject, type Store } from '../stores/store.ts'
 import { listSourceObjects, pointPrefix, reservationKey } from './layout.ts'
 import { summarizeObjects } from './list.ts'

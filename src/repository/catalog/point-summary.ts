@@ -1,10 +1,17 @@
 /** Summarizes the records of a recovery point, and decides whether it counts as verified. See also `SUMMARY_VERSION` in list.ts. */
-import { clearsFailure, getDepthRank, type VerificationOutcome } from '../../core/verification-failures.ts'
-import { type Hold, isRestoreDepth, type Manifest, type Omission, type PointSummary, type VerificationRecord } from '../../core/records.ts'
-import { SKIPPED_PAGES_CHECK } from '../../core/page-report.ts'
-import { selectHoldingShrinks } from '../../core/table-shrinks.ts'
+import { clearsFailure, getDepthRank, type VerificationOutcome } from '../../core/points/verification-failures.ts'
+import {
+  type Hold,
+  isRestoreDepth,
+  type Manifest,
+  type Omission,
+  type PointSummary,
+  type VerificationRecord,
+} from '../../core/records/schemas.ts'
+import { SKIPPED_PAGES_CHECK } from '../../core/points/page-report.ts'
+import { selectHoldingShrinks } from '../../core/retention/table-shrinks.ts'
 import { hasManualHold } from './annotations.ts'
-import { listRestoreNeeds } from '../../core/restore-needs.ts'
+import { listRestoreNeeds } from '../../core/points/restore-needs.ts'
 
 /** Matches the ID of a run that a schedule started, and of its children. Temporal appends the due time. The API cannot choose such an ID. */
 const SCHEDULED_RUN_ID = /^\w+\/[^/]+\/\w+-\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ(\/|$)/

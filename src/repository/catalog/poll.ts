@@ -4,7 +4,7 @@
  * The first call lists everything. After that, a source is listed again when the caller announces a change. To notice all other changes,
  * one page of the listing is read per minute, in passes over the whole repository.
  */
-import { mapConcurrently } from '../../concurrency/parallel.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import type { ObjectPage } from '../stores/store.ts'
 import { readGeneration } from './index-cache.ts'
 import { CATALOG_ROOT, parsePointKey, type PointObject, type SourceObjects } from './layout.ts'

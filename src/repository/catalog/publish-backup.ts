@@ -1,5 +1,5 @@
 /** Completes a backup: publishes its manifest, and cleans up after its own and earlier attempts. */
-import type { Manifest, PointSummary } from '../../core/records.ts'
+import type { Manifest, PointSummary } from '../../core/records/schemas.ts'
 import { listSourceObjects, type SourceObjects } from './layout.ts'
 import { summarizeObjects } from './list.ts'
 import { publishManifest, type PublishOptions } from './manifests.ts'

@@ -1,11 +1,11 @@
 /** Copies stored objects unchanged between repositories and checks them against the manifest in transit. */
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import type { StoredObject } from '../../core/records.ts'
+import type { StoredObject } from '../../core/records/schemas.ts'
 import type { Progress } from '../../core/progress.ts'
 import { type BandwidthLimiter, uploadStream } from '../stream/multipart-upload.ts'
 import { downloadArtifact, requireStoredObject } from '../stream/download.ts'
 import type { ObjectInfo, StoreReader, Store } from '../stores/store.ts'
-import { mapConcurrently } from '../../concurrency/parallel.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 
 /** Options for replicating objects. */
 export interface ReplicateObjectsOptions {

@@ -6,9 +6,9 @@
  */
 import { z } from 'zod'
 import { errors, ignoreErrorCodes, hasErrorCode } from '../../core/errors.ts'
-import { isRestoreDepth, listStoredObjects, VERIFICATION_DEPTHS, type VerificationDepth } from '../../core/records.ts'
+import { isRestoreDepth, listStoredObjects, VERIFICATION_DEPTHS, type VerificationDepth } from '../../core/records/schemas.ts'
 import { readObject, type Store, abortPendingUploads, compareKeys, type StoreReader } from '../stores/store.ts'
-import { mapConcurrently } from '../../concurrency/parallel.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { describeShortLock, extendLocks } from './extend-locks.ts'
 import { type ReplicateObjectsOptions, type ReplicationTotals, replicateObjects } from './replicate-objects.ts'
 import {

@@ -9,14 +9,14 @@ import {
   type Increments,
   usesDeltas,
   willBeBase,
-} from '../../core/delta-policy.ts'
+} from '../../core/points/delta-policy.ts'
 import { hasErrorCode, ignoreErrorCodes } from '../../core/errors.ts'
-import type { PointKind } from '../../core/ids.ts'
-import { listStoredObjects, type Manifest, type PointSummary } from '../../core/records.ts'
-import { newestFirst } from '../../core/select-point.ts'
-import { isArchiveClass } from '../../core/storage-classes.ts'
-import { mapConcurrently } from '../../concurrency/parallel.ts'
-import { noteProgress } from '../../concurrency/watchdog.ts'
+import type { PointKind } from '../../core/points/ids.ts'
+import { listStoredObjects, type Manifest, type PointSummary } from '../../core/records/schemas.ts'
+import { newestFirst } from '../../core/points/select-point.ts'
+import { isArchiveClass } from '../../core/retention/storage-classes.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
+import { noteProgress } from '../../util/concurrency/watchdog.ts'
 import { type Attachment, loadChunkIndex } from '../delta/chunk-index.ts'
 import type { Deltas } from '../delta/chunk-writer.ts'
 import { chooseChunkBytes, IndexBuilder } from '../delta/index-builder.ts'
@@ -26,7 +26,7 @@ import type { Catalog } from './catalog.ts'
 import { extendLocks } from './extend-locks.ts'
 import { parsePointKey } from './layout.ts'
 import { checkStoredObjects } from './manifests.ts'
-import { isAbandonedPoint } from '../../core/forked-history.ts'
+import { isAbandonedPoint } from '../../core/points/forked-history.ts'
 
 /** A source of less than this size in bytes is always stored whole, unless its driver has incremental backups. */
 export const MIN_DELTA_SOURCE_BYTES = 1024 * 1024

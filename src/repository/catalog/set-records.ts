@@ -1,11 +1,11 @@
 /** Reads and writes recovery set records, which are stored in every repository that has a member of the set. */
 import { errors, type HoldfastError, isUnusableRecordError } from '../../core/errors.ts'
-import { type SetRecord, setRecordSchema } from '../../core/sets.ts'
+import { type SetRecord, setRecordSchema } from '../../core/points/sets.ts'
 import { SETS_SCOPE } from '../../contract/expected-records.ts'
 import { findMissingSets } from './completeness.ts'
 import { listOwnObjects, SETS_PREFIX } from './layout.ts'
 import { type CatalogContext, misplacedRecordError, readRecord, signRecord, type CatalogReadContext } from './signed-records.ts'
-import { mapConcurrently } from '../../concurrency/parallel.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 
 const SET_ID_PATTERN = /^\d{8}_\d{6}_[a-z0-9][a-z0-9_-]*$/
 

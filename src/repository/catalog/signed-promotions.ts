@@ -1,6 +1,6 @@
 /** Reads and writes the signed records of promotions, from which an old primary learns of its successor without reaching it. */
 import { z } from 'zod'
-import { defineRecord } from '../../core/records.ts'
+import { defineRecord } from '../../core/records/schemas.ts'
 import { listOwnObjects, PROMOTIONS_ROOT } from './layout.ts'
 import { type CatalogContext, readOrReport, readRecord, signRecord } from './signed-records.ts'
 import { blake3Hex, canonicalBytes } from './signing.ts'

@@ -12,7 +12,7 @@ import {
 } from '../../core/errors.ts'
 import { readObject, type StoreReader, type Store } from '../stores/store.ts'
 import { blake3Hex, canonicalBytes, type Signer, type Verifier } from './signing.ts'
-import { listRequiredFeatures } from '../../core/record-features.ts'
+import { listRequiredFeatures } from '../../core/records/record-features.ts'
 import { describeUnknownFeatures, newerRecordError } from './newer-records.ts'
 import { parsePointKey } from './layout.ts'
 import { formatShortList } from '../../core/format.ts'

@@ -3,7 +3,7 @@ import { createPrivateKey, createPublicKey, generateKeyPairSync, hkdfSync, type 
 import { blake3 } from '@napi-rs/blake-hash'
 import canonicalize from 'canonicalize'
 import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
-import { type Signature, signatureSchema } from '../../core/records.ts'
+import { type Signature, signatureSchema } from '../../core/records/schemas.ts'
 
 /** Signs records with one private key. */
 export interface Signer {

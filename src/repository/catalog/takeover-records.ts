@@ -1,8 +1,8 @@
 /** Reads and writes the signed records that say which control plane owns a repository. */
 import { z } from 'zod'
-import { formatKeyTimestamp } from '../../core/ids.ts'
-import { defineRecord, isoTime } from '../../core/records.ts'
-import type { Takeover } from '../../core/takeovers.ts'
+import { formatKeyTimestamp } from '../../core/points/ids.ts'
+import { defineRecord, isoTime } from '../../core/records/schemas.ts'
+import type { Takeover } from '../../core/records/takeovers.ts'
 import { listOwnObjects, numberedKey, TAKEOVERS_PREFIX } from './layout.ts'
 import { type CatalogContext, type CatalogReadContext, readOrReport, readRecord, signRecord } from './signed-records.ts'
 

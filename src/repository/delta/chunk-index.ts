@@ -1,7 +1,7 @@
 /** Searches the chunk indexes of a chain: a full backup, and the deltas on which the next backup builds. */
-import { mapConcurrently } from '../../concurrency/parallel.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { errors } from '../../core/errors.ts'
-import { type Artifact, type Manifest, type StoredObject, storedObjectSchema } from '../../core/records.ts'
+import { type Artifact, type Manifest, type StoredObject, storedObjectSchema } from '../../core/records/schemas.ts'
 import type { StoreReader } from '../stores/store.ts'
 import { COPY_FLAG, type CopyEntry, DIGEST_BYTES, downloadIndex, ENTRY_BYTES, ITEM_FLAG, parseCopyEntry } from './index-builder.ts'
 import { INSTRUCTION_BYTES } from './instructions.ts'

@@ -4,8 +4,8 @@
  */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { Hasher as GearHasher } from 'gearhash-jit'
-import type { Artifact, StoredObject } from '../../core/records.ts'
-import { noteProgress } from '../../concurrency/watchdog.ts'
+import type { Artifact, StoredObject } from '../../core/records/schemas.ts'
+import { noteProgress } from '../../util/concurrency/watchdog.ts'
 import type { Attachment, BaseRange, ChunkIndex, ContentRange, IndexMatch } from './chunk-index.ts'
 import { chooseChunkBytes, createDigest, type IndexBuilder, type StreamEntries } from './index-builder.ts'
 import { getOwnerPrefix, INSTRUCTION_BYTES } from './instructions.ts'

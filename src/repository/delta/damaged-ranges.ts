@@ -1,7 +1,7 @@
 /** Finds the parts of a stream that damaged objects have made unreadable, so that a restore can return the rest. */
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import type { Artifact, StoredObject } from '../../core/records.ts'
-import { ByteReader } from '../../process/byte-reader.ts'
+import type { Artifact, StoredObject } from '../../core/records/schemas.ts'
+import { ByteReader } from '../../util/process/byte-reader.ts'
 import type { ArtifactSource } from '../stream/artifact-source.ts'
 import { type ByteRange, INSTRUCTION_BYTES, parseInstruction } from './instructions.ts'
 

@@ -7,7 +7,7 @@
 import { createCipheriv, createDecipheriv, randomBytes } from 'node:crypto'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
-import type { Artifact } from '../../core/records.ts'
+import type { Artifact } from '../../core/records/schemas.ts'
 import type { StoreReader } from '../stores/store.ts'
 import { downloadArtifact, requireStoredObject } from '../stream/download.ts'
 

@@ -6,8 +6,8 @@
  */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
-import type { Artifact, StoredObject } from '../../core/records.ts'
-import { ByteReader } from '../../process/byte-reader.ts'
+import type { Artifact, StoredObject } from '../../core/records/schemas.ts'
+import { ByteReader } from '../../util/process/byte-reader.ts'
 
 export interface Instruction {
   /** The position of the copied object in the artifact's `bases`. */

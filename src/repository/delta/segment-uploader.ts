@@ -2,7 +2,7 @@
 import { once } from 'node:events'
 import { PassThrough, type Readable } from 'node:stream'
 import { constants, zstdCompressSync } from 'node:zlib'
-import type { Artifact, StoredObject } from '../../core/records.ts'
+import type { Artifact, StoredObject } from '../../core/records/schemas.ts'
 import { INSTRUCTION_BYTES, type Instruction, writeInstruction } from './instructions.ts'
 
 export interface ChunkedPart extends Pick<Artifact, 'part' | 'role' | 'required'> {

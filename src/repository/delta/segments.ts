@@ -1,6 +1,6 @@
 /** Reads a stream that a `ChunkWriter` stored as several artifacts, called segments. */
 import { errors } from '../../core/errors.ts'
-import type { Artifact } from '../../core/records.ts'
+import type { Artifact } from '../../core/records/schemas.ts'
 import type { ArtifactSource } from '../stream/artifact-source.ts'
 import type { ByteRange } from './instructions.ts'
 

@@ -4,9 +4,9 @@
  */
 import { open, stat } from 'node:fs/promises'
 import { errors } from '../../core/errors.ts'
-import type { Artifact } from '../../core/records.ts'
-import { digestOfFile } from '../../filesystem/digest.ts'
-import { runAllOrStop } from '../../concurrency/parallel.ts'
+import type { Artifact } from '../../core/records/schemas.ts'
+import { digestOfFile } from '../../util/filesystem/digest.ts'
+import { runAllOrStop } from '../../util/concurrency/parallel.ts'
 import type { Deltas } from './chunk-writer.ts'
 import { createDigest } from './index-builder.ts'
 import { isCompressible, SAMPLE_BYTES } from './segment-uploader.ts'

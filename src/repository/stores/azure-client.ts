@@ -4,7 +4,7 @@ import { Agent as HttpsAgent } from 'node:https'
 import type { Socket } from 'node:net'
 import { ContainerClient, StorageSharedKeyCredential } from '@azure/storage-blob'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import { isSilenceCode } from '../../network/circuit-breaker.ts'
+import { isSilenceCode } from '../../util/network/circuit-breaker.ts'
 import { readCaFile, TLS_ERROR_CODE, TRANSIENT_STATUSES } from './http.ts'
 import { objectNotFoundError } from './store.ts'
 

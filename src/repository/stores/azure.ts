@@ -4,7 +4,7 @@ import { addAbortSignal, PassThrough, type Readable } from 'node:stream'
 import { crc32 } from 'node:zlib'
 import type { BlockBlobClient, ContainerClient } from '@azure/storage-blob'
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
-import { AZURE_ARCHIVE_TIER } from '../../core/storage-classes.ts'
+import { AZURE_ARCHIVE_TIER } from '../../core/retention/storage-classes.ts'
 import { type AzureOptions, createAzureClient, parseAzureError, REHYDRATE_HINT, toAzureStoreError } from './azure-client.ts'
 import { streamSlices } from './http.ts'
 import {

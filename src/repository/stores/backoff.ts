@@ -1,7 +1,7 @@
 /** Exponential backoff with jitter for transient store errors. */
 import { setTimeout as delay } from 'node:timers/promises'
 import { amendError, hasErrorCode } from '../../core/errors.ts'
-import { progressWatchdog } from '../../concurrency/watchdog.ts'
+import { progressWatchdog } from '../../util/concurrency/watchdog.ts'
 
 export interface BackoffOptions {
   /** Maximum number of attempts, including the first; 6 by default. */

@@ -2,11 +2,11 @@
 import { randomUUID } from 'node:crypto'
 import { chmod, mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import type { RepositoryConfig } from '../../schema/repositories.ts'
-import { isObjectStorage } from '../../schema/repositories.ts'
-import { hasCommandReference, resolveSecret } from '../../schema/secrets.ts'
+import type { RepositoryConfig } from '../config.ts'
+import { isObjectStorage } from '../config.ts'
+import { hasCommandReference, resolveSecret } from '../../util/settings/secrets.ts'
 import { errors, hasErrnoCode, ignoreErrorCodes } from '../../core/errors.ts'
-import { renameDurably, syncFolder, writeSynced } from '../../filesystem/durable-files.ts'
+import { renameDurably, syncFolder, writeSynced } from '../../util/filesystem/durable-files.ts'
 import { createFolderStore, toFolderStoreError } from './folder.ts'
 import {
   encodeRepositoryId,

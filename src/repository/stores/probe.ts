@@ -1,7 +1,7 @@
 /** Tests the store behavior that Holdfast relies on, for `holdfast doctor`. */
 import { randomBytes } from 'node:crypto'
 import { type ErrorCode, messageOf, hasErrorCode, ignoreErrorCodes } from '../../core/errors.ts'
-import type { HealthCheckResult } from '../../core/driver-results.ts'
+import type { HealthCheckResult } from '../../core/records/driver-results.ts'
 import { computeCrc32, readObject, type Store, abortPendingUploads, listObjects } from './store.ts'
 
 interface Probe {

@@ -4,8 +4,8 @@
  */
 import { Readable } from 'node:stream'
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import { callPeer } from '../../network/circuit-breaker.ts'
-import { allowSilence, watchRequest } from '../../concurrency/watchdog.ts'
+import { callPeer } from '../../util/network/circuit-breaker.ts'
+import { allowSilence, watchRequest } from '../../util/concurrency/watchdog.ts'
 import { measureStream, type MultipartUpload, type ObjectInfo, readObject, type Store } from './store.ts'
 import { type BackoffFactory, createBackoffFactory, type BackoffOptions, type Backoff } from './backoff.ts'
 

@@ -3,7 +3,7 @@ import { S3Client, type S3ClientConfig, HeadObjectCommand, type HeadObjectComman
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { readCaFile, TLS_ERROR_CODE, TRANSIENT_STATUSES } from './http.ts'
 import { objectNotFoundError, type ObjectInfo } from './store.ts'
-import { isArchiveClass } from '../../core/storage-classes.ts'
+import { isArchiveClass } from '../../core/retention/storage-classes.ts'
 
 /** The client and settings shared by all requests to one bucket. */
 export interface S3Context {

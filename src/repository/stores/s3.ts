@@ -12,8 +12,8 @@ import {
   PutObjectCommand,
   PutObjectRetentionCommand,
 } from '@aws-sdk/client-s3'
-import { isSilenceCode } from '../../network/circuit-breaker.ts'
-import { readAllPages } from '../../network/pages.ts'
+import { isSilenceCode } from '../../util/network/circuit-breaker.ts'
+import { readAllPages } from '../../util/network/pages.ts'
 import { hasMoreObjects, incompleteListingError, readObjectPages } from './s3-pages.ts'
 import { REPOSITORY_ID_KEY } from './repository-id.ts'
 import { createS3StorageClasses } from './s3-storage-class.ts'

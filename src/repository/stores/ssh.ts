@@ -6,10 +6,10 @@
  */
 import { createHash, randomBytes } from 'node:crypto'
 import { Readable } from 'node:stream'
-import type { SshRepositoryConfig } from '../../schema/repositories.ts'
+import type { SshRepositoryConfig } from '../config.ts'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import * as scripts from './ssh-scripts.ts'
-import { readLines } from '../../process/output.ts'
+import { readLines } from '../../util/process/output.ts'
 import { createSshConnection, type SshConnection } from './ssh-connection.ts'
 import {
   compareKeys,

@@ -6,7 +6,7 @@
 import type { Readable } from 'node:stream'
 import { crc32 } from 'node:zlib'
 import { errors, hasErrorCode, type HoldfastError } from '../../core/errors.ts'
-import type { Peer } from '../../network/circuit-breaker.ts'
+import type { Peer } from '../../util/network/circuit-breaker.ts'
 
 /** Metadata of a stored object. `size` is in bytes. */
 export interface ObjectInfo {

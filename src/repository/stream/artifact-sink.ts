@@ -2,18 +2,18 @@
 import { addAbortSignal, Readable } from 'node:stream'
 import { blake3, Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Artifact } from '../../core/records.ts'
+import type { Artifact } from '../../core/records/schemas.ts'
 import type { Progress } from '../../core/progress.ts'
-import { startChain } from '../../process/pipeline.ts'
-import type { Command } from '../../process/command.ts'
+import { startChain } from '../../util/process/pipeline.ts'
+import type { Command } from '../../util/process/command.ts'
 import type { Attachment } from '../delta/chunk-index.ts'
 import { ChunkWriter, type Deltas } from '../delta/chunk-writer.ts'
 import type { ChunkedPart } from '../delta/segment-uploader.ts'
 import { type ImmutableFile, storeImmutableFile } from '../delta/whole-file.ts'
 import type { Store } from '../stores/store.ts'
-import { progressWatchdog } from '../../concurrency/watchdog.ts'
+import { progressWatchdog } from '../../util/concurrency/watchdog.ts'
 import { type BandwidthLimiter, uploadStream } from './multipart-upload.ts'
-import { run } from '../../process/run.ts'
+import { run } from '../../util/process/run.ts'
 
 /** Stores each part of a backup, such as a dump or a file archive, as one compressed and encrypted object (an artifact). */
 export interface ArtifactSink {

@@ -3,7 +3,7 @@ import { Readable } from 'node:stream'
 import { setTimeout as delay } from 'node:timers/promises'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import type { StoredObject } from '../../core/records.ts'
+import type { StoredObject } from '../../core/records/schemas.ts'
 import type { StoreReader } from '../stores/store.ts'
 
 export interface DownloadOptions {

@@ -4,7 +4,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { crc32 } from 'node:zlib'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, HoldfastError } from '../../core/errors.ts'
-import { allowSilence } from '../../concurrency/watchdog.ts'
+import { allowSilence } from '../../util/concurrency/watchdog.ts'
 import { type Store, type MultipartUpload, encodeCrc32 } from '../stores/store.ts'
 
 export interface UploadOptions {

@@ -4,9 +4,9 @@ import { createReadStream, createWriteStream } from 'node:fs'
 import { readdir, rename, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { pipeline } from 'node:stream/promises'
-import type { StoredObject } from '../../core/records.ts'
-import { readDiskSpace } from '../../filesystem/free-space.ts'
-import { pathExists } from '../../filesystem/missing-files.ts'
+import type { StoredObject } from '../../core/records/schemas.ts'
+import { readDiskSpace } from '../../util/filesystem/free-space.ts'
+import { pathExists } from '../../util/filesystem/missing-files.ts'
 import type { StoreReader } from '../stores/store.ts'
 
 /** An object is not kept if that would leave less than this fraction of the disk free. */

@@ -4,8 +4,8 @@
  * For other databases, gaps are inferred from the numbers in the file names. A number could also be a timestamp, so files are checked only
  * if they match a configured pattern, or if at least half of their numbers are consecutive.
  */
-import { compareEntryRanges, type EntryRange, parseEntryRange, type EntryGap, findEntryGaps } from '../../core/wal-entry-ranges.ts'
-import { listBranchTimelines, listContiguousRanges, listTimelineSpans, segmentName, type WalArchiveListing } from '../../core/wal-lsns.ts'
+import { compareEntryRanges, type EntryRange, parseEntryRange, type EntryGap, findEntryGaps } from '../../core/wal/entry-ranges.ts'
+import { listBranchTimelines, listContiguousRanges, listTimelineSpans, segmentName, type WalArchiveListing } from '../../core/wal/lsns.ts'
 
 /** A range of missing WAL segments. A recovery that needs these segments stops before the segment `from`. */
 export interface WalGap {

@@ -3,7 +3,7 @@ import { z } from 'zod'
 import { misplacedRecordError, readRecord } from '../catalog/signed-records.ts'
 import type { Verifier } from '../catalog/signing.ts'
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
-import { artifactSchema, defineRecord } from '../../core/records.ts'
+import { artifactSchema, defineRecord } from '../../core/records/schemas.ts'
 import { type StoreReader, findKeyProblem } from '../stores/store.ts'
 
 /** The key prefix of all WAL archives. Recovery points have a different prefix, so that listing them does not scan WAL segments. */

@@ -1,6 +1,6 @@
 /** Lists the contents of a WAL archive: its timelines, gaps and damaged records. */
-import { mapConcurrently } from '../../concurrency/parallel.ts'
-import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, parseSegmentTimeline } from '../../core/wal-lsns.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
+import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, parseSegmentTimeline } from '../../core/wal/lsns.ts'
 import { type IdentifiableWalArchive, identifyWalFiles, listSystemIds, selectClusterFiles } from './clusters.ts'
 import { type ArchivedWalFile, listWalFiles } from './files.ts'
 import { findWalRecord, parseWalName, qualifyWalName, type ReadableWalArchive, walRecordKey } from './layout.ts'

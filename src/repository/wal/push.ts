@@ -8,7 +8,7 @@ import { signRecord } from '../catalog/signed-records.ts'
 import type { Signer } from '../catalog/signing.ts'
 import { errors, messageOf, hasErrorCode, isIntegrityError } from '../../core/errors.ts'
 import { VERSION } from '../../core/version.ts'
-import { parseHistory } from '../../core/wal-lsns.ts'
+import { parseHistory } from '../../core/wal/lsns.ts'
 import { createArtifactSink } from '../stream/artifact-sink.ts'
 import { readObject, type Store, abortPendingUploads, listObjects, tolerateDeniedCleanup } from '../stores/store.ts'
 import {

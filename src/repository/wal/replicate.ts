@@ -1,5 +1,5 @@
 /** Replicates archived WAL files to another repository with unchanged keys and bytes, so that a fetch can read from either. */
-import { mapConcurrently } from '../../concurrency/parallel.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { type ReplicateObjectsOptions, replicateObjects } from '../catalog/replicate-objects.ts'
 import { errors, isUnusableRecordError } from '../../core/errors.ts'
 import { type Store, putOnce } from '../stores/store.ts'

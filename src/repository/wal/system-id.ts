@@ -5,7 +5,7 @@
 import { open } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
 import { hasErrnoCode } from '../../core/errors.ts'
-import { ifMissing } from '../../filesystem/missing-files.ts'
+import { ifMissing } from '../../util/filesystem/missing-files.ts'
 import type { WalName } from './layout.ts'
 
 /** The size of `XLogLongPageHeaderData`, with which every segment begins. */

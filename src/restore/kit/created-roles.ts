@@ -2,9 +2,9 @@
 import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { ignoreErrno } from '../../core/errors.ts'
-import { writeDurably } from '../../filesystem/durable-files.ts'
-import { queryColumn } from '../../postgres/client.ts'
-import { formatAddress } from '../../postgres/login-rights.ts'
+import { writeDurably } from '../../util/filesystem/durable-files.ts'
+import { queryColumn } from '../../postgres/connection/client.ts'
+import { formatAddress } from '../../postgres/privileges/login-rights.ts'
 
 /**
  * Runs a restore that may create the roles `wanted`. Until it succeeds, a file in `folder` lists those that the server did not have.

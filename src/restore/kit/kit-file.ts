@@ -7,8 +7,8 @@ import { buffer, text } from 'node:stream/consumers'
 import { z } from 'zod'
 import { errors, messageOf } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { findProgram } from '../../process/command.ts'
-import { ensureBackupPrograms } from '../../programs/required-programs.ts'
+import { findProgram } from '../../util/process/command.ts'
+import { ensureBackupPrograms } from '../../util/programs/required-programs.ts'
 
 const isInnerPath = (path: string) => path.split('/').every((part) => !['', '.', '..'].includes(part))
 

@@ -1,9 +1,9 @@
 /** Adapts the recovered configuration for the databases of server sources, which have no entry of their own in `sources`. */
 import type { ConfigPath } from '../../config/locate-problems.ts'
 import type { Config } from '../../config/schema.ts'
-import { expandServerSources } from '../../config/server-sources.ts'
+import { expandServerSources } from '../../config/discovery/server-sources.ts'
 import type { Warning } from '../../core/warnings.ts'
-import { loadInventories } from '../../storage/load-inventories.ts'
+import { loadInventories } from '../../config/discovery/load-inventories.ts'
 import type { RecoveredConfig } from './unpack.ts'
 
 /** Returns the path of the settings that apply to only this source. */

@@ -2,7 +2,7 @@
  * Checks the names and options of a request before its run starts, so that a typo leaves no run, report or audit record. The command line,
  * the API, the web UI and MCP all use it. The run checks everything again, so a check that cannot be made here is skipped.
  */
-import { mapConcurrently } from '../../concurrency/parallel.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import {
   classifyDrillSubject,
   getConfigEntry,
@@ -15,15 +15,20 @@ import { type Config, isDump, isPostgres, type SourceConfig } from '../../config
 import type { ParsedInput, WorkflowType } from '../../contract/inputs.ts'
 import { type RestoreInput, selectsBaseBackup, toDriverOptions } from '../../contract/restore-request.ts'
 import { errors } from '../../core/errors.ts'
-import type { PointSummary } from '../../core/records.ts'
-import { choosePoint, newestFirst, isPointAlias } from '../../core/select-point.ts'
+import type { PointSummary } from '../../core/records/schemas.ts'
+import { choosePoint, newestFirst, isPointAlias } from '../../core/points/select-point.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { suggestName } from '../../core/spelling.ts'
-import { countTableRows, matchTables } from '../../core/table-history.ts'
+import { countTableRows, matchTables } from '../../core/points/table-history.ts'
 import { loadDriver } from '../../drivers/registry.ts'
 import { refuseUnsupportedOptions } from '../../drivers/source.ts'
 import type { Catalog } from '../../repository/catalog/catalog.ts'
-import { addRetiredSource, findRetiredSource, RETIRED_SOURCE_WORKFLOWS, retiredSourceError } from '../../storage/retired-sources.ts'
+import {
+  addRetiredSource,
+  findRetiredSource,
+  RETIRED_SOURCE_WORKFLOWS,
+  retiredSourceError,
+} from '../../config/discovery/retired-sources.ts'
 import { listSourceNodes } from '../../config/sites.ts'
 import { WARM_STANDBY_TYPES } from '../../contract/warm-standby.ts'
 

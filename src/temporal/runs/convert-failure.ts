@@ -1,7 +1,7 @@
 /** Converts any error, including Temporal and gRPC errors, to the `Failure` that users see. */
 import { ApplicationFailure, CancelledFailure, TerminatedFailure, WorkflowFailedError, WorkflowNotFoundError } from '@temporalio/client'
 import { ERRORS, type ErrorCode, explainFullDisk, HoldfastError, messageOf, readFailureParts } from '../../core/errors.ts'
-import { missingNamespace } from '../../network/temporal-connection.ts'
+import { missingNamespace } from '../../util/network/temporal-connection.ts'
 import { type Failure, createFailure as failure } from './plain-failure.ts'
 
 export type { Failure }

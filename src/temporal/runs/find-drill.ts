@@ -4,8 +4,8 @@ import { getConfigEntry } from '../../config/lookup.ts'
 import type { Config, DrillConfig } from '../../config/schema.ts'
 import { viewQuery } from '../../contract/updates-and-signals.ts'
 import { errors } from '../../core/errors.ts'
-import { findNextDueTime, parseCalendar } from '../../core/schedule-calendar.ts'
-import { until } from '../../concurrency/wait.ts'
+import { findNextDueTime, parseCalendar } from '../../core/time/schedule-calendar.ts'
+import { until } from '../../util/concurrency/wait.ts'
 import { isRunOpen, startRun } from './control.ts'
 
 /** Returns the workflow IDs of all running drills. Each has the form `drill/<name or subject>/…`. */

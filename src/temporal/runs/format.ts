@@ -1,5 +1,5 @@
 /** Formats the names and results of runs as text for the terminal, the web UI and notifications. */
-import { describeParents } from '../../core/delta-policy.ts'
+import { describeParents } from '../../core/points/delta-policy.ts'
 import { isPartOfDrill } from '../../contract/drills.ts'
 import type { FailbackReport, FailoverReport, LostWrites, StandbyReport } from '../../contract/failover.ts'
 import type { WorkflowType } from '../../contract/inputs.ts'
@@ -27,7 +27,7 @@ import {
   formatRowCount,
 } from '../../core/format.ts'
 import { formatMeasurement, type RecoveryMeasurement } from '../../core/measurement.ts'
-import { omissionLines } from '../../core/omissions.ts'
+import { omissionLines } from '../../core/points/omissions.ts'
 import { formatConnectCommand, formatCopyBackCommand } from '../../core/shell.ts'
 import { formatWarning, type Warning } from '../../core/warnings.ts'
 import type { RunListing } from './describe.ts'

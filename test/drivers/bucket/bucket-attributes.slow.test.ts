@@ -15,7 +15,7 @@ import {
 import { afterAll, afterEach, beforeAll, describe, expect, it, vi } from 'vitest'
 import { createShopClient } from '../../../scripts/sources/bucket.ts'
 import { type S3Server, startS3 } from '../../../scripts/toolbox/s3.ts'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import type { Source } from '../../../src/drivers/source.ts'
 import { nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
 import { bindInPlace } from '../../support/bound-in-place.ts'

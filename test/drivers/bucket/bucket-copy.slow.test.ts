@@ -9,7 +9,7 @@ import {
 } from '@aws-sdk/client-s3'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { listKeys, putObject, SHOP_BUCKET } from '../../../scripts/sources/bucket.ts'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import type { Source } from '../../../src/drivers/source.ts'
 import type { UserDefinedCheck } from '../../../src/driver-kit/job.ts'
 import { keyToPath } from '../../../src/drivers/bucket/restore.ts'

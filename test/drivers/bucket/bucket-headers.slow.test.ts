@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { PutBucketVersioningCommand } from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { SHOP_BUCKET } from '../../../scripts/sources/bucket.ts'
-import { run } from '../../../src/process/run.ts'
+import { run } from '../../../src/util/process/run.ts'
 import { nextRequest, takePoint } from '../../conformance/driver.ts'
 import { type Bench, openBench } from '../../support/bucket.ts'
 

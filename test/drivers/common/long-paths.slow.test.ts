@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import { afterEach, beforeEach, expect, it, onTestFinished } from 'vitest'
 import { POSTGRES_BIN, createAccessibleTempDir } from '../../../scripts/toolbox/postgres.ts'
 import { createMarkedDir, shortPath } from '../../../src/driver-kit/scratch-dir.ts'
-import { withClient } from '../../../src/postgres/client.ts'
+import { withClient } from '../../../src/postgres/connection/client.ts'
 import {
   destroyInstance,
   initScratchCluster,
@@ -13,9 +13,9 @@ import {
   scratchSocketDir,
   startInstance,
   stopInstance,
-} from '../../../src/postgres/isolated-instance.ts'
+} from '../../../src/postgres/instance/isolated-instance.ts'
 import { ensureScratch, startScratch, withScratch } from '../../../src/drivers/redis/restore.ts'
-import { SCRATCH_USER } from '../../../src/process/launch.ts'
+import { SCRATCH_USER } from '../../../src/util/process/launch.ts'
 import { REDIS_PROGRAMS } from '../../support/redis.ts'
 
 let root: string

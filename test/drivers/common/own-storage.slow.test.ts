@@ -5,7 +5,7 @@ import { expect, it } from 'vitest'
 import { filesSource } from '../../../src/drivers/files/config.ts'
 import { driver } from '../../../src/drivers/files/driver.ts'
 import { createOwnKeyTest, NO_OWN_STORAGE, type OwnStorage, requireNoOwnStorage } from '../../../src/driver-kit/own-storage.ts'
-import { run } from '../../../src/process/run.ts'
+import { run } from '../../../src/util/process/run.ts'
 import { openTestSource } from '../../conformance/driver.ts'
 import { dir, put, restoreOver, root, take, text, useFolder } from '../../support/files/in-place.ts'
 

@@ -6,7 +6,7 @@ import { chmod, link, mkdir, open, readFile, rename, rm, stat, symlink, utimes, 
 import { join } from 'node:path'
 import { crc32 } from 'node:zlib'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
-import { listStoredObjects, type Manifest } from '../../../src/core/records.ts'
+import { listStoredObjects, type Manifest } from '../../../src/core/records/schemas.ts'
 import { getIdentity } from '../../../src/drivers/files/archive.ts'
 import { SecretScanner } from '../../../src/drivers/files/secrets.ts'
 import { SAMPLE_PERIOD } from '../../../src/drivers/files/timestamp-trust.ts'

@@ -8,7 +8,7 @@ import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { filesSource } from '../../../src/drivers/files/config.ts'
 import { driver as filesDriver } from '../../../src/drivers/files/driver.ts'
-import { run } from '../../../src/process/run.ts'
+import { run } from '../../../src/util/process/run.ts'
 import { warningsOf } from '../../support/warnings.ts'
 import { contextFor, nextRequest, openRepository, openTestSource, type Repository, takePoint } from '../../conformance/driver.ts'
 

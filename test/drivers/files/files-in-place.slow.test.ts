@@ -3,7 +3,7 @@ import { chmod, chown, lstat, mkdir, readFile, readdir, rename, rm, stat, symlin
 import { createServer } from 'node:net'
 import { join } from 'node:path'
 import { describe, expect, it } from 'vitest'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import type { DriverRestoreOptions } from '../../../src/driver-kit/job.ts'
 import { contextFor } from '../../conformance/driver.ts'
 import {

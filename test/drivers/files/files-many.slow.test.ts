@@ -4,7 +4,7 @@ import { mkdtemp } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { expect, it } from 'vitest'
-import { run } from '../../../src/process/run.ts'
+import { run } from '../../../src/util/process/run.ts'
 
 const PROBE = join(import.meta.dirname, '../../support/files/many-probe.ts')
 const FILES = Number(process.env['HOLDFAST_MANY'] ?? 60_000)

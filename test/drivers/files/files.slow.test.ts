@@ -8,7 +8,7 @@ import { filesSource, type FilesSourceConfig } from '../../../src/drivers/files/
 import { driver as filesDriver } from '../../../src/drivers/files/driver.ts'
 import { getTreePath } from '../../../src/drivers/files/extract.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
-import { run } from '../../../src/process/run.ts'
+import { run } from '../../../src/util/process/run.ts'
 import {
   contextFor,
   describeDriver,

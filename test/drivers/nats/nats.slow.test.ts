@@ -7,7 +7,7 @@ import type { RestoredInstance } from '../../../src/driver-kit/job.ts'
 import { natsSource } from '../../../src/drivers/nats/config.ts'
 import { type JetStream, listStreams } from '../../../src/drivers/nats/client.ts'
 import { withScratch } from '../../../src/drivers/nats/scratch.ts'
-import { processesIn } from '../../../src/process/find-processes.ts'
+import { processesIn } from '../../../src/util/process/find-processes.ts'
 import { describeDriver, type DriverHarness, type Tampering } from '../../conformance/driver.ts'
 import { keepStream, natsDriver } from '../../support/nats.ts'
 

@@ -1,7 +1,7 @@
 /** Tests that the report on a period finds databases that no source backs up. */
 import { expect, it, onTestFinished } from 'vitest'
 import { createCluster } from '../../../scripts/toolbox/postgres.ts'
-import { findDatabasesWithoutSource } from '../../../src/reports/backup-coverage.ts'
+import { findDatabasesWithoutSource } from '../../../src/monitoring/reports/backup-coverage.ts'
 import { createAuditFixture } from '../../unit/reports/audit-fixture.ts'
 
 it('names the databases without a source once per server, unless a physical backup covers the server', async () => {

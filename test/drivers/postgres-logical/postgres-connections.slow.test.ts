@@ -6,9 +6,9 @@ import { createCertificate } from '../../../scripts/toolbox/certificate.ts'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { freePort } from '../../../scripts/toolbox/ports.ts'
 import { type Cluster, createAccessibleTempDir, createCluster, OS_USER, POSTGRES_BIN } from '../../../scripts/toolbox/postgres.ts'
-import { queryValue } from '../../../src/postgres/client.ts'
-import { psqlEnvironment } from '../../../src/postgres/session-settings.ts'
-import { run } from '../../../src/process/run.ts'
+import { queryValue } from '../../../src/postgres/connection/client.ts'
+import { psqlEnvironment } from '../../../src/postgres/connection/session-settings.ts'
+import { run } from '../../../src/util/process/run.ts'
 import { openServices } from '../../../workers/services.ts'
 
 const it = test.skipIf(!lookUpProgram('postgres-18'))

@@ -8,9 +8,9 @@ import { join } from 'node:path'
 import { isDeepStrictEqual } from 'node:util'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
-import { omissionWarnings } from '../../../src/core/omissions.ts'
-import type { VerificationCheck } from '../../../src/core/records.ts'
-import { run } from '../../../src/process/run.ts'
+import { omissionWarnings } from '../../../src/core/points/omissions.ts'
+import type { VerificationCheck } from '../../../src/core/records/schemas.ts'
+import { run } from '../../../src/util/process/run.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../../conformance/driver.ts'
 import {
   answerOf,

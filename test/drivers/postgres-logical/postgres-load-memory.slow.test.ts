@@ -2,8 +2,8 @@
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { type Cluster, createCluster, OS_USER } from '../../../scripts/toolbox/postgres.ts'
-import { until } from '../../../src/concurrency/wait.ts'
-import { startDaemon } from '../../../src/process/run.ts'
+import { until } from '../../../src/util/concurrency/wait.ts'
+import { startDaemon } from '../../../src/util/process/run.ts'
 import { nextRequest, takePoint } from '../../conformance/driver.ts'
 import {
   closeLogicalCases,

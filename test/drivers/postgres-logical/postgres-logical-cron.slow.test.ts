@@ -2,7 +2,7 @@
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
-import { copyTablesBack } from '../../../src/table-restore/copy-tables.ts'
+import { copyTablesBack } from '../../../src/restore/tables/copy-tables.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../../conformance/driver.ts'
 import {
   closeLogicalCases,

@@ -1,7 +1,7 @@
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import type { LogicalSourceConfig } from '../../../src/config/schema.ts'
-import { isDegrading } from '../../../src/core/omissions.ts'
+import { isDegrading } from '../../../src/core/points/omissions.ts'
 import { failures, nextRequest, takePoint } from '../../conformance/driver.ts'
 import {
   closeLogicalCases,

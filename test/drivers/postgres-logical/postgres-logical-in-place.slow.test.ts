@@ -5,7 +5,7 @@ import { afterAll, beforeAll, beforeEach, describe, expect, it, onTestFinished }
 import { describeRestorePreview } from '../../../activities/restore/describe-preview.ts'
 import { type Cluster, createCluster, POSTGRES_BIN } from '../../../scripts/toolbox/postgres.ts'
 import { logicalSource } from '../../../src/config/schema.ts'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
 import { inPlaceOf, type InPlaceSteps, openLogicalSource } from '../../support/logical-cases.ts'
 import { connect } from '../../support/session.ts'

@@ -1,7 +1,7 @@
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { LogicalSourceConfig } from '../../../src/config/schema.ts'
-import { isDegrading } from '../../../src/core/omissions.ts'
-import type { Manifest } from '../../../src/core/records.ts'
+import { isDegrading } from '../../../src/core/points/omissions.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../../conformance/driver.ts'
 import {
   closeLogicalCases,

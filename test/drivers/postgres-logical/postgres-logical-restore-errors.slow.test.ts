@@ -8,7 +8,7 @@ import type { LoadJob } from '../../../src/drivers/postgres-logical/load/load-jo
 import { loadScript } from '../../../src/drivers/postgres-logical/load/load-script.ts'
 import { loadRoles } from '../../../src/drivers/postgres-logical/load/roles-and-database.ts'
 import { runPgRestore } from '../../../src/drivers/postgres-logical/load/parse-restore-errors.ts'
-import { formatConnection, parseConnection, withClient } from '../../../src/postgres/client.ts'
+import { formatConnection, parseConnection, withClient } from '../../../src/postgres/connection/client.ts'
 import type { ArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../../conformance/driver.ts'
 import {

@@ -8,7 +8,7 @@ import type { LoadJob } from '../../../src/drivers/postgres-logical/load/load-jo
 import { formatProblem } from '../../../src/drivers/postgres-logical/load/load-problems.ts'
 import { loadScript } from '../../../src/drivers/postgres-logical/load/load-script.ts'
 import { retryDefinitions } from '../../../src/drivers/postgres-logical/load/retry-failed.ts'
-import { run } from '../../../src/process/run.ts'
+import { run } from '../../../src/util/process/run.ts'
 import { contextFor, failures } from '../../conformance/driver.ts'
 import { closeLogicalCases, cluster, createDatabase, driverOf, openLogicalCases, root, roundTrip } from '../../support/logical-cases.ts'
 import { storingScripts } from '../../support/script-source.ts'

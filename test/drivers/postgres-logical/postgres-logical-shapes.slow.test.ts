@@ -6,7 +6,7 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { freePort } from '../../../scripts/toolbox/ports.ts'
 import { createPostgresDir, formatPostgresSettings, openCluster } from '../../../scripts/toolbox/postgres.ts'
 import type { LogicalSourceConfig } from '../../../src/config/schema.ts'
-import { listPhysicalOmissions } from '../../../src/postgres/table-selection.ts'
+import { listPhysicalOmissions } from '../../../src/postgres/backup/table-selection.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../../conformance/driver.ts'
 import {
   closeLogicalCases,

@@ -13,7 +13,7 @@ import {
   type PostgresVersion,
 } from '../../../scripts/toolbox/postgres.ts'
 import { logicalSource } from '../../../src/config/schema.ts'
-import type { Manifest, VerificationCheck } from '../../../src/core/records.ts'
+import type { Manifest, VerificationCheck } from '../../../src/core/records/schemas.ts'
 import { parseMinorVersion } from '../../../src/postgres/programs.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'

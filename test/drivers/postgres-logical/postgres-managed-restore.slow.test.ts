@@ -1,7 +1,7 @@
 /** Restores the dumps of imitated managed servers, in place and to stock PostgreSQL. */
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { type Cluster, createCluster } from '../../../scripts/toolbox/postgres.ts'
-import { formatConnection, parseConnection } from '../../../src/postgres/conninfo.ts'
+import { formatConnection, parseConnection } from '../../../src/postgres/connection/conninfo.ts'
 import { nextRequest, takePoint } from '../../conformance/driver.ts'
 import { closeLogicalCases, cluster, driverOf, inPlaceOf, openLogicalCases, repository, runInPlace } from '../../support/logical-cases.ts'
 import { imitateRds, imitateSupabase, type ManagedImitation } from '../../support/managed-postgres.ts'

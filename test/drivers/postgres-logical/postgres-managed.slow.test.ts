@@ -1,9 +1,9 @@
 /** Tests dumps of imitated managed servers, taken with the administrator's login. */
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
-import { isDegrading } from '../../../src/core/omissions.ts'
-import type { Manifest } from '../../../src/core/records.ts'
+import { isDegrading } from '../../../src/core/points/omissions.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import type { Source } from '../../../src/drivers/source.ts'
-import { detectProvider } from '../../../src/postgres/providers.ts'
+import { detectProvider } from '../../../src/postgres/server/providers.ts'
 import { contextFor } from '../../conformance/driver.ts'
 import { closeLogicalCases, cluster, driverOf, openLogicalCases, roundTrip } from '../../support/logical-cases.ts'
 import { imitateExtensionSql, imitateRds, imitateSupabase, type ManagedImitation } from '../../support/managed-postgres.ts'

@@ -1,8 +1,8 @@
 /** Tests sessions and dumps through a real PgBouncer. */
 import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import { startPgBouncer } from '../../../scripts/toolbox/pgbouncer.ts'
-import { queryRow, withClient } from '../../../src/postgres/client.ts'
-import { psqlEnvironment } from '../../../src/postgres/session-settings.ts'
+import { queryRow, withClient } from '../../../src/postgres/connection/client.ts'
+import { psqlEnvironment } from '../../../src/postgres/connection/session-settings.ts'
 import { contextFor, nextRequest, takePoint } from '../../conformance/driver.ts'
 import {
   closeLogicalCases,

@@ -4,9 +4,9 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { type Cluster, createCluster } from '../../../scripts/toolbox/postgres.ts'
-import type { Manifest, VerificationCheck } from '../../../src/core/records.ts'
+import type { Manifest, VerificationCheck } from '../../../src/core/records/schemas.ts'
 import type { DriverRestoreOptions } from '../../../src/driver-kit/job.ts'
-import { queryRows } from '../../../src/postgres/client.ts'
+import { queryRows } from '../../../src/postgres/connection/client.ts'
 import { contextFor, nextRequest, takePoint } from '../../conformance/driver.ts'
 import {
   closeLogicalCases,

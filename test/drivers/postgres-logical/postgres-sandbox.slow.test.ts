@@ -4,8 +4,8 @@ import { userInfo } from 'node:os'
 import { join } from 'node:path'
 import { expect, it, onTestFinished } from 'vitest'
 import { createAccessibleTempDir } from '../../../scripts/toolbox/postgres.ts'
-import { lookUpOsUser } from '../../../src/process/launch.ts'
-import { run } from '../../../src/process/run.ts'
+import { lookUpOsUser } from '../../../src/util/process/launch.ts'
+import { run } from '../../../src/util/process/run.ts'
 import { verifyUntrustedDatabase } from '../../support/untrusted-database.ts'
 
 const IS_ROOT = process.getuid?.() === 0

@@ -3,10 +3,10 @@ import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { type Cluster, createCluster } from '../../../scripts/toolbox/postgres.ts'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import type { DriverRestoreOptions } from '../../../src/driver-kit/job.ts'
-import { formatConnection, parseConnection } from '../../../src/postgres/conninfo.ts'
-import { isSameServer } from '../../../src/postgres/login-rights.ts'
+import { formatConnection, parseConnection } from '../../../src/postgres/connection/conninfo.ts'
+import { isSameServer } from '../../../src/postgres/privileges/login-rights.ts'
 import { nextRequest, takePoint } from '../../conformance/driver.ts'
 import {
   closeLogicalCases,

@@ -1,6 +1,6 @@
 /** Tests deltas that read only the changed pages of a table. */
 import { afterAll, beforeAll, expect, it } from 'vitest'
-import { until } from '../../../src/concurrency/wait.ts'
+import { until } from '../../../src/util/concurrency/wait.ts'
 import { nextRequest, takePoint } from '../../conformance/driver.ts'
 import { backUpAndCompare, updateInvisibly } from '../../support/differential-dump.ts'
 import {
@@ -13,7 +13,7 @@ import {
   repository,
   restoreAndAsk,
 } from '../../support/logical-cases.ts'
-import { describePages } from '../../../src/core/page-report.ts'
+import { describePages } from '../../../src/core/points/page-report.ts'
 import { connect, queryValue } from '../../support/session.ts'
 
 beforeAll(() => openLogicalCases())

@@ -1,7 +1,7 @@
 /** The planner evaluates a table's expressions as the reader. Holdfast's reads must not let it do so. */
 import { expect, it } from 'vitest'
-import { measureContent } from '../../../src/postgres/content-digests.ts'
-import { withReaders } from '../../../src/postgres/snapshot-readers.ts'
+import { measureContent } from '../../../src/postgres/verify/content-digests.ts'
+import { withReaders } from '../../../src/postgres/backup/snapshot-readers.ts'
 import { cluster, copyBack, mistake, preview, useDatabases } from '../../support/copy-back.ts'
 
 useDatabases()

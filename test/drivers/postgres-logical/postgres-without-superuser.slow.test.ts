@@ -1,7 +1,7 @@
 /** Restores in place with a login that is not a superuser. */
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
-import type { Manifest } from '../../../src/core/records.ts'
-import { formatConnection, parseConnection } from '../../../src/postgres/conninfo.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
+import { formatConnection, parseConnection } from '../../../src/postgres/connection/conninfo.ts'
 import { nextRequest, takePoint } from '../../conformance/driver.ts'
 import { closeLogicalCases, cluster, driverOf, inPlaceOf, openLogicalCases, repository, runInPlace } from '../../support/logical-cases.ts'
 import { OWNED_ROLES_SQL, OWNED_SCHEMA_SQL, OWNERS_SQL } from '../../support/owned-schema.ts'

@@ -5,13 +5,13 @@
 import { readdir } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import type { WalRetentionRequest } from '../../../src/driver-kit/capabilities.ts'
 import { expireArchive } from '../../../src/drivers/postgres-physical/pgbackrest/prune-wal.ts'
 import { hasBundledWal } from '../../../src/drivers/postgres-physical/bundled-wal.ts'
 import { openStanza } from '../../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
-import { segmentNumberBefore, parseLsn, segmentName } from '../../../src/core/wal-lsns.ts'
-import { until } from '../../../src/concurrency/wait.ts'
+import { segmentNumberBefore, parseLsn, segmentName } from '../../../src/core/wal/lsns.ts'
+import { until } from '../../../src/util/concurrency/wait.ts'
 import { createPhysicalSource, withRestoredInstance, type PhysicalSource, quiet, STANZA } from '../../support/physical.ts'
 
 interface Moment {

@@ -3,9 +3,9 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { type Cluster, createCluster, postgresCommand } from '../../../scripts/toolbox/postgres.ts'
 import { completeConfiguration, PORT, listStartCommands } from '../../../src/restore/offline/pgbackrest-cluster.ts'
-import { makePostgresFolder } from '../../../src/postgres/isolated-instance.ts'
+import { makePostgresFolder } from '../../../src/postgres/instance/isolated-instance.ts'
 import { writeAutoConf } from '../../../src/drivers/postgres-physical/recovery-settings.ts'
-import { run } from '../../../src/process/run.ts'
+import { run } from '../../../src/util/process/run.ts'
 
 let cluster: Cluster
 const path = process.env['PATH']

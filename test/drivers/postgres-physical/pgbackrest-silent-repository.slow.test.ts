@@ -11,8 +11,8 @@ import { createPgbackrestClient } from '../../../src/drivers/postgres-physical/p
 import { openStanza } from '../../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { withRestoreCommand } from '../../../src/drivers/postgres-physical/pgbackrest/wal-transfer.ts'
 import { expandCommandTemplate } from '../../../src/failover/archive-status.ts'
-import { run } from '../../../src/process/run.ts'
-import { until } from '../../../src/concurrency/wait.ts'
+import { run } from '../../../src/util/process/run.ts'
+import { until } from '../../../src/util/concurrency/wait.ts'
 import {
   createPhysicalSource,
   openPhysicalSource,

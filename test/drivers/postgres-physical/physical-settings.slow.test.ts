@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { postgresCommand, createPostgresDir, formatPostgresSettings } from '../../../scripts/toolbox/postgres.ts'
 import { restoreCluster } from '../../../src/restore/offline/pgbackrest-cluster.ts'
-import { run } from '../../../src/process/run.ts'
+import { run } from '../../../src/util/process/run.ts'
 import { lockOut, setTraps, readTriggeredTraps } from '../../support/traps.ts'
 import { openPhysicalSource, createPhysicalSource, withRestoredInstance, type PhysicalSource, quiet } from '../../support/physical.ts'
 

@@ -4,8 +4,8 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { postgresBin } from '../../../scripts/toolbox/postgres.ts'
-import type { Manifest } from '../../../src/core/records.ts'
-import { giveToPostgres } from '../../../src/postgres/isolated-instance.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
+import { giveToPostgres } from '../../../src/postgres/instance/isolated-instance.ts'
 import {
   createPhysicalSource,
   openPhysicalSource,

@@ -1,7 +1,7 @@
 /** Tests physical restores of a cluster whose preloaded libraries run background jobs. */
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
-import { queryColumn, withDatabase } from '../../../src/postgres/client.ts'
+import { queryColumn, withDatabase } from '../../../src/postgres/connection/client.ts'
 import { contextFor, failures } from '../../conformance/driver.ts'
 import { type BasebackupSource, createBasebackupSource } from '../../support/basebackup.ts'
 

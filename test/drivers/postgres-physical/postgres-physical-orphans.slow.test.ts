@@ -3,7 +3,7 @@
  * points are unaffected.
  */
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import type { PointKind } from '../../../src/core/ids.ts'
+import type { PointKind } from '../../../src/core/points/ids.ts'
 import { openStanza } from '../../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
 import { createPhysicalSource, type PhysicalSource, quiet, STANZA } from '../../support/physical.ts'

@@ -5,7 +5,7 @@ import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, onTes
 import { startPatroni } from '../../../scripts/toolbox/patroni.ts'
 import { createCluster, POSTGRES_BIN } from '../../../scripts/toolbox/postgres.ts'
 import type { SiteConfig } from '../../../src/config/schema.ts'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import type { DriverRestoreOptions } from '../../../src/driver-kit/job.ts'
 import { bindInPlace } from '../../support/bound-in-place.ts'
 import { callService, pgService } from '../../support/pg-service.ts'

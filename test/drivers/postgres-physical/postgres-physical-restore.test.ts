@@ -1,7 +1,7 @@
 /** Backup, verification and restore in place with both engines of the physical PostgreSQL driver. The edge cases are in the slow suite. */
 import { join } from 'node:path'
 import { expect, onTestFinished, test } from 'vitest'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import { contextFor, failures } from '../../conformance/driver.ts'
 import { expectSandboxed } from '../../conformance/sandbox.ts'
 import { type BasebackupSource, createBasebackupSource } from '../../support/basebackup.ts'

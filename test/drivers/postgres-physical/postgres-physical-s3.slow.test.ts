@@ -4,8 +4,8 @@ import { chmod, mkdtemp, readFile, realpath, stat, symlink } from 'node:fs/promi
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test, vi } from 'vitest'
 import { type S3Server, startS3 } from '../../../scripts/toolbox/s3.ts'
-import { mapConcurrently } from '../../../src/concurrency/parallel.ts'
-import type { Manifest } from '../../../src/core/records.ts'
+import { mapConcurrently } from '../../../src/util/concurrency/parallel.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import {
   openPhysicalSource,
   type PhysicalDriver,

@@ -12,9 +12,9 @@ import { openSwapJournal, rollBackSwap, type StagedDirectory, swapDirectory } fr
 import { type LiveCluster, readClusterFingerprint, toSwapTarget } from '../../../src/drivers/postgres-physical/live-cluster.ts'
 import { stageLinks } from '../../../src/drivers/postgres-physical/site-layout.ts'
 import { createMarkedDir } from '../../../src/driver-kit/scratch-dir.ts'
-import { startDaemon } from '../../../src/process/run.ts'
-import { processesIn } from '../../../src/process/find-processes.ts'
-import { until } from '../../../src/concurrency/wait.ts'
+import { startDaemon } from '../../../src/util/process/run.ts'
+import { processesIn } from '../../../src/util/process/find-processes.ts'
+import { until } from '../../../src/util/concurrency/wait.ts'
 import { quiet } from '../../support/physical.ts'
 
 let root: string

@@ -12,10 +12,10 @@ import {
   createPostgresDir,
   createAccessibleTempDir,
 } from '../../../scripts/toolbox/postgres.ts'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import { bindInPlace } from '../../support/bound-in-place.ts'
-import { run } from '../../../src/process/run.ts'
-import { until } from '../../../src/concurrency/wait.ts'
+import { run } from '../../../src/util/process/run.ts'
+import { until } from '../../../src/util/concurrency/wait.ts'
 import {
   openPhysicalSource,
   type PhysicalDriver,

@@ -5,11 +5,11 @@ import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vites
 import { startFalkorDB } from '../../../scripts/toolbox/falkordb.ts'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { type RedisServer, startRedisCompatible } from '../../../scripts/toolbox/redis.ts'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import type { Source } from '../../../src/drivers/source.ts'
 import type { DriverRestoreOptions, RestoredInstance } from '../../../src/driver-kit/job.ts'
 import { checkRdb } from '../../../src/drivers/redis/rdb.ts'
-import { processesIn } from '../../../src/process/find-processes.ts'
+import { processesIn } from '../../../src/util/process/find-processes.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
 import {
   contextFor,

@@ -2,7 +2,7 @@ import { cp, mkdir, readdir, readFile, rm, stat, writeFile } from 'node:fs/promi
 import { join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import type { BackupRequest } from '../../../src/driver-kit/job.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'

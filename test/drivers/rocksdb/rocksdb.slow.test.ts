@@ -2,7 +2,7 @@ import { appendFile, chmod, mkdtemp, readdir, readFile, rename, rm, stat, trunca
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { RestoredInstance } from '../../../src/driver-kit/job.ts'
-import { digestOfFile } from '../../../src/filesystem/digest.ts'
+import { digestOfFile } from '../../../src/util/filesystem/digest.ts'
 import { describeDriver, type DriverHarness } from '../../conformance/driver.ts'
 import { makeStore } from '../../support/rocksdb.ts'
 

@@ -10,7 +10,7 @@ import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vites
 import { querySqlite } from '../../../scripts/sources/sqlite.ts'
 import { sqliteSource } from '../../../src/drivers/sqlite/config.ts'
 import { driver } from '../../../src/drivers/sqlite/driver.ts'
-import { until } from '../../../src/concurrency/wait.ts'
+import { until } from '../../../src/util/concurrency/wait.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
 import {
   contextFor,

@@ -3,7 +3,7 @@ import { mkdir, mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promis
 import { tmpdir } from 'node:os'
 import { basename, join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach } from 'vitest'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import type { Source } from '../../../src/drivers/source.ts'
 import type { DriverRestoreOptions } from '../../../src/driver-kit/job.ts'
 import { filesSource } from '../../../src/drivers/files/config.ts'

@@ -4,8 +4,8 @@ import { chmod, link, mkdir, symlink, utimes, writeFile } from 'node:fs/promises
 import { join } from 'node:path'
 import { getIdentity } from '../../../src/drivers/files/archive.ts'
 import { SELECT_ALL, walkTree } from '../../../src/drivers/files/selection.ts'
-import { run } from '../../../src/process/run.ts'
-import { until } from '../../../src/concurrency/wait.ts'
+import { run } from '../../../src/util/process/run.ts'
+import { until } from '../../../src/util/concurrency/wait.ts'
 
 /** The interpreter itself: `python3` may be a wrapper script that costs more than the interpreter. */
 const PYTHON = execFileSync('python3', ['-c', 'import sys; print(sys.executable)'], { encoding: 'utf8' }).trim()

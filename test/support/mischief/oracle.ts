@@ -3,9 +3,9 @@ import { readdir, readFile, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { deflateSync, inflateSync } from 'node:zlib'
 import type { RestoreReport } from '../../../src/contract/results.ts'
-import type { PointSummary } from '../../../src/core/records.ts'
-import { withClient } from '../../../src/postgres/client.ts'
-import type { Overview } from '../../../src/status/health.ts'
+import type { PointSummary } from '../../../src/core/records/schemas.ts'
+import { withClient } from '../../../src/postgres/connection/client.ts'
+import type { Overview } from '../../../src/monitoring/status/health.ts'
 import { type CommandResult, type Installation, SOURCES, type SourceName } from './installation.ts'
 
 /** The contents of a source as compressed text, and the period in epoch milliseconds in which the source may have had them. */

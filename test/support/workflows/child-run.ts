@@ -3,7 +3,7 @@ import type { Client, WorkflowHandle } from '@temporalio/client'
 import { defaultPayloadConverter } from '@temporalio/common'
 import proto from '@temporalio/proto'
 import { CONTROL_QUEUE } from '../../../src/contract/queues-and-roles.ts'
-import { until } from '../../../src/concurrency/wait.ts'
+import { until } from '../../../src/util/concurrency/wait.ts'
 
 const { CommandType, ParentClosePolicy } = proto.temporal.api.enums.v1
 

@@ -2,7 +2,7 @@
 import type { ApplicationFailure, WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, expect } from 'vitest'
 import { type RunView, viewQuery } from '../../../src/contract/updates-and-signals.ts'
-import { until } from '../../../src/concurrency/wait.ts'
+import { until } from '../../../src/util/concurrency/wait.ts'
 import { toFailure as shownBy } from '../../../src/temporal/runs/convert-failure.ts'
 import { openStage, type Stage } from './stage.ts'
 

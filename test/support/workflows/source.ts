@@ -5,7 +5,7 @@ import { withProgress } from '../../../activities/runtime/heartbeat-context.ts'
 import type { PendingDecision } from '../../../src/contract/decisions.ts'
 import { viewQuery } from '../../../src/contract/updates-and-signals.ts'
 import { asFailure } from '../../../src/core/errors.ts'
-import { until } from '../../../src/concurrency/wait.ts'
+import { until } from '../../../src/util/concurrency/wait.ts'
 import type { Fakes } from './stage.ts'
 
 export const POINT = '20260115_120000_manual'

@@ -10,7 +10,7 @@ import { findProgram } from '../../../scripts/toolbox/find.ts'
 import { createCluster } from '../../../scripts/toolbox/postgres.ts'
 import { canonicalBytes } from '../../../src/repository/catalog/signing.ts'
 import { dataPrefix, manifestKey, parsePointKey } from '../../../src/repository/catalog/layout.ts'
-import { auditRecordSchema } from '../../../src/core/audit-record.ts'
+import { auditRecordSchema } from '../../../src/core/records/audit-record.ts'
 import {
   type Manifest,
   manifestSchema,
@@ -19,8 +19,8 @@ import {
   keyRotationRecordSchema,
   artifactSchema,
   referenceSchema,
-} from '../../../src/core/records.ts'
-import { setMemberSchema, setRecordSchema } from '../../../src/core/sets.ts'
+} from '../../../src/core/records/schemas.ts'
+import { setMemberSchema, setRecordSchema } from '../../../src/core/points/sets.ts'
 import { buildAgeHeader, readAgeHeader, readAgeIdentities, unwrapFileKey } from '../../../src/repository/stream/key-rotation.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
 import { createFolderStore } from '../../../src/repository/stores/folder.ts'

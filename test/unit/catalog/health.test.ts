@@ -3,7 +3,7 @@ import { beforeEach, describe, expect, it } from 'vitest'
 import { createRetentionActivities } from '../../../activities/retention/prune-and-hold-points.ts'
 import type { Services } from '../../../activities/runtime/services.ts'
 import { logicalSource } from '../../../src/config/schema.ts'
-import type { VerificationRecord } from '../../../src/core/records.ts'
+import type { VerificationRecord } from '../../../src/core/records/schemas.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { addPoint, catalogOn, buildTestVerificationRecord } from '../../support/catalog.ts'
 

@@ -3,7 +3,7 @@ import { canonicalBytes, blake3Hex } from '../../../src/repository/catalog/signi
 import { type Catalog, createCatalog } from '../../../src/repository/catalog/catalog.ts'
 import { dataPrefix, manifestKey, reservationKey } from '../../../src/repository/catalog/layout.ts'
 import { checkStoredObjects } from '../../../src/repository/catalog/manifests.ts'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { createRetryingStore } from '../../../src/repository/stores/retrying.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'

@@ -1,10 +1,10 @@
 /** Tests what follows a mistake in a table: its alarm, the choice of a recovery point, and the repair. The clock is simulated. */
 import { describe, expect, it, vi } from 'vitest'
-import type { Repair } from '../../../src/core/records.ts'
-import { TABLE_HOLDS } from '../../../src/core/table-shrinks.ts'
-import { computeSourceStatus } from '../../../src/status/recovery-objectives.ts'
-import { readTableReport } from '../../../src/status/table-report.ts'
-import { recordRepair, toRepair } from '../../../src/storage/record-repair.ts'
+import type { Repair } from '../../../src/core/records/schemas.ts'
+import { TABLE_HOLDS } from '../../../src/core/retention/table-shrinks.ts'
+import { computeSourceStatus } from '../../../src/monitoring/status/recovery-objectives.ts'
+import { readTableReport } from '../../../src/monitoring/status/table-report.ts'
+import { recordRepair, toRepair } from '../../../src/restore/record-repair.ts'
 import { type BackupOptions, openRepository, source } from '../../support/simulated-source.ts'
 
 type Rows = Record<string, number>

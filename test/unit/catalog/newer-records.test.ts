@@ -1,8 +1,8 @@
 /** Tests how this version treats a repository in which a newer version has written. */
 import { readFile } from 'node:fs/promises'
 import { beforeEach, describe, expect, it } from 'vitest'
-import { KNOWN_FEATURES } from '../../../src/core/record-features.ts'
-import { planDelta } from '../../../src/core/delta-policy.ts'
+import { KNOWN_FEATURES } from '../../../src/core/records/record-features.ts'
+import { planDelta } from '../../../src/core/points/delta-policy.ts'
 import { type Catalog, createCatalog } from '../../../src/repository/catalog/catalog.ts'
 import { findInventory } from '../../../src/repository/catalog/database-inventory.ts'
 import { auditRecordKey, manifestKey } from '../../../src/repository/catalog/layout.ts'

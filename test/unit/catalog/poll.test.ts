@@ -1,6 +1,6 @@
 /** Tests the cached listings. The store is a stand-in for S3 with pages of four objects, so that sources span several pages. */
 import { afterEach, beforeEach, expect, it, vi } from 'vitest'
-import { formatPointId } from '../../../src/core/ids.ts'
+import { formatPointId } from '../../../src/core/points/ids.ts'
 import { type Catalog, createCatalog } from '../../../src/repository/catalog/catalog.ts'
 import { indexPrefix, manifestKey, sourcePrefix } from '../../../src/repository/catalog/layout.ts'
 import { createCatalogCache } from '../../../src/repository/catalog/memory-cache.ts'

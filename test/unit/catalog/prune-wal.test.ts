@@ -15,8 +15,8 @@ import { openTestSource } from '../../conformance/driver.ts'
 import { inActivity } from '../../support/activity.ts'
 import { addPoint, catalogOn, buildTestVerificationRecord, signer, stranger, SIGNING } from '../../support/catalog.ts'
 import { pagesSource } from '../../support/pages.ts'
-import type { WalPruneReport } from '../../../src/core/wal-retention.ts'
-import { formatPointId } from '../../../src/core/ids.ts'
+import type { WalPruneReport } from '../../../src/core/wal/wal-retention.ts'
+import { formatPointId } from '../../../src/core/points/ids.ts'
 
 const DAY = 86_400_000
 const OLD = formatPointId(new Date(Date.now() - 7_200_000), 'full')

@@ -1,6 +1,6 @@
 import { expect, it } from 'vitest'
 import { formatSetId } from '../../../src/repository/catalog/set-records.ts'
-import type { SetRecord } from '../../../src/core/sets.ts'
+import type { SetRecord } from '../../../src/core/points/sets.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
 import { addPoint, catalogOn, stranger } from '../../support/catalog.ts'

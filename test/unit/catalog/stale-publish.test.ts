@@ -1,7 +1,7 @@
 /** Tests the race between a stale publish attempt and the discard of its run. No interleaving may list a recovery point without data. */
 import { beforeEach, describe, expect, it } from 'vitest'
 import { dataPrefix, manifestKey } from '../../../src/repository/catalog/layout.ts'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import type { Store } from '../../../src/repository/stores/store.ts'
 import { catalogOn, keysIn, manifestOf, putArtifact } from '../../support/catalog.ts'

@@ -15,8 +15,8 @@ import { inActivity } from '../../support/activity.ts'
 import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'
 import { addPoint, catalogOn, verifier } from '../../support/catalog.ts'
 import { type PagesLog, pagesServices } from '../../support/pages.ts'
-import { openWalArchive } from '../../../src/storage/select-readable-replica.ts'
-import { formatPointId } from '../../../src/core/ids.ts'
+import { openWalArchive } from '../../../src/config/select-readable-replica.ts'
+import { formatPointId } from '../../../src/core/points/ids.ts'
 
 const OLD = formatPointId(new Date(Date.now() - 7_200_000), 'full')
 const NEWEST = formatPointId(new Date(Date.now() - 3_600_000), 'full')

@@ -5,12 +5,12 @@ import { afterEach, beforeEach, describe, expect, it, vi, onTestFinished } from 
 import { derivePublicKey } from '../../../src/repository/catalog/signing.ts'
 import { loadConfig } from '../../../src/config/load.ts'
 import { createFileSelection, walkTree } from '../../../src/drivers/files/selection.ts'
-import { run } from '../../../src/process/run.ts'
-import { listSecretsAndFiles } from '../../../src/doctor/recovery-prerequisites.ts'
-import { loadInventories } from '../../../src/storage/load-inventories.ts'
+import { run } from '../../../src/util/process/run.ts'
+import { listSecretsAndFiles } from '../../../src/monitoring/doctor/recovery-prerequisites.ts'
+import { loadInventories } from '../../../src/config/discovery/load-inventories.ts'
 import { createInstallation, nameSources, planInitPaths } from '../../../src/cli/init/create-installation.ts'
-import { resolveSecret } from '../../../src/schema/secrets.ts'
-import { parseConnection } from '../../../src/postgres/conninfo.ts'
+import { resolveSecret } from '../../../src/util/settings/secrets.ts'
+import { parseConnection } from '../../../src/postgres/connection/conninfo.ts'
 import { holdfast } from './support.ts'
 
 let dir: string

@@ -3,10 +3,10 @@ import { mkdtemp, readdir, readFile, rm, stat, writeFile } from 'node:fs/promise
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, expect, it, vi } from 'vitest'
-import { parseNewLocation, storeCredentials } from '../../../src/storage/new-location.ts'
+import { parseNewLocation, storeCredentials } from '../../../src/repository/new-location.ts'
 import { previewRepositoryChanges } from '../../../src/config/edit-repository.ts'
 import { loadConfig } from '../../../src/config/load.ts'
-import { resolveSecret } from '../../../src/schema/secrets.ts'
+import { resolveSecret } from '../../../src/util/settings/secrets.ts'
 import { holdfast } from './support.ts'
 
 let dir: string

@@ -1,6 +1,6 @@
 import { readFile } from 'node:fs/promises'
 import { expect, it } from 'vitest'
-import { MANUAL_RESTORE_HEADING, listManualSteps } from '../../../src/download/plain-files.ts'
+import { MANUAL_RESTORE_HEADING, listManualSteps } from '../../../src/restore/download/plain-files.ts'
 import { DRIVERS } from '../../../src/drivers/registry.ts'
 import { manifestOf } from '../../support/catalog.ts'
 

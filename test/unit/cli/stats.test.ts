@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import { formatSourceStats } from '../../../src/cli/format-status.ts'
-import { computeSourceStats } from '../../../src/status/growth-stats.ts'
-import type { PointSummary } from '../../../src/core/records.ts'
+import { computeSourceStats } from '../../../src/monitoring/status/growth-stats.ts'
+import type { PointSummary } from '../../../src/core/records/schemas.ts'
 
 const NOW = Date.parse('2025-10-18T22:00:00Z')
 const point = (createdAt: string, kind: string, good = true, storedBytes = 100): PointSummary =>

@@ -1,8 +1,8 @@
 import { describe, expect, it } from 'vitest'
 import { formatSourceTable, formatRecoveryWindows } from '../../../src/cli/format-status.ts'
-import { buildSourceFacts } from '../../../src/status/overview.ts'
-import { computeSourceStatus } from '../../../src/status/recovery-objectives.ts'
-import type { PointSummary } from '../../../src/core/records.ts'
+import { buildSourceFacts } from '../../../src/monitoring/status/overview.ts'
+import { computeSourceStatus } from '../../../src/monitoring/status/recovery-objectives.ts'
+import type { PointSummary } from '../../../src/core/records/schemas.ts'
 import { overviewOf, well } from '../notify/support.ts'
 
 const NOW = Date.parse('2026-01-15T12:00:00Z')

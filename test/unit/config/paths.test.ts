@@ -3,7 +3,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, expect, it } from 'vitest'
 import { loadConfig } from '../../../src/config/load.ts'
-import { resolveSecret } from '../../../src/schema/secrets.ts'
+import { resolveSecret } from '../../../src/util/settings/secrets.ts'
 
 const started = process.cwd()
 let home: string

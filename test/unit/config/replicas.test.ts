@@ -2,7 +2,7 @@ import { describe, expect, it } from 'vitest'
 import { listReplicaTargets, listSourceRepositories, selectRepositories } from '../../../src/config/lookup.ts'
 import { parseConfig } from '../../../src/config/load.ts'
 import { resolveRetentionRules } from '../../../src/config/merge-retention-settings.ts'
-import { parseCalendar } from '../../../src/core/schedule-calendar.ts'
+import { parseCalendar } from '../../../src/core/time/schedule-calendar.ts'
 import type { HoldfastError } from '../../../src/core/errors.ts'
 import { planSchedules } from '../../../src/temporal/schedules.ts'
 

@@ -6,7 +6,7 @@ import { afterAll, beforeAll, expect, it } from 'vitest'
 import { parseConfig } from '../../../src/config/load.ts'
 import { applyRestoreLogin } from '../../../src/config/restore-credentials.ts'
 import type { SourceConfig } from '../../../src/config/schema.ts'
-import { parseConnection } from '../../../src/postgres/conninfo.ts'
+import { parseConnection } from '../../../src/postgres/connection/conninfo.ts'
 import { validateWorkflowInput } from '../../../src/temporal/runs/control.ts'
 import { WORKFLOWS } from '../../../src/contract/inputs.ts'
 

@@ -2,8 +2,8 @@ import { chmodSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { isLiteralSecret, resolveSecret } from '../../../src/schema/secrets.ts'
-import { redact } from '../../../src/observability/redaction.ts'
+import { isLiteralSecret, resolveSecret } from '../../../src/util/settings/secrets.ts'
+import { redact } from '../../../src/util/logging/redaction.ts'
 
 const env = (name: string): string => `$\{env:${name}}`
 const file = (path: string): string => `$\{file:${path}}`

@@ -13,8 +13,8 @@ import {
   type SettingKind,
   unwrapSchema,
   withKind,
-} from '../../../src/schema/setting-kinds.ts'
-import { command, file, secret } from '../../../src/schema/values.ts'
+} from '../../../src/util/settings/setting-kinds.ts'
+import { command, file, secret } from '../../../src/util/settings/values.ts'
 
 interface TextSetting {
   path: string
@@ -74,7 +74,7 @@ const listUnmarked = (schema: z.ZodType) => [
 
 describe('the schema of holdfast.yaml', () => {
   it('gives a kind to every setting that looks like a secret, a path, an address or a command', () => {
-    // Use a type from src/schema/values.ts for a new setting. Extend this list only if the name is misleading.
+    // Use a type from src/util/settings/values.ts for a new setting. Extend this list only if the name is misleading.
     expect(listUnmarked(configSchema)).toEqual(['signing.keyId', 'signing.publicKeys', 'sources.sealKeys'])
   })
 

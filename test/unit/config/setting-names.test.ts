@@ -3,9 +3,9 @@ import { describe, expect, it } from 'vitest'
 import { hashDrillPlan } from '../../../src/config/drill-plan.ts'
 import { loadConfigText } from '../../../src/config/load.ts'
 import type { DrillConfig } from '../../../src/config/schema.ts'
-import { checkSecrets } from '../../../src/doctor/keys-and-secrets.ts'
-import { listRecoveryPrerequisites, listSecretsAndFiles } from '../../../src/doctor/recovery-prerequisites.ts'
-import type { DoctorRecorder } from '../../../src/doctor/report.ts'
+import { checkSecrets } from '../../../src/monitoring/doctor/keys-and-secrets.ts'
+import { listRecoveryPrerequisites, listSecretsAndFiles } from '../../../src/monitoring/doctor/recovery-prerequisites.ts'
+import type { DoctorRecorder } from '../../../src/monitoring/doctor/report.ts'
 
 const FOLDER = '/nowhere/holdfast'
 const reference = (target: string) => `\${${target}}`

@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { longestInterval, parseCalendar } from '../../../src/core/schedule-calendar.ts'
+import { longestInterval, parseCalendar } from '../../../src/core/time/schedule-calendar.ts'
 
 const hours = { start: 0, end: 23, step: 1 }
 

@@ -1,5 +1,5 @@
 import { expect, it } from 'vitest'
-import { findClockChanges, findMovedRuns, parseCalendar } from '../../../src/core/schedule-calendar.ts'
+import { findClockChanges, findMovedRuns, parseCalendar } from '../../../src/core/time/schedule-calendar.ts'
 
 const inYear = (calendar: string, timezone: string, year = 2027) =>
   findMovedRuns(parseCalendar(calendar), findClockChanges(timezone, Date.UTC(year, 0), Date.UTC(year + 1, 0))).map(

@@ -1,6 +1,6 @@
 import { expect, it } from 'vitest'
-import { shiftCalendar } from '../../../src/core/calendar-shift.ts'
-import { findLastDueTime, findNextDueTime, parseCalendar } from '../../../src/core/schedule-calendar.ts'
+import { shiftCalendar } from '../../../src/core/time/calendar-shift.ts'
+import { findLastDueTime, findNextDueTime, parseCalendar } from '../../../src/core/time/schedule-calendar.ts'
 
 // A Wednesday.
 const NOW = '2026-03-11T10:20:30Z'

@@ -1,8 +1,8 @@
 /** Tests WAL expiry planning: only the oldest segments expire, never recent ones or those that a recovery point needs. */
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
-import type { EntrySegment } from '../../../src/core/wal-entry-ranges.ts'
-import { planArchivePruning } from '../../../src/core/wal-retention.ts'
+import type { EntrySegment } from '../../../src/core/wal/entry-ranges.ts'
+import { planArchivePruning } from '../../../src/core/wal/wal-retention.ts'
 
 const at = (day: number) => new Date(Date.UTC(2026, 0, day))
 const segment = (first: number, last: number, day: number): EntrySegment => ({ name: `${first}-${last}`, first, last, archivedAt: at(day) })

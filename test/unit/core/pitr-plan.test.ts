@@ -1,8 +1,8 @@
 /** Tests point-in-time recovery planning: base backup selection, timelines and unreachable targets. */
 import fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
-import { choosePitrBase, type PitrBase, computePitrWindows } from '../../../src/core/pitr-plan.ts'
-import { type WalArchiveListing, formatLsn, parseLsn, segmentName } from '../../../src/core/wal-lsns.ts'
+import { choosePitrBase, type PitrBase, computePitrWindows } from '../../../src/core/wal/pitr-plan.ts'
+import { type WalArchiveListing, formatLsn, parseLsn, segmentName } from '../../../src/core/wal/lsns.ts'
 
 const SEGMENT = 16 * 1024 * 1024
 const at = (minute: number) => new Date(Date.UTC(2026, 0, 1) + minute * 60_000).toISOString()

@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import { formatPointDifference } from '../../../src/cli/commands/diff.ts'
-import { diffManifests } from '../../../src/core/manifest-diff.ts'
-import type { Artifact, Manifest } from '../../../src/core/records.ts'
+import { diffManifests } from '../../../src/core/points/manifest-diff.ts'
+import type { Artifact, Manifest } from '../../../src/core/records/schemas.ts'
 
 const file = (part: string, content: string | undefined, bytes = 10, key = `${part}/${content}`): Artifact => ({
   key,

@@ -1,7 +1,12 @@
 import { describe, expect, it } from 'vitest'
-import { describeUnverifiedChoice, findNewestPoint, requireDefaultPoint, selectDefaultPoint } from '../../../src/core/select-point.ts'
+import {
+  describeUnverifiedChoice,
+  findNewestPoint,
+  requireDefaultPoint,
+  selectDefaultPoint,
+} from '../../../src/core/points/select-point.ts'
 import { selectIncrementalBase } from '../../../src/repository/catalog/select-backup-base.ts'
-import type { PointSummary } from '../../../src/core/records.ts'
+import type { PointSummary } from '../../../src/core/records/schemas.ts'
 
 const point = (day: number, kind: PointSummary['kind']) =>
   ({ id: `${day} ${kind}`, kind, parents: [] as string[], createdAt: `2026-01-0${day}T00:00:00Z` }) as unknown as PointSummary

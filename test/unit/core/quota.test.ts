@@ -1,8 +1,8 @@
 /** Tests repository size limits: a warning threshold, and a cap that refuses backups. Nothing is deleted to free space. */
 import { describe, expect, it } from 'vitest'
-import { POINT_KINDS } from '../../../src/core/ids.ts'
-import type { PointSummary } from '../../../src/core/records.ts'
-import { checkRepositoryQuota, computeRepositoryUsage, type PlannedBackup } from '../../../src/core/quota.ts'
+import { POINT_KINDS } from '../../../src/core/points/ids.ts'
+import type { PointSummary } from '../../../src/core/records/schemas.ts'
+import { checkRepositoryQuota, computeRepositoryUsage, type PlannedBackup } from '../../../src/core/retention/quota.ts'
 import { failed, point } from '../../support/retention.ts'
 
 const GB = 1024 ** 3

@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
-import { type ReplicationRules, selectPointsToReplicate } from '../../../src/core/replication-policy.ts'
-import type { PointSummary } from '../../../src/core/records.ts'
-import { planRetention } from '../../../src/core/retention-policy.ts'
+import { type ReplicationRules, selectPointsToReplicate } from '../../../src/core/retention/replication-policy.ts'
+import type { PointSummary } from '../../../src/core/records/schemas.ts'
+import { planRetention } from '../../../src/core/retention/retention-policy.ts'
 import { failed, NONE, NOW, point, verified } from '../../support/retention.ts'
 
 const choose = (here: PointSummary[], there: PointSummary[] = [], wish: Partial<ReplicationRules> = {}) =>

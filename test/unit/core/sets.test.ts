@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
-import type { Manifest } from '../../../src/core/records.ts'
-import { sortByDependencies, evaluateSetCheck } from '../../../src/core/sets.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
+import { sortByDependencies, evaluateSetCheck } from '../../../src/core/points/sets.ts'
 
 const member = (name: string, ...after: string[]) => ({ name, after })
 const names = (members: { name: string }[]) => members.map(({ name }) => name).join(' ')

@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
-import { selectPointsToReplicate } from '../../../src/core/replication-policy.ts'
-import type { PointSummary } from '../../../src/core/records.ts'
-import { findArchiveClass, planTransitions, type Transition } from '../../../src/core/storage-classes.ts'
+import { selectPointsToReplicate } from '../../../src/core/retention/replication-policy.ts'
+import type { PointSummary } from '../../../src/core/records/schemas.ts'
+import { findArchiveClass, planTransitions, type Transition } from '../../../src/core/retention/storage-classes.ts'
 import { NONE, NOW, point, verified } from '../../support/retention.ts'
 
 const WEEKLY: Transition[] = [

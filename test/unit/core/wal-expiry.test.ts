@@ -1,9 +1,9 @@
 /** Tests which WAL segments expire, and that expiry leaves the whole PITR window recoverable. */
 import fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
-import { choosePitrBase } from '../../../src/core/pitr-plan.ts'
-import { type WalArchiveListing, formatLsn, segmentName } from '../../../src/core/wal-lsns.ts'
-import { type ArchivedBackup, planWalExpiry } from '../../../src/core/wal-retention.ts'
+import { choosePitrBase } from '../../../src/core/wal/pitr-plan.ts'
+import { type WalArchiveListing, formatLsn, segmentName } from '../../../src/core/wal/lsns.ts'
+import { type ArchivedBackup, planWalExpiry } from '../../../src/core/wal/wal-retention.ts'
 
 const SEGMENT = 16 * 1024 * 1024
 const minute = (count: number) => Date.UTC(2026, 0, 1) + count * 60_000

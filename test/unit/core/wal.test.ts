@@ -17,7 +17,7 @@ import {
   segmentNumberAt,
   timelineAt,
   listTimelineSpans,
-} from '../../../src/core/wal-lsns.ts'
+} from '../../../src/core/wal/lsns.ts'
 
 const MIB = 1024 * 1024
 const sizes = fc.constantFrom(1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024).map((mib) => mib * MIB)

@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { parseDateRange, parseWeeklyWindow, getWindowState, type WindowSchedule } from '../../../src/core/time-windows.ts'
+import { parseDateRange, parseWeeklyWindow, getWindowState, type WindowSchedule } from '../../../src/core/time/time-windows.ts'
 
 const windows = (open: string[], closed: string[] = [], timezone = 'UTC'): WindowSchedule => ({
   open: open.map(parseWeeklyWindow),

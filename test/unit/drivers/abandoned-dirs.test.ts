@@ -3,7 +3,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, expect, it, vi } from 'vitest'
 import { createMarkedDir, keepDirAlive, removeAbandonedDirs, removeMarkedDir } from '../../../src/driver-kit/scratch-dir.ts'
-import { until } from '../../../src/concurrency/wait.ts'
+import { until } from '../../../src/util/concurrency/wait.ts'
 
 let root: string
 beforeEach(async () => {

@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { describe, expect, it, onTestFinished } from 'vitest'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import { readTar } from '../../../src/driver-kit/tar-reader.ts'
 import { planWalPruning } from '../../../src/drivers/postgres-physical/basebackup/wal-archive.ts'
 

@@ -1,13 +1,13 @@
 /** Tests the windows, the choice of a base backup and the potential data loss of a source that has had several clusters. */
 import { expect, it } from 'vitest'
-import type { PointSummary } from '../../../src/core/records.ts'
-import { segmentName } from '../../../src/core/wal-lsns.ts'
+import type { PointSummary } from '../../../src/core/records/schemas.ts'
+import { segmentName } from '../../../src/core/wal/lsns.ts'
 import {
   type ClusterHistory,
   computeWindowsAcrossSystems,
   selectBaseAcrossSystems,
 } from '../../../src/drivers/postgres-physical/pitr-bases.ts'
-import { computeObjectiveStatus } from '../../../src/status/recovery-objectives.ts'
+import { computeObjectiveStatus } from '../../../src/monitoring/status/recovery-objectives.ts'
 
 const at = (day: number) => new Date(Date.UTC(2026, 0, day)).toISOString()
 

@@ -1,12 +1,12 @@
 /** Tests how the problems of a logical PostgreSQL load are classified, and when a restore counts as complete. */
 import { describe, expect, it } from 'vitest'
-import type { DatabaseContent, Manifest } from '../../../src/core/records.ts'
+import type { DatabaseContent, Manifest } from '../../../src/core/records/schemas.ts'
 import { formatWarning } from '../../../src/core/warnings.ts'
 import { hasLostRows, type LoadProblem, toLosses } from '../../../src/drivers/postgres-logical/load/load-problems.ts'
 import { hideRowValues, parseServerError } from '../../../src/drivers/postgres-logical/load/server-errors.ts'
 import { assessCompleteness, requireComplete } from '../../../src/drivers/postgres-logical/require-complete.ts'
-import type { TocEntry } from '../../../src/postgres/dump-toc.ts'
-import { compareContent } from '../../../src/postgres/verification-checks.ts'
+import type { TocEntry } from '../../../src/postgres/backup/dump-toc.ts'
+import { compareContent } from '../../../src/postgres/verify/verification-checks.ts'
 
 /** Names that read like a part of a warning, a check or a server error. */
 const NAMES = [

@@ -3,7 +3,7 @@ import { expect, it } from 'vitest'
 import { pgbackrestSource } from '../../../src/drivers/postgres-physical/config.ts'
 import { driver } from '../../../src/drivers/postgres-physical/driver.ts'
 import { buildStrictRestoreCommand, stripRecoverySettings } from '../../../src/drivers/postgres-physical/in-place-recovery.ts'
-import { run } from '../../../src/process/run.ts'
+import { run } from '../../../src/util/process/run.ts'
 
 const config = (more: object) =>
   pgbackrestSource.parse({

@@ -1,7 +1,7 @@
 /** Tests connections to misbehaving servers: servers that never close the socket, and connection poolers. */
 import { createServer, type AddressInfo, type Socket } from 'node:net'
 import { expect, onTestFinished, test } from 'vitest'
-import { withClient } from '../../../src/postgres/client.ts'
+import { withClient } from '../../../src/postgres/connection/client.ts'
 
 /** AuthenticationOk, and ReadyForQuery outside of a transaction. */
 const WELCOME = Buffer.from('R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I', 'latin1')

@@ -1,7 +1,7 @@
 /** Tests the parsing of libpq connection strings, and the environment that programs receive. */
 import { afterEach, expect, it, vi } from 'vitest'
-import { parseConnection, pgEnvironment } from '../../../src/postgres/conninfo.ts'
-import { programEnvironment } from '../../../src/postgres/session-settings.ts'
+import { parseConnection, pgEnvironment } from '../../../src/postgres/connection/conninfo.ts'
+import { programEnvironment } from '../../../src/postgres/connection/session-settings.ts'
 
 afterEach(() => void vi.unstubAllEnvs())
 

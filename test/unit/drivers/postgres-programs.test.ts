@@ -3,7 +3,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { selectInstallation, type PostgresInstallation, listInstallations } from '../../../src/postgres/programs.ts'
-import { chooseSizes } from '../../../src/postgres/scratch-settings.ts'
+import { chooseSizes } from '../../../src/postgres/instance/scratch-settings.ts'
 
 let root: string
 beforeAll(async () => {

@@ -1,11 +1,11 @@
 import { describe, expect, it } from 'vitest'
-import { createUnorderedDigest } from '../../../src/filesystem/digest.ts'
+import { createUnorderedDigest } from '../../../src/util/filesystem/digest.ts'
 import { canonicalJson, isNear, isSamePayload, normalizePoint, parseJson } from '../../../src/drivers/qdrant/sample-points.ts'
 import { openReader } from '../../../src/drivers/qdrant/read-points.ts'
 import { selectCollections } from '../../../src/drivers/qdrant/collections.ts'
 import type { QdrantServer } from '../../../src/drivers/qdrant/client.ts'
 import { requireCompatibleVersion, requireSameOrNewerVersion } from '../../../src/drivers/qdrant/version-compatibility.ts'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 
 describe('canonical JSON of a Qdrant point', () => {
   it('does not depend on the order of keys, vector names or sparse vector entries', () => {

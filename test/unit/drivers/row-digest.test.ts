@@ -1,6 +1,6 @@
 import fc from 'fast-check'
 import { expect, test } from 'vitest'
-import { RowDigest } from '../../../src/postgres/row-digest.ts'
+import { RowDigest } from '../../../src/postgres/verify/row-digest.ts'
 
 function digestOf(text: Buffer, cuts: readonly number[] = []): string {
   const digest = new RowDigest()

@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { beforeEach, expect, it } from 'vitest'
 import { ensureServer, type ScratchServer, serverDir, withServerDir } from '../../../src/driver-kit/scratch-server.ts'
-import { listMarkedPids } from '../../../src/process/find-processes.ts'
+import { listMarkedPids } from '../../../src/util/process/find-processes.ts'
 
 let dir: string
 

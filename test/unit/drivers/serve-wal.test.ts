@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { expect, it, onTestFinished } from 'vitest'
 import { serveWal, walRequestDir } from '../../../src/drivers/postgres-physical/basebackup/serve-wal.ts'
-import { until } from '../../../src/concurrency/wait.ts'
+import { until } from '../../../src/util/concurrency/wait.ts'
 
 it('asks the archive only for WAL segments and timeline histories', async () => {
   const workDir = await mkdtemp(join(tmpdir(), 'holdfast-serve-'))

@@ -1,5 +1,5 @@
 import { expect, it } from 'vitest'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import { describeOpenRuns } from '../../../src/drivers/temporal/restore.ts'
 
 const manifestWith = (inventory: object) => ({ source: 'shop', id: 'x', inventory, consistency: { bundles: {} } }) as unknown as Manifest

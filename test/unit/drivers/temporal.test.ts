@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { Writer } from 'protobufjs'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { inspectHistory, getRunStatus } from '../../../src/drivers/temporal/history.ts'
-import { mapOrdered } from '../../../src/concurrency/parallel.ts'
+import { mapOrdered } from '../../../src/util/concurrency/parallel.ts'
 import { EventType, History } from '../../../src/drivers/temporal/source-namespace.ts'
 import { readBundle } from '../../../src/drivers/temporal/bundles.ts'
 

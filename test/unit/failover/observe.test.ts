@@ -6,11 +6,11 @@ import type { SiteFacts } from '../../../src/contract/failover.ts'
 import type { GroupObservation, SiteProbe } from '../../../src/contract/group-watch.ts'
 import { selectOutageStart } from '../../../src/failover/outage-start.ts'
 import { observeGroup, type ProbeRound } from '../../../src/failover/watch/observe.ts'
-import { planNotifications } from '../../../src/notify/due-messages.ts'
-import { renderMetrics } from '../../../src/server/metrics.ts'
-import { groupCard } from '../../../src/server/pages/failover-group.ts'
-import { addObservation, type GroupOverview } from '../../../src/status/failover-groups.ts'
-import { assessHealth, formatHealthHeadline, type Overview } from '../../../src/status/health.ts'
+import { planNotifications } from '../../../src/monitoring/notify/due-messages.ts'
+import { renderMetrics } from '../../../src/web/metrics.ts'
+import { groupCard } from '../../../src/web/pages/failover-group.ts'
+import { addObservation, type GroupOverview } from '../../../src/monitoring/status/failover-groups.ts'
+import { assessHealth, formatHealthHeadline, type Overview } from '../../../src/monitoring/status/health.ts'
 
 const START = Date.parse('2026-03-10T09:00:00Z')
 const site = (host: string) => ({ host, supervisor: { stop: ['systemctl', 'stop', `pg-${host}`] } })

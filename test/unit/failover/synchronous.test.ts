@@ -2,7 +2,7 @@
 import { describe, expect, it } from 'vitest'
 import type { SiteFacts, SynchronousState } from '../../../src/contract/failover.ts'
 import { checkSynchronous, assessCommitLoss } from '../../../src/failover/synchronous/assess.ts'
-import { parseStandbyNames } from '../../../src/postgres/standby-names.ts'
+import { parseStandbyNames } from '../../../src/postgres/replication/standby-names.ts'
 import { FACTS } from '../../support/workflows/pair.ts'
 
 const WEST = { name: 'west', isStreaming: true, isOtherSite: true }

@@ -1,7 +1,7 @@
 /** Tests the WAL parsers against recorded output of pg_waldump 15. */
 import { expect, test } from 'vitest'
-import { formatLsn, parseLsn } from '../../../src/core/wal-lsns.ts'
-import { findBranchLsn, historyFileName, segmentNameAt, xidPrecedes } from '../../../src/postgres/wal-files.ts'
+import { formatLsn, parseLsn } from '../../../src/core/wal/lsns.ts'
+import { findBranchLsn, historyFileName, segmentNameAt, xidPrecedes } from '../../../src/postgres/replication/wal-files.ts'
 import { createTally, parseChange, parseRecord } from '../../../src/failover/lost-writes/wal-scan.ts'
 
 /**

@@ -1,7 +1,7 @@
 /** Tests each notification channel against a local server that records the messages. */
 import { afterAll, afterEach, beforeAll, describe, expect, it } from 'vitest'
 import type { NotificationMessage } from '../../../src/contract/notify.ts'
-import { sendPing, send } from '../../../src/notify/send.ts'
+import { sendPing, send } from '../../../src/monitoring/notify/send.ts'
 import { headerOf, type HttpReceiver, type MailServer, startHttpReceiver, startMailServer } from '../../support/receivers.ts'
 import { configOf, message } from './support.ts'
 

@@ -1,6 +1,6 @@
 import { readFileSync } from 'node:fs'
 import { expect, it } from 'vitest'
-import { channelSchema } from '../../../src/schema/notifications.ts'
+import { channelSchema } from '../../../src/config/sections/notifications.ts'
 import { INCIDENT_KINDS } from '../../../src/contract/notify.ts'
 
 it('docs/notifications.md mentions every channel type and incident kind', () => {

@@ -1,8 +1,8 @@
 import { describe, expect, it } from 'vitest'
-import type { GroupOverview } from '../../../src/status/failover-groups.ts'
-import { groupIncidents, healthIncidents, runIncidents } from '../../../src/notify/incidents.ts'
-import { planNotifications } from '../../../src/notify/due-messages.ts'
-import { failedRuns } from '../../../src/status/failed-runs.ts'
+import type { GroupOverview } from '../../../src/monitoring/status/failover-groups.ts'
+import { groupIncidents, healthIncidents, runIncidents } from '../../../src/monitoring/notify/incidents.ts'
+import { planNotifications } from '../../../src/monitoring/notify/due-messages.ts'
+import { failedRuns } from '../../../src/monitoring/status/failed-runs.ts'
 import { AT, CHANNELS, configOf, minutesLater, overviewOf, runOf, well } from './support.ts'
 
 const config = configOf(CHANNELS)

@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { planPings } from '../../../src/notify/pings.ts'
+import { planPings } from '../../../src/monitoring/notify/pings.ts'
 import type { RunListing } from '../../../src/temporal/runs/describe.ts'
 import { configOf, minutesLater, overviewOf, runOf, well } from './support.ts'
 

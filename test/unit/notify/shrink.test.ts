@@ -1,10 +1,10 @@
 /** Tests notifications about a source that shrank, using the real shrink guard. */
 import { expect, it } from 'vitest'
 import type { NotificationMessage, NotifyState } from '../../../src/contract/notify.ts'
-import type { PointSummary } from '../../../src/core/records.ts'
-import { checkShrink } from '../../../src/core/shrink.ts'
-import { planNotifications } from '../../../src/notify/due-messages.ts'
-import { buildSourceFacts as factsOf } from '../../../src/status/overview.ts'
+import type { PointSummary } from '../../../src/core/records/schemas.ts'
+import { checkShrink } from '../../../src/core/retention/shrink.ts'
+import { planNotifications } from '../../../src/monitoring/notify/due-messages.ts'
+import { buildSourceFacts as factsOf } from '../../../src/monitoring/status/overview.ts'
 import { point, verified } from '../../support/retention.ts'
 import { configOf, overviewOf } from './support.ts'
 

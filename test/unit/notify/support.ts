@@ -3,9 +3,9 @@ import { emptyObservations } from '../../../scripts/sample-page.ts'
 import { parseConfig } from '../../../src/config/load.ts'
 import type { Config } from '../../../src/config/schema.ts'
 import type { NotificationMessage } from '../../../src/contract/notify.ts'
-import { assessHealth, type Overview } from '../../../src/status/health.ts'
+import { assessHealth, type Overview } from '../../../src/monitoring/status/health.ts'
 import type { RunListing } from '../../../src/temporal/runs/describe.ts'
-import type { Observations, SourceFacts } from '../../../src/status/overview.ts'
+import type { Observations, SourceFacts } from '../../../src/monitoring/status/overview.ts'
 
 const SITE = '{ host: h, address: a, dataDir: /d, supervisor: { start: [a], stop: [a], mask: [a], unmask: [a] } }'
 

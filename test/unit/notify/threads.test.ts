@@ -1,8 +1,8 @@
 import { describe, expect, it } from 'vitest'
 import type { Config } from '../../../src/config/schema.ts'
 import type { PendingNotifications, NotifyState } from '../../../src/contract/notify.ts'
-import { planNotifications } from '../../../src/notify/due-messages.ts'
-import type { Observations } from '../../../src/status/overview.ts'
+import { planNotifications } from '../../../src/monitoring/notify/due-messages.ts'
+import type { Observations } from '../../../src/monitoring/status/overview.ts'
 import { CHANNELS, configOf, minutesLater, overviewOf, runOf, stale, well } from './support.ts'
 
 const config = configOf(CHANNELS)

@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
-import { createLogger } from '../../../src/observability/logger.ts'
-import { hideSecret } from '../../../src/observability/redaction.ts'
-import { run } from '../../../src/process/run.ts'
+import { createLogger } from '../../../src/util/logging/logger.ts'
+import { hideSecret } from '../../../src/util/logging/redaction.ts'
+import { run } from '../../../src/util/process/run.ts'
 
 function lines(): { log: ReturnType<typeof createLogger>; written: string[] } {
   const written: string[] = []
@@ -65,7 +65,7 @@ describe('the logger', () => {
   })
 
   it('writes to stderr, leaving stdout for command output', async () => {
-    const script = `import { logger } from ${JSON.stringify(new URL('../../../src/observability/logger.ts', import.meta.url).href)}; logger('test').info('said'); console.log('answer')`
+    const script = `import { logger } from ${JSON.stringify(new URL('../../../src/util/logging/logger.ts', import.meta.url).href)}; logger('test').info('said'); console.log('answer')`
     const { stdout, stderr } = await run({
       program: process.execPath,
       args: ['--disable-warning=ExperimentalWarning', '--input-type=module', '-e', script],

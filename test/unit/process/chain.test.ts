@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { Readable } from 'node:stream'
 import { describe, expect, it } from 'vitest'
-import { type Chain, startChain } from '../../../src/process/pipeline.ts'
+import { type Chain, startChain } from '../../../src/util/process/pipeline.ts'
 import { command, processesWith, shell, sleeps, uniqueSleep } from './helpers.ts'
 
 async function read(chain: Chain): Promise<string> {

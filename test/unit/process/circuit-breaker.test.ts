@@ -4,7 +4,7 @@ import { chmod, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, expect, it, vi } from 'vitest'
-import { callPeer, MARK_FOLDER_PREFIX, type Peer, stopProbes } from '../../../src/network/circuit-breaker.ts'
+import { callPeer, MARK_FOLDER_PREFIX, type Peer, stopProbes } from '../../../src/util/network/circuit-breaker.ts'
 
 const never = () => new Promise<never>(() => {})
 const after = (ms: number) => () => new Promise((resolve) => setTimeout(resolve, ms, 'answer'))
@@ -19,7 +19,7 @@ async function callFor(ms: number, peer: Peer, request: () => Promise<unknown>, 
 
 /** Loads the module again, which gives it the empty state of a new process. */
 const loadAgain = async (): Promise<typeof callPeer> =>
-  (await import(`${import.meta.resolve('../../../src/network/circuit-breaker.ts')}?${randomUUID()}`)).callPeer
+  (await import(`${import.meta.resolve('../../../src/util/network/circuit-breaker.ts')}?${randomUUID()}`)).callPeer
 
 let folder: string
 beforeEach(async () => {

@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Worker } from 'node:worker_threads'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { startDaemon } from '../../../src/process/run.ts'
+import { startDaemon } from '../../../src/util/process/run.ts'
 import { command, ends, processesWith, shell, sleeps, uniqueSleep } from './helpers.ts'
 
 let dir: string
@@ -13,7 +13,7 @@ beforeEach(() => {
 })
 afterEach(() => rmSync(dir, { recursive: true, force: true }))
 
-const source = (file: string): string => JSON.stringify(new URL(`../../../src/process/${file}`, import.meta.url).href)
+const source = (file: string): string => JSON.stringify(new URL(`../../../src/util/process/${file}`, import.meta.url).href)
 
 describe('a daemon', () => {
   it('runs until it is stopped, and writes its output to the log file', async () => {

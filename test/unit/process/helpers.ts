@@ -1,6 +1,6 @@
 import { readdirSync, readFileSync } from 'node:fs'
-import type { Command } from '../../../src/process/command.ts'
-import { until } from '../../../src/concurrency/wait.ts'
+import type { Command } from '../../../src/util/process/command.ts'
+import { until } from '../../../src/util/concurrency/wait.ts'
 
 export const command = (program: string, ...args: string[]): Command => ({ program, args })
 export const shell = (script: string, ...args: string[]): Command => command('sh', '-c', script, 'sh', ...args)

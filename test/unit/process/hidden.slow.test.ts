@@ -5,8 +5,8 @@ import { chmod, chown, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
-import { markerEnv, processesIn } from '../../../src/process/find-processes.ts'
-import { run } from '../../../src/process/run.ts'
+import { markerEnv, processesIn } from '../../../src/util/process/find-processes.ts'
+import { run } from '../../../src/util/process/run.ts'
 import { HEAD, LIST } from '../../../src/repository/stores/ssh-scripts.ts'
 
 const OWNER = 54_321

@@ -1,6 +1,6 @@
 import { tmpdir } from 'node:os'
 import { describe, expect, it } from 'vitest'
-import { run } from '../../../src/process/run.ts'
+import { run } from '../../../src/util/process/run.ts'
 import { command, ends, processesWith, shell, sleeps, uniqueSleep } from './helpers.ts'
 
 describe('run', () => {

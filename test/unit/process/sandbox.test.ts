@@ -6,12 +6,12 @@ import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { createMarkedDir, removeMarkedDir } from '../../../src/driver-kit/scratch-dir.ts'
 import { findFreePorts } from '../../../src/driver-kit/scratch-server.ts'
-import type { Command } from '../../../src/process/command.ts'
-import { processesIn } from '../../../src/process/find-processes.ts'
-import { run, startDaemon } from '../../../src/process/run.ts'
-import { SCRATCH_USER } from '../../../src/process/launch.ts'
-import { findSandboxProblem, type Sandbox, sandboxed, sandboxedReader } from '../../../src/process/sandbox.ts'
-import { until } from '../../../src/concurrency/wait.ts'
+import type { Command } from '../../../src/util/process/command.ts'
+import { processesIn } from '../../../src/util/process/find-processes.ts'
+import { run, startDaemon } from '../../../src/util/process/run.ts'
+import { SCRATCH_USER } from '../../../src/util/process/launch.ts'
+import { findSandboxProblem, type Sandbox, sandboxed, sandboxedReader } from '../../../src/util/process/sandbox.ts'
+import { until } from '../../../src/util/concurrency/wait.ts'
 
 let root: string
 let dir: string

@@ -5,7 +5,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { promisify } from 'node:util'
 import { afterEach, beforeEach, expect, it } from 'vitest'
-import { requireProgram } from '../../../src/process/command.ts'
+import { requireProgram } from '../../../src/util/process/command.ts'
 
 const SRC = join(import.meta.dirname, '../../../src')
 /** The child process gives up root after it has loaded its modules, because another user may not be able to read the checkout. */

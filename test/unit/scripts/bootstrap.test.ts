@@ -47,7 +47,12 @@ test('each Ctrl-C reaches the program once, and its exit code is propagated', as
 test("runs the project's Node even if npm did not link it into node_modules/.bin", async () => {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-bootstrap-'))
   onTestFinished(() => rm(dir, { recursive: true, force: true }))
-  for (const file of ['scripts/bootstrap.mjs', 'scripts/node-flags.mjs', 'src/process/lock.mjs', 'src/process/compile-cache-folder.mjs'])
+  for (const file of [
+    'scripts/bootstrap.mjs',
+    'scripts/node-flags.mjs',
+    'src/util/process/lock.mjs',
+    'src/util/process/compile-cache-folder.mjs',
+  ])
     await cp(join(BOOTSTRAP, '../..', file), join(dir, file))
   const nodeBin = join(dir, `node_modules/node-linux-${process.arch}/bin`)
   for (const folder of [nodeBin, join(dir, 'node_modules/.bin')]) await mkdir(folder, { recursive: true })

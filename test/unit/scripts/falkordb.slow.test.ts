@@ -5,7 +5,7 @@ import { expect, test } from 'vitest'
 import { startFalkorDB } from '../../../scripts/toolbox/falkordb.ts'
 import { findProgram, lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import type { RedisServer } from '../../../scripts/toolbox/redis.ts'
-import { run } from '../../../src/process/run.ts'
+import { run } from '../../../src/util/process/run.ts'
 import { serverPromises } from '../../support/server-promises.ts'
 
 const NEEDS = ['falkordb-redis-server', 'falkordb-check-rdb', 'redis-cli']

@@ -4,7 +4,7 @@ import { cpSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, writeFileSync } fr
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { afterEach, beforeEach, expect, it } from 'vitest'
-import { requireProgram } from '../../../src/process/command.ts'
+import { requireProgram } from '../../../src/util/process/command.ts'
 
 let dir: string
 function write(path: string, text: string): void {

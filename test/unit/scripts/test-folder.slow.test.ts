@@ -7,7 +7,7 @@ import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import type { TestSpecification, Vitest } from 'vitest/node'
 import { canHostTests, removeAbandoned } from '../../../scripts/testing/folder.ts'
 import { FOLDERS, LongestFirst } from '../../../scripts/testing/order.ts'
-import { run } from '../../../src/process/run.ts'
+import { run } from '../../../src/util/process/run.ts'
 
 const ROOT = join(import.meta.dirname, '..', '..', '..')
 let folder: string

@@ -4,11 +4,11 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { findMissingPackages } from '../../../scripts/complete-lock.ts'
-import { withLock } from '../../../src/process/lock.mjs'
+import { withLock } from '../../../src/util/process/lock.mjs'
 import { runMarkerEnv, stopLeftovers } from '../../../scripts/testing/leftovers.ts'
 import { formatSlowestFiles } from '../../../scripts/testing/slowest.ts'
 import { summarizeRun } from '../../../scripts/testing/summary.ts'
-import { until } from '../../../src/concurrency/wait.ts'
+import { until } from '../../../src/util/concurrency/wait.ts'
 
 let folder: string
 beforeEach(() => {

@@ -16,9 +16,9 @@ import { createCluster, postgresCommand } from '../../../scripts/toolbox/postgre
 import { installWithFallbacks } from '../../../scripts/toolbox/install-fallbacks.ts'
 import type { ToolboxOrigins } from '../../../scripts/toolbox/pinned-programs.ts'
 import { startTemporal } from '../../../scripts/toolbox/temporal.ts'
-import { isGroupAlive } from '../../../src/process/launch.ts'
-import { run } from '../../../src/process/run.ts'
-import { pinnedBin } from '../../../src/programs/install-pinned.ts'
+import { isGroupAlive } from '../../../src/util/process/launch.ts'
+import { run } from '../../../src/util/process/run.ts'
+import { pinnedBin } from '../../../src/util/programs/install-pinned.ts'
 
 let folder: string
 const before = { PATH: process.env.PATH, HOLDFAST_CACHE: process.env.HOLDFAST_CACHE }

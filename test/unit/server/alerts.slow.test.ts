@@ -2,7 +2,7 @@ import { readFileSync } from 'node:fs'
 import { expect, it } from 'vitest'
 import { parse } from 'yaml'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
-import { run } from '../../../src/process/run.ts'
+import { run } from '../../../src/util/process/run.ts'
 
 const promtool = lookUpProgram('promtool')
 const read = (name: string) => parse(readFileSync(`docs/prometheus/${name}`, 'utf8'))

@@ -4,9 +4,9 @@ import { openSamplePage } from '../../../scripts/sample-page.ts'
 import { SAMPLE_INSTALLATIONS, type SampleInstallation } from '../../../scripts/samples/installations.ts'
 import { serveInstallation } from '../../../scripts/samples/serve-installation.ts'
 import type { Role } from '../../../src/contract/queues-and-roles.ts'
-import { computeRepositoryUsage } from '../../../src/core/quota.ts'
-import { parseCalendar } from '../../../src/core/schedule-calendar.ts'
-import { describeCalendar } from '../../../src/server/pages/policies.ts'
+import { computeRepositoryUsage } from '../../../src/core/retention/quota.ts'
+import { parseCalendar } from '../../../src/core/time/schedule-calendar.ts'
+import { describeCalendar } from '../../../src/web/pages/policies.ts'
 
 const { typical, large, empty, unused, starting } = SAMPLE_INSTALLATIONS
 

@@ -1,10 +1,10 @@
 /** Tests how MCP tools find the source of a backup ID. A fake client replaces Temporal, and reports the source of the run. */
 import { beforeAll, expect, it } from 'vitest'
 import { parseConfig } from '../../../src/config/load.ts'
-import { addBackupTools } from '../../../src/server/mcp/backup-tools.ts'
-import { addDestructiveTools } from '../../../src/server/mcp/destructive-tools.ts'
-import { addRecoveryTools } from '../../../src/server/mcp/recovery-tools.ts'
-import type { AddTool, McpContext } from '../../../src/server/mcp/tool-helpers.ts'
+import { addBackupTools } from '../../../src/web/mcp/backup-tools.ts'
+import { addDestructiveTools } from '../../../src/web/mcp/destructive-tools.ts'
+import { addRecoveryTools } from '../../../src/web/mcp/recovery-tools.ts'
+import type { AddTool, McpContext } from '../../../src/web/mcp/tool-helpers.ts'
 import { addPoint, catalogOn } from '../../support/catalog.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
 

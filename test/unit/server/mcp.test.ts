@@ -3,8 +3,8 @@ import type { Client } from '@temporalio/client'
 import { expect, it } from 'vitest'
 import { parseConfig } from '../../../src/config/load.ts'
 import { errors } from '../../../src/core/errors.ts'
-import { addBackupTools } from '../../../src/server/mcp/backup-tools.ts'
-import type { McpContext } from '../../../src/server/mcp/tool-helpers.ts'
+import { addBackupTools } from '../../../src/web/mcp/backup-tools.ts'
+import type { McpContext } from '../../../src/web/mcp/tool-helpers.ts'
 
 const POINT = '20260115_120000_manual'
 const CONFIG = `repositories: { hot: { type: folder, path: /repository } }

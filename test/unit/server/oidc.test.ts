@@ -1,9 +1,9 @@
 /** Tests sign-in by OIDC against a real provider. test/e2e/sign-in.slow.test.ts repeats the main path in a browser. */
 import { afterEach, beforeEach, expect, it } from 'vitest'
 import { openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
-import { accessSchema, type OidcConfig } from '../../../src/schema/access.ts'
+import { accessSchema, type OidcConfig } from '../../../src/config/sections/access.ts'
 import { isSamePerson } from '../../../src/core/person-names.ts'
-import { findOidcRole, identifyOidcUser } from '../../../src/server/oidc-users.ts'
+import { findOidcRole, identifyOidcUser } from '../../../src/web/oidc-users.ts'
 import { CLIENT_SECRET, startOidcProvider } from '../../support/oidc-provider.ts'
 
 const REDIRECT_URL = 'https://backup.example.com/sign-in/oidc/callback'

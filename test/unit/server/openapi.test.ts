@@ -3,8 +3,8 @@ import { globSync, readFileSync } from 'node:fs'
 import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import { ORDERS_CONFIG, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 import { WORKFLOWS } from '../../../src/contract/inputs.ts'
-import { PROBLEM_TITLES } from '../../../src/server/errors.ts'
-import { createToken } from '../../../src/server/tokens.ts'
+import { PROBLEM_TITLES } from '../../../src/web/errors.ts'
+import { createToken } from '../../../src/web/tokens.ts'
 import { toKebabCase } from '../../../src/contract/urls.ts'
 import { type ApiWatch, watchApi } from '../../support/api-contract.ts'
 import { catalogOn } from '../../support/catalog.ts'
@@ -108,6 +108,6 @@ it('answers 404 for the cursor of a pruned recovery point, instead of starting t
 })
 
 it('starts all runs of the server through start-run.ts, which checks the names', () => {
-  const starters = globSync('src/server/**/*.ts').filter((file) => /\bstartRun\(/.test(readFileSync(file, 'utf8')))
-  expect(starters).toEqual(['src/server/start-run.ts'])
+  const starters = globSync('src/web/**/*.ts').filter((file) => /\bstartRun\(/.test(readFileSync(file, 'utf8')))
+  expect(starters).toEqual(['src/web/start-run.ts'])
 })

@@ -3,7 +3,7 @@ import { expect, it, onTestFinished } from 'vitest'
 import { ago, SAMPLE_INSTALLATIONS } from '../../../scripts/samples/installations.ts'
 import { serveInstallation } from '../../../scripts/samples/serve-installation.ts'
 import type { Role } from '../../../src/contract/queues-and-roles.ts'
-import { groupRuns } from '../../../src/server/pages/runs.ts'
+import { groupRuns } from '../../../src/web/pages/runs.ts'
 import type { RunListing } from '../../../src/temporal/runs/describe.ts'
 
 async function open(role: Role) {

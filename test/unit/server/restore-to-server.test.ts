@@ -1,6 +1,6 @@
 import { expect, it } from 'vitest'
-import { applyRestoreScope } from '../../../src/server/pages/restore.ts'
-import { requireRoleForInput } from '../../../src/server/roles.ts'
+import { applyRestoreScope } from '../../../src/web/pages/restore.ts'
+import { requireRoleForInput } from '../../../src/web/roles.ts'
 
 const REQUEST = { source: 'orders', server: 'staging', into: 'orders_copy' }
 const startAsOperator = (more: object) => () =>

@@ -1,8 +1,8 @@
 import { readFileSync } from 'node:fs'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { getEventsUrl } from '../../../src/server/live-updates.ts'
-import { revokeToken } from '../../../src/server/tokens.ts'
-import { type Observations, buildSourceFacts } from '../../../src/status/overview.ts'
+import { getEventsUrl } from '../../../src/web/live-updates.ts'
+import { revokeToken } from '../../../src/web/tokens.ts'
+import { type Observations, buildSourceFacts } from '../../../src/monitoring/status/overview.ts'
 import { emptyObservations, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 
 const NOW = Date.parse('2026-03-10T12:00:00Z')

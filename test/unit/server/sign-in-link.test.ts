@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, expect, it, vi } from 'vitest'
 import { loadConfig } from '../../../src/config/load.ts'
-import { type RunningWebServer, startWebServer } from '../../../src/server/listen.ts'
+import { type RunningWebServer, startWebServer } from '../../../src/web/listen.ts'
 import { holdfast } from '../cli/support.ts'
 
 const CONFIG = `

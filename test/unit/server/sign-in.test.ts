@@ -1,8 +1,8 @@
 import { readFile, stat } from 'node:fs/promises'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { ORDERS_CONFIG, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
-import { createToken, revokeToken } from '../../../src/server/tokens.ts'
-import { buildSourceFacts } from '../../../src/status/overview.ts'
+import { createToken, revokeToken } from '../../../src/web/tokens.ts'
+import { buildSourceFacts } from '../../../src/monitoring/status/overview.ts'
 
 const AT = '2026-03-10T12:00:00.000Z'
 const source = buildSourceFacts('orders', { driver: 'postgres-logical', points: [], runs: [], now: Date.parse(AT) })

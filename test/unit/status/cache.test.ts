@@ -1,5 +1,5 @@
 import { expect, it, vi } from 'vitest'
-import { createRefreshingCache } from '../../../src/concurrency/cache.ts'
+import { createRefreshingCache } from '../../../src/util/concurrency/cache.ts'
 
 it('concurrent reads of the cache share one refresh', async () => {
   let looks = 0

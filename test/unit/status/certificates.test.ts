@@ -3,8 +3,8 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { findProgram } from '../../../scripts/toolbox/find.ts'
-import { run } from '../../../src/process/run.ts'
-import { readCertificateExpiries } from '../../../src/status/certificates.ts'
+import { run } from '../../../src/util/process/run.ts'
+import { readCertificateExpiries } from '../../../src/monitoring/status/certificates.ts'
 
 const DAY_MS = 86_400_000
 let dir: string

@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import type { FailoverPlan } from '../../../src/contract/failover.ts'
 import type { RunView } from '../../../src/contract/updates-and-signals.ts'
-import { buildGroupOverview, isGroupReady, getCurrentSites, describeWaitingRun } from '../../../src/status/failover-groups.ts'
+import { buildGroupOverview, isGroupReady, getCurrentSites, describeWaitingRun } from '../../../src/monitoring/status/failover-groups.ts'
 import type { RunListing } from '../../../src/temporal/runs/describe.ts'
 
 const run = (type: string, outcome: RunListing['outcome'] = 'success'): RunListing => ({

@@ -3,7 +3,7 @@ import { afterAll, beforeAll, expect, it } from 'vitest'
 import { emptyObservations, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 import { showStatus } from '../../../src/cli/commands/status.ts'
 import type { CommandOutput } from '../../../src/cli/output.ts'
-import { planNotifications } from '../../../src/notify/due-messages.ts'
+import { planNotifications } from '../../../src/monitoring/notify/due-messages.ts'
 import {
   assessHealth,
   type Health,
@@ -12,12 +12,12 @@ import {
   type HealthReason,
   formatReasonTitle,
   type Overview,
-} from '../../../src/status/health.ts'
-import type { DrillState } from '../../../src/status/drills.ts'
-import { buildSourceFacts, type Observations, type SourceFacts } from '../../../src/status/overview.ts'
-import { HEALTH_VALUES } from '../../../src/server/metrics.ts'
-import { getHealthTone, HEALTH_LABELS } from '../../../src/server/pages/components.ts'
-import { createOverviewCache } from '../../../src/server/listen.ts'
+} from '../../../src/monitoring/status/health.ts'
+import type { DrillState } from '../../../src/monitoring/status/drills.ts'
+import { buildSourceFacts, type Observations, type SourceFacts } from '../../../src/monitoring/status/overview.ts'
+import { HEALTH_VALUES } from '../../../src/web/metrics.ts'
+import { getHealthTone, HEALTH_LABELS } from '../../../src/web/pages/components.ts'
+import { createOverviewCache } from '../../../src/web/listen.ts'
 import { AT, CHANNELS, configOf, minutesLater, runOf, well } from '../notify/support.ts'
 
 type State = Partial<Observations>

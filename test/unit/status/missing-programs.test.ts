@@ -1,8 +1,8 @@
 /** Tests which retained recovery points the status reports as lacking a program or an extension. */
 import { expect, it } from 'vitest'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import { summarizePoint } from '../../../src/repository/catalog/point-summary.ts'
-import { findMissingPrograms } from '../../../src/status/missing-programs.ts'
+import { findMissingPrograms } from '../../../src/monitoring/status/missing-programs.ts'
 import type { WorkerPrograms } from '../../../src/temporal/worker-programs.ts'
 import { manifestOf } from '../../support/catalog.ts'
 import { configOf } from '../notify/support.ts'

@@ -1,10 +1,15 @@
 import { describe, expect, it } from 'vitest'
 import { formatObjectives } from '../../../src/cli/format-status.ts'
 import type { ObservedWindows } from '../../../src/contract/recovery-windows.ts'
-import type { PointSummary } from '../../../src/core/records.ts'
-import { healthIncidents } from '../../../src/notify/incidents.ts'
-import { describeMissedObjective, missesRpo, missesRto, computeObjectiveStatus } from '../../../src/status/recovery-objectives.ts'
-import { buildSourceFacts } from '../../../src/status/overview.ts'
+import type { PointSummary } from '../../../src/core/records/schemas.ts'
+import { healthIncidents } from '../../../src/monitoring/notify/incidents.ts'
+import {
+  describeMissedObjective,
+  missesRpo,
+  missesRto,
+  computeObjectiveStatus,
+} from '../../../src/monitoring/status/recovery-objectives.ts'
+import { buildSourceFacts } from '../../../src/monitoring/status/overview.ts'
 import { configOf, overviewOf as stateOf } from '../notify/support.ts'
 
 const NOW = Date.parse('2026-01-15T12:00:00Z')

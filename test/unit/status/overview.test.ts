@@ -1,8 +1,8 @@
 import { describe, expect, it } from 'vitest'
-import type { PointSummary } from '../../../src/core/records.ts'
-import { sortByHealth } from '../../../src/status/health.ts'
+import type { PointSummary } from '../../../src/core/records/schemas.ts'
+import { sortByHealth } from '../../../src/monitoring/status/health.ts'
 import type { RunListing } from '../../../src/temporal/runs/describe.ts'
-import { type SourceFactsInput, buildSourceFacts } from '../../../src/status/overview.ts'
+import { type SourceFactsInput, buildSourceFacts } from '../../../src/monitoring/status/overview.ts'
 import { overviewOf as assess } from '../notify/support.ts'
 
 const NOW = Date.parse('2026-03-10T12:00:00Z')

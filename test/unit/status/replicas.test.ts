@@ -1,6 +1,6 @@
 import { afterEach, expect, it, vi } from 'vitest'
-import { type PointKind, formatPointId } from '../../../src/core/ids.ts'
-import { createOverviewCollector } from '../../../src/status/collect.ts'
+import { type PointKind, formatPointId } from '../../../src/core/points/ids.ts'
+import { createOverviewCollector } from '../../../src/monitoring/status/collect.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
 import { addPoint, catalogOn } from '../../support/catalog.ts'
 import { configOf } from '../notify/support.ts'

@@ -1,7 +1,7 @@
 import type { ScheduleSummary } from '@temporalio/client'
 import { expect, it } from 'vitest'
 import { parseConfig } from '../../../src/config/load.ts'
-import { inspectSchedules } from '../../../src/status/schedule-health.ts'
+import { inspectSchedules } from '../../../src/monitoring/status/schedule-health.ts'
 
 const NOW = Date.parse('2026-03-11T10:20:00Z')
 const configWith = (more = '') =>

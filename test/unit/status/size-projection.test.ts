@@ -1,7 +1,7 @@
 /** Compares the projected size of a repository with the size that it reaches in a simulation. */
 import { describe, expect, it } from 'vitest'
 import { formatProjection } from '../../../src/cli/format-status.ts'
-import type { RepositoryUsage } from '../../../src/core/quota.ts'
+import type { RepositoryUsage } from '../../../src/core/retention/quota.ts'
 import { point } from '../../support/retention.ts'
 import { FULL_BYTES, simulateSchedule, type Workload } from '../../support/simulated-schedule.ts'
 

@@ -1,8 +1,8 @@
 import { tmpdir } from 'node:os'
 import { expect, it } from 'vitest'
 import { parseConfig } from '../../../src/config/load.ts'
-import { formatRepositoryLocation } from '../../../src/schema/repository-url.ts'
-import { findSourcesWithoutRemoteCopy } from '../../../src/status/storage-locations.ts'
+import { formatRepositoryLocation } from '../../../src/repository/repository-url.ts'
+import { findSourcesWithoutRemoteCopy } from '../../../src/monitoring/status/storage-locations.ts'
 
 const configWith = (source: string) =>
   parseConfig(

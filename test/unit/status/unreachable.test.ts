@@ -1,7 +1,7 @@
 import { expect, it } from 'vitest'
 import type { Catalog } from '../../../src/repository/catalog/catalog.ts'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { createOverviewCollector } from '../../../src/status/collect.ts'
+import { createOverviewCollector } from '../../../src/monitoring/status/collect.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
 import { addPoint, catalogOn } from '../../support/catalog.ts'
 import { configOf } from '../notify/support.ts'

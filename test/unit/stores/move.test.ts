@@ -1,7 +1,7 @@
 /** Tests the copy and the handover of `repository move` between stores in memory. */
 import { randomUUID } from 'node:crypto'
 import { beforeEach, expect, it } from 'vitest'
-import { moveRepository, type MoveSteps } from '../../../src/storage/move.ts'
+import { moveRepository, type MoveSteps } from '../../../src/repository/move.ts'
 import { encodeRepositoryId, guardWrites, REPOSITORY_ID_KEY } from '../../../src/repository/stores/repository-id.ts'
 import { readObject, type Store } from '../../../src/repository/stores/store.ts'
 import { addPoint, catalogOn, keysIn } from '../../support/catalog.ts'

@@ -16,7 +16,7 @@ import { computeCrc32, readObject, type Store } from '../../../src/repository/st
 import { createMemoryStore } from '../../support/memory-store.ts'
 import { openStore } from '../../../src/repository/stores/open.ts'
 import { encodeRepositoryId, guardWrites, REPOSITORY_ID_KEY } from '../../../src/repository/stores/repository-id.ts'
-import { describeLostState } from '../../../src/status/lost-state.ts'
+import { describeLostState } from '../../../src/monitoring/status/lost-state.ts'
 import { createServices, openServices } from '../../../workers/services.ts'
 import { inActivity } from '../../support/activity.ts'
 import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'

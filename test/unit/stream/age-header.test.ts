@@ -13,7 +13,7 @@ import {
   readAgeIdentities,
   unwrapFileKey,
 } from '../../../src/repository/stream/key-rotation.ts'
-import { run } from '../../../src/process/run.ts'
+import { run } from '../../../src/util/process/run.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
 

@@ -1,6 +1,6 @@
 import { setImmediate } from 'node:timers/promises'
 import { expect, it } from 'vitest'
-import { createSemaphore } from '../../../src/concurrency/semaphore.ts'
+import { createSemaphore } from '../../../src/util/concurrency/semaphore.ts'
 
 function gated() {
   const gate = Promise.withResolvers<void>()

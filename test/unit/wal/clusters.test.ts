@@ -2,7 +2,7 @@
 import { mkdir, mkdtemp, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
-import type { Manifest } from '../../../src/core/records.ts'
+import type { Manifest } from '../../../src/core/records/schemas.ts'
 import { planWalPruning } from '../../../src/drivers/postgres-physical/basebackup/wal-archive.ts'
 import { signRecord } from '../../../src/repository/catalog/signed-records.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'

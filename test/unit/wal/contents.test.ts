@@ -1,7 +1,7 @@
 /** Tests archive summaries and gap detection across name rollovers, timeline switches and segment sizes. */
 import fc from 'fast-check'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { type WalArchiveListing, segmentName } from '../../../src/core/wal-lsns.ts'
+import { type WalArchiveListing, segmentName } from '../../../src/core/wal/lsns.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
 import { summarizeWalArchive } from '../../../src/repository/wal/list.ts'
 import { pushWal } from '../../../src/repository/wal/push.ts'

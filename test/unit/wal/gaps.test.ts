@@ -3,7 +3,7 @@
  */
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
-import { ENTRY_RANGE_PATTERN } from '../../../src/core/wal-entry-ranges.ts'
+import { ENTRY_RANGE_PATTERN } from '../../../src/core/wal/entry-ranges.ts'
 import { detectSeries } from '../../../src/repository/wal/gaps.ts'
 
 const gapsOf = (names: string[], expression?: string) =>

@@ -1,7 +1,7 @@
 /** Tests the selection of WAL files to prune: by WAL position, and never a file that a newer timeline may need. */
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
-import { segmentName } from '../../../src/core/wal-lsns.ts'
+import { segmentName } from '../../../src/core/wal/lsns.ts'
 import { selectWalFilesBefore } from '../../../src/repository/wal/prune.ts'
 
 const held = (...names: string[]) => names.map((name) => ({ name, archivedAt: new Date(0), storedBytes: 1, objects: [] }))

@@ -1,7 +1,7 @@
 /** Compares the definitions of a staging database on a live server with the backup's. */
-import type { VerificationCheck } from '../../../core/records.ts'
-import { withDatabase } from '../../../postgres/conninfo.ts'
-import { parseContents, rewriteContents, type TocEntry } from '../../../postgres/dump-toc.ts'
+import type { VerificationCheck } from '../../../core/records/schemas.ts'
+import { withDatabase } from '../../../postgres/connection/conninfo.ts'
+import { parseContents, rewriteContents, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
 import { readDatabaseInfo, readRecordedSource } from '../database-info.ts'
 import { measureDump } from '../dump-stats.ts'
 import { restoredArchiveCommand } from '../dump/pg-dump.ts'

@@ -1,9 +1,9 @@
 /** Lists the definitions of a dump object by object, and finds and describes the differences between two such lists. Performs no I/O. */
 import { hash } from 'node:crypto'
-import type { VerificationCheck } from '../../../core/records.ts'
-import { describeEntry, type TocEntry } from '../../../postgres/dump-toc.ts'
-import { joinTableDefinition, maskStrings, splitTableDefinition, unquoteKeywords } from '../../../postgres/sql-text.ts'
-import { unquoteIdentifier } from '../../../postgres/sql.ts'
+import type { VerificationCheck } from '../../../core/records/schemas.ts'
+import { describeEntry, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
+import { joinTableDefinition, maskStrings, splitTableDefinition, unquoteKeywords } from '../../../postgres/sql/sql-text.ts'
+import { unquoteIdentifier } from '../../../postgres/sql/quote.ts'
 
 /** One object of a database. An entry of a table also yields its CHECK constraints, and its FORCE ROW LEVEL SECURITY. */
 interface Definition {

@@ -5,10 +5,10 @@
  * object, and it needs neither locks nor privileges on the tables.
  */
 import { isUtf8 } from 'node:buffer'
-import { queryRows } from '../../../postgres/client.ts'
-import { describeEntry, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
-import { maskStrings } from '../../../postgres/sql-text.ts'
-import { unquoteIdentifier } from '../../../postgres/sql.ts'
+import { queryRows } from '../../../postgres/connection/client.ts'
+import { describeEntry, qualifiedEntryName, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
+import { maskStrings } from '../../../postgres/sql/sql-text.ts'
+import { unquoteIdentifier } from '../../../postgres/sql/quote.ts'
 import { type LoadJob, skipOutsideSelection, withLoadSession } from '../load/load-job.ts'
 import type { LoadPlan } from '../load/load-plan.ts'
 import { FORCED_ROW_SECURITY, KINDS_WITH_VISIBLE_STRINGS, splitEntry } from './list-definitions.ts'

@@ -7,12 +7,12 @@
  * @see https://www.postgresql.org/docs/current/extend-extensions.html
  */
 import pg from 'pg'
-import type { OmissionReason } from '../../../core/omissions.ts'
-import { type Client, queryRows, queryValue } from '../../../postgres/client.ts'
-import { CATALOGS, FIRST_USER_OID, type ObjectKey, toObjectKey } from '../../../postgres/dependencies.ts'
+import type { OmissionReason } from '../../../core/points/omissions.ts'
+import { type Client, queryRows, queryValue } from '../../../postgres/connection/client.ts'
+import { CATALOGS, FIRST_USER_OID, type ObjectKey, toObjectKey } from '../../../postgres/restore/dependencies.ts'
 import { EXTENSIONS } from '../../../postgres/extensions.ts'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
-import { isSafeToQuery } from '../../../postgres/user-code.ts'
+import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
+import { isSafeToQuery } from '../../../postgres/privileges/user-code.ts'
 import type { SourceRelation } from './resolve-selection.ts'
 
 const IS_SAME_COMMAND = `own.deptype <> 'e' and own.xmin = d.xmin and own.cmin = d.cmin`

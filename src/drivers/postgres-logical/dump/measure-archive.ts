@@ -9,9 +9,9 @@ import {
   NUMBER_BYTES,
   parseCopyTarget,
   type TocEntry,
-} from '../../../postgres/dump-toc.ts'
-import { RowDigest } from '../../../postgres/row-digest.ts'
-import { blankAttverOptions } from '../../../postgres/sql.ts'
+} from '../../../postgres/backup/dump-toc.ts'
+import { RowDigest } from '../../../postgres/verify/row-digest.ts'
+import { blankAttverOptions } from '../../../postgres/sql/quote.ts'
 
 export interface DumpStats {
   entries: readonly TocEntry[]

@@ -1,5 +1,5 @@
 /** Decides how many sessions a backup may use to read tables at the same time. */
-import { type Client, queryValue } from '../../../postgres/client.ts'
+import { type Client, queryValue } from '../../../postgres/connection/client.ts'
 
 /** A smaller table does not repay the start of a process, which reads the catalogs again. */
 export const MIN_PARALLEL_BYTES = 32 * 1024 ** 2

@@ -1,7 +1,7 @@
 /** Parses SQL scripts from pg_dump or pg_restore, to summarize their contents and to find statement boundaries. */
 import { createReadStream } from 'node:fs'
-import type { TocEntry } from '../../../postgres/dump-toc.ts'
-import { unquoteIdentifier } from '../../../postgres/sql.ts'
+import type { TocEntry } from '../../../postgres/backup/dump-toc.ts'
+import { unquoteIdentifier } from '../../../postgres/sql/quote.ts'
 
 export interface ScriptSummary {
   bytes: number

@@ -1,7 +1,7 @@
 /** Recognizes the failures of pg_dump that a retry would repeat, and names their cause. */
 import { errors, hasErrorCode, type HoldfastError, messageOf } from '../../../core/errors.ts'
-import { describeConnection, parseConnection } from '../../../postgres/conninfo.ts'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
+import { describeConnection, parseConnection } from '../../../postgres/connection/conninfo.ts'
+import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
 
 /** The permanent causes, each with a pattern for the message of the server or of pg_dump. */
 const PERMANENT_CAUSES: readonly { pattern: RegExp; cause: string; next: string }[] = [

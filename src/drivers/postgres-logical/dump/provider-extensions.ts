@@ -3,12 +3,12 @@
  * these entries, so that they can be restored at the provider. A restore on the worker skips them.
  */
 import { globToRegExp } from '../../../core/format.ts'
-import { type Client, queryColumn, queryRows } from '../../../postgres/client.ts'
-import { listMissingExtensions } from '../../../postgres/collations-and-extensions.ts'
-import { CATALOGS, collectReachable, type ObjectKey, readDependencyGraph, toObjectKey } from '../../../postgres/dependencies.ts'
-import { detectProvider, type Provider } from '../../../postgres/providers.ts'
+import { type Client, queryColumn, queryRows } from '../../../postgres/connection/client.ts'
+import { listMissingExtensions } from '../../../postgres/backup/collations-and-extensions.ts'
+import { CATALOGS, collectReachable, type ObjectKey, readDependencyGraph, toObjectKey } from '../../../postgres/restore/dependencies.ts'
+import { detectProvider, type Provider } from '../../../postgres/server/providers.ts'
 import type { LogicalSourceConfig } from '../config.ts'
-import type { TocEntry } from '../../../postgres/dump-toc.ts'
+import type { TocEntry } from '../../../postgres/backup/dump-toc.ts'
 
 /** The extensions of a database that a restore on the worker skips. */
 interface ProviderExtensions {

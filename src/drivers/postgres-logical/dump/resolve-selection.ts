@@ -5,7 +5,7 @@
  * Here, a table stands for all of its descendants, and the definitions that a selected table needs are dumped with it.
  */
 import { errors } from '../../../core/errors.ts'
-import { type Client, queryRows } from '../../../postgres/client.ts'
+import { type Client, queryRows } from '../../../postgres/connection/client.ts'
 import {
   CATALOGS,
   collectReachable,
@@ -15,16 +15,16 @@ import {
   type ObjectKey,
   readDependencyGraph,
   toObjectKey,
-} from '../../../postgres/dependencies.ts'
+} from '../../../postgres/restore/dependencies.ts'
 import { EXTENSIONS } from '../../../postgres/extensions.ts'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
+import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
 import {
   type DumpSelection,
   listUsedSettings,
   schemaCondition,
   selectionCondition,
   type TableSelection,
-} from '../../../postgres/table-selection.ts'
+} from '../../../postgres/backup/table-selection.ts'
 
 /** A table, view or sequence of the source. */
 export interface SourceRelation {

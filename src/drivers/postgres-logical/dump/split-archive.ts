@@ -5,9 +5,16 @@
 import { open, writeFile } from 'node:fs/promises'
 import { buffer } from 'node:stream/consumers'
 import { errors } from '../../../core/errors.ts'
-import type { Artifact, DumpBlock, Manifest } from '../../../core/records.ts'
-import { BLOCK_TABLE_DATA, createTocParser, encodeNumber, NUMBER_BYTES, parseContents, type TocEntry } from '../../../postgres/dump-toc.ts'
-import { ByteReader } from '../../../process/byte-reader.ts'
+import type { Artifact, DumpBlock, Manifest } from '../../../core/records/schemas.ts'
+import {
+  BLOCK_TABLE_DATA,
+  createTocParser,
+  encodeNumber,
+  NUMBER_BYTES,
+  parseContents,
+  type TocEntry,
+} from '../../../postgres/backup/dump-toc.ts'
+import { ByteReader } from '../../../util/process/byte-reader.ts'
 import type { ByteRange } from '../../../repository/delta/instructions.ts'
 import { readRanges } from '../../../repository/delta/segments.ts'
 import type { ArtifactSource } from '../../../repository/stream/artifact-source.ts'

@@ -5,11 +5,11 @@
  * pg_dump inserts. Large objects keep pg_dump's encoding. split-archive.ts reassembles the archive.
  */
 import { Readable } from 'node:stream'
-import type { Artifact, DumpBlock } from '../../../core/records.ts'
+import type { Artifact, DumpBlock } from '../../../core/records/schemas.ts'
 import type { ChunkWriter } from '../../../repository/delta/chunk-writer.ts'
 import type { ArtifactSink } from '../../../repository/stream/artifact-sink.ts'
 import type { SplitSizes } from '../config.ts'
-import type { RowDigest } from '../../../postgres/row-digest.ts'
+import type { RowDigest } from '../../../postgres/verify/row-digest.ts'
 import type { ArchiveReader, ArchiveVisitor } from './measure-archive.ts'
 import { DATA_ROLE, encodeBlocks, locateBlocks, TOC_ROLE } from './split-archive.ts'
 

@@ -6,8 +6,8 @@
  *
  * @see `xml_out_internal` in PostgreSQL's src/backend/utils/adt/xml.c
  */
-import { type Client, queryRow, queryRows } from '../../../postgres/client.ts'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
+import { type Client, queryRow, queryRows } from '../../../postgres/connection/client.ts'
+import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
 
 /** A column of a table, or a field of a composite type. `name` is quoted for SQL, and `type` is an OID. */
 interface Attribute {

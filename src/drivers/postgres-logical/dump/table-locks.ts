@@ -1,6 +1,6 @@
 /** Checks that the pg_dump processes of a backup have locked the tables of their snapshot, and that they do not block each other. */
 import { errors, type HoldfastError, messageOf } from '../../../core/errors.ts'
-import { type Client, describeConnection, queryColumn, queryRows, withClient } from '../../../postgres/client.ts'
+import { type Client, describeConnection, queryColumn, queryRows, withClient } from '../../../postgres/connection/client.ts'
 import {
   CATALOGS,
   collectReachable,
@@ -9,10 +9,10 @@ import {
   type ObjectKey,
   readDependencyGraph,
   toObjectKey,
-} from '../../../postgres/dependencies.ts'
-import { CATALOG_SETTINGS } from '../../../postgres/session-settings.ts'
-import { watchWhile } from '../../../concurrency/wait.ts'
-import { asPolling } from '../../../concurrency/watchdog.ts'
+} from '../../../postgres/restore/dependencies.ts'
+import { CATALOG_SETTINGS } from '../../../postgres/connection/session-settings.ts'
+import { watchWhile } from '../../../util/concurrency/wait.ts'
+import { asPolling } from '../../../util/concurrency/watchdog.ts'
 import { readColumns } from '../columns.ts'
 
 /**

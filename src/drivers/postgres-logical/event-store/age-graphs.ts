@@ -5,9 +5,9 @@
  * its label, in order of creation. Rows can therefore be loaded only into a graph whose labels have the same numbers as in the backup.
  */
 import { errors, messageOf } from '../../../core/errors.ts'
-import type { Inventory, Manifest } from '../../../core/records.ts'
-import { type Client, queryRows } from '../../../postgres/client.ts'
-import { quoteIdentifier, quoteLiteral } from '../../../postgres/sql.ts'
+import type { Inventory, Manifest } from '../../../core/records/schemas.ts'
+import { type Client, queryRows } from '../../../postgres/connection/client.ts'
+import { quoteIdentifier, quoteLiteral } from '../../../postgres/sql/quote.ts'
 import { formatNames, type Lens, matchesTable } from './lenses.ts'
 
 /** A vertex label (`v`) or edge label (`e`). Its table is `graph.name`. */

@@ -3,11 +3,11 @@
  * watermarks and each lens (the tables that a projector fills).
  */
 import { errors, messageOf } from '../../../core/errors.ts'
-import type { Artifact, Inventory } from '../../../core/records.ts'
-import { type Client, withClient } from '../../../postgres/client.ts'
-import { withTablesOnly } from '../../../postgres/session-settings.ts'
+import type { Artifact, Inventory } from '../../../core/records/schemas.ts'
+import { type Client, withClient } from '../../../postgres/connection/client.ts'
+import { withTablesOnly } from '../../../postgres/connection/session-settings.ts'
 import type { BackupJob } from '../../../driver-kit/job.ts'
-import type { BackupOutput } from '../../../core/driver-results.ts'
+import type { BackupOutput } from '../../../core/records/driver-results.ts'
 import { backUpDatabase } from '../backup.ts'
 import { type EventStoreConfig, listParts } from '../config.ts'
 import type { DumpPart } from '../dump/pg-dump.ts'

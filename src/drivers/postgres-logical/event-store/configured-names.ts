@@ -1,7 +1,7 @@
 /** Checks that every name in the `events` section matches something. Each problem that is returned lists the names that do exist. */
 import { errors } from '../../../core/errors.ts'
-import { type Client, queryColumn } from '../../../postgres/client.ts'
-import { HAS_ONLY_TRUSTED_CODE_SQL, IS_SAFE_TO_QUERY_SQL, SUPERUSERS_SQL, withFamilySql } from '../../../postgres/user-code.ts'
+import { type Client, queryColumn } from '../../../postgres/connection/client.ts'
+import { HAS_ONLY_TRUSTED_CODE_SQL, IS_SAFE_TO_QUERY_SQL, SUPERUSERS_SQL, withFamilySql } from '../../../postgres/privileges/user-code.ts'
 import type { EventsConfig } from '../config.ts'
 import {
   type CatalogTable,

@@ -4,8 +4,8 @@
  */
 import { errors } from '../../../core/errors.ts'
 import { toWarnings, type Warning } from '../../../core/warnings.ts'
-import { queryValue, withClient } from '../../../postgres/client.ts'
-import { dropLogin, formatLoginName } from '../../../postgres/temporary-login.ts'
+import { queryValue, withClient } from '../../../postgres/connection/client.ts'
+import { dropLogin, formatLoginName } from '../../../postgres/privileges/temporary-login.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult } from '../../../driver-kit/driver.ts'
 import type { DriverRestoreOptions } from '../../../driver-kit/job.ts'
 import type { EventStoreConfig } from '../config.ts'

@@ -3,12 +3,12 @@
  * the projectors' positions into the live database in one transaction.
  */
 import { errors } from '../../../core/errors.ts'
-import type { Artifact, Manifest } from '../../../core/records.ts'
-import { type Client, queryColumn, queryRows, queryValue, withClient } from '../../../postgres/client.ts'
-import { digestSettingsSql, digestWithCopy } from '../../../postgres/content-digests.ts'
-import { RowDigest } from '../../../postgres/row-digest.ts'
-import { quoteLiteral } from '../../../postgres/sql.ts'
-import { IS_SAFE_TO_QUERY_SQL, isSafeToWriteSql } from '../../../postgres/user-code.ts'
+import type { Artifact, Manifest } from '../../../core/records/schemas.ts'
+import { type Client, queryColumn, queryRows, queryValue, withClient } from '../../../postgres/connection/client.ts'
+import { digestSettingsSql, digestWithCopy } from '../../../postgres/verify/content-digests.ts'
+import { RowDigest } from '../../../postgres/verify/row-digest.ts'
+import { quoteLiteral } from '../../../postgres/sql/quote.ts'
+import { IS_SAFE_TO_QUERY_SQL, isSafeToWriteSql } from '../../../postgres/privileges/user-code.ts'
 import type { DriverRestoreOptions, RestoreJob } from '../../../driver-kit/job.ts'
 import type { EventStoreConfig } from '../config.ts'
 import { findMissingLabels, type GraphLabel } from './age-graphs.ts'
@@ -33,7 +33,7 @@ import {
 } from './lenses.ts'
 import { type CopyHooks, generateCopyStatements, runPsqlScript } from './lens-script.ts'
 import { buildTriggerToggles, columnAsText, quoteEventNames, quoteQualifiedName } from './sql.ts'
-import { selectDigestMethod } from '../../../core/digest-methods.ts'
+import { selectDigestMethod } from '../../../core/points/digest-methods.ts'
 
 type LensJob = Omit<RestoreJob<EventStoreConfig>, 'dir'>
 

@@ -3,11 +3,11 @@ import { randomUUID } from 'node:crypto'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { errors } from '../../../core/errors.ts'
-import type { DatabaseContent } from '../../../core/records.ts'
-import { prepareConnection, withClient } from '../../../postgres/client.ts'
-import { RowDigest } from '../../../postgres/row-digest.ts'
-import { longRunningEnvironment } from '../../../postgres/session-settings.ts'
-import { startChain } from '../../../process/pipeline.ts'
+import type { DatabaseContent } from '../../../core/records/schemas.ts'
+import { prepareConnection, withClient } from '../../../postgres/connection/client.ts'
+import { RowDigest } from '../../../postgres/verify/row-digest.ts'
+import { longRunningEnvironment } from '../../../postgres/connection/session-settings.ts'
+import { startChain } from '../../../util/process/pipeline.ts'
 
 /** Controls how the rows and sequences of a dump are loaded. Each method returns SQL. */
 export interface CopyHooks {

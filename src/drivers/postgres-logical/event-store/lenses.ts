@@ -1,8 +1,8 @@
 /** Resolves the configured lenses (the tables that projectors derive from the events) to tables, and finds the tables that no lens covers. */
 import { globToRegExp } from '../../../core/format.ts'
 import type { Warning, WarningId } from '../../../core/warnings.ts'
-import { type Client, queryColumn, queryRows } from '../../../postgres/client.ts'
-import { quoteIdentifier, unquoteIdentifier } from '../../../postgres/sql.ts'
+import { type Client, queryColumn, queryRows } from '../../../postgres/connection/client.ts'
+import { quoteIdentifier, unquoteIdentifier } from '../../../postgres/sql/quote.ts'
 import type { EventsConfig } from '../config.ts'
 
 /** An entry of `events.lenses`, with defaults applied. */

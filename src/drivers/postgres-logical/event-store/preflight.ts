@@ -1,5 +1,5 @@
 /** Read-only checks that an event store can be backed up and matches its configuration. */
-import { type Client, withClient } from '../../../postgres/client.ts'
+import { type Client, withClient } from '../../../postgres/connection/client.ts'
 import type { Job, PreflightResult, SourcePreflightCheck } from '../../../driver-kit/job.ts'
 import { adviceCheck, noteCheck, requiredCheck } from '../../../driver-kit/checks.ts'
 import type { EventsConfig, EventStoreConfig } from '../config.ts'

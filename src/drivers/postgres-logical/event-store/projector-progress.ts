@@ -1,7 +1,7 @@
 /** Reads how far a projector has come in each stream of events, so that a rebuild can be observed. */
-import { type Client, queryRows } from '../../../postgres/client.ts'
-import { withTablesOnly } from '../../../postgres/session-settings.ts'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
+import { type Client, queryRows } from '../../../postgres/connection/client.ts'
+import { withTablesOnly } from '../../../postgres/connection/session-settings.ts'
+import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
 import type { EventStream, ProjectorWatermarks } from '../../../applications/rebuild-projection.ts'
 import type { EventsConfig } from '../config.ts'
 import { findColumnProblems, requireNames } from './configured-names.ts'

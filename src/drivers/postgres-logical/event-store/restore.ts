@@ -1,9 +1,9 @@
 /** Restores an event store to a new instance, and rewinds a restored store to a given event number. */
 import { errors, messageOf } from '../../../core/errors.ts'
-import type { Manifest } from '../../../core/records.ts'
+import type { Manifest } from '../../../core/records/schemas.ts'
 import type { Warning } from '../../../core/warnings.ts'
-import { type Client, withClient } from '../../../postgres/client.ts'
-import { withUserSearchPath } from '../../../postgres/session-settings.ts'
+import { type Client, withClient } from '../../../postgres/connection/client.ts'
+import { withUserSearchPath } from '../../../postgres/connection/session-settings.ts'
 import type { ReplayStopTarget, RestoreJob, RestoreOutput } from '../../../driver-kit/job.ts'
 import type { EventsConfig, EventStoreConfig } from '../config.ts'
 import { restoreDatabase } from '../restore.ts'

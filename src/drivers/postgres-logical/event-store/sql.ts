@@ -1,6 +1,6 @@
 /** Builds SQL fragments for the configured tables and columns: quoted names, and statements that disable triggers. */
-import type { Client } from '../../../postgres/client.ts'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
+import type { Client } from '../../../postgres/connection/client.ts'
+import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
 import type { EventsConfig } from '../config.ts'
 
 /** Quotes each part of a dotted name such as `event_core.event_log`. */

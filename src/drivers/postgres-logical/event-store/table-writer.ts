@@ -1,9 +1,9 @@
 /** Selects the role that changes the tables of an event store on a live server, so that their code gains no privileges. */
 import { errors } from '../../../core/errors.ts'
-import { queryRow, queryRows } from '../../../postgres/client.ts'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
-import { createLogin, requireLoginAllowed } from '../../../postgres/temporary-login.ts'
-import { isSafeToWriteSql, SUPERUSERS_SQL } from '../../../postgres/user-code.ts'
+import { queryRow, queryRows } from '../../../postgres/connection/client.ts'
+import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
+import { createLogin, requireLoginAllowed } from '../../../postgres/privileges/temporary-login.ts'
+import { isSafeToWriteSql, SUPERUSERS_SQL } from '../../../postgres/privileges/user-code.ts'
 
 /** The tables to change, as quoted names, and the name for a temporary login. */
 interface TableWrite {

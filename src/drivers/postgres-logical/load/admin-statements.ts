@@ -5,7 +5,7 @@
  * temporary login.
  */
 import { open } from 'node:fs/promises'
-import type { TocEntry } from '../../../postgres/dump-toc.ts'
+import type { TocEntry } from '../../../postgres/backup/dump-toc.ts'
 import { ScriptCursor } from '../dump/parse-sql-script.ts'
 
 export interface AdminStatement {

@@ -1,10 +1,10 @@
 /** Collects the planner statistics of a restored database, which a dump does not contain. */
 import pg from 'pg'
-import { runAllOrStop } from '../../../concurrency/parallel.ts'
+import { runAllOrStop } from '../../../util/concurrency/parallel.ts'
 import { formatShortList } from '../../../core/format.ts'
-import { queryColumn } from '../../../postgres/client.ts'
-import { FIRST_USER_OID } from '../../../postgres/dependencies.ts'
-import { withUserSearchPath } from '../../../postgres/session-settings.ts'
+import { queryColumn } from '../../../postgres/connection/client.ts'
+import { FIRST_USER_OID } from '../../../postgres/restore/dependencies.ts'
+import { withUserSearchPath } from '../../../postgres/connection/session-settings.ts'
 import { type LoadJob, withLoadSession } from './load-job.ts'
 
 /** Analyzing a partitioned table includes its partitions. Autovacuum never analyzes the parent itself. */

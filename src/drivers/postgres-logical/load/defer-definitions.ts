@@ -2,8 +2,8 @@
  * Restores the definitions of an archive, even if the server rejects them until certain rows exist. For example, a column of the
  * type `geography(point, 990001)` needs its row in `spatial_ref_sys`, but pg_dump puts all definitions before all rows.
  */
-import { collectReachable } from '../../../postgres/dependencies.ts'
-import { hasInserts, isLoadedDirectly, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
+import { collectReachable } from '../../../postgres/restore/dependencies.ts'
+import { hasInserts, isLoadedDirectly, qualifiedEntryName, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
 import { runExtensionSteps } from './extension-steps.ts'
 import { listExtensionData, restoreContents, runRestorePass } from './load-archive.ts'
 import { type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'

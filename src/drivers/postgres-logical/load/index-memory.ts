@@ -1,6 +1,6 @@
 /** Repeats a statement of a load that has failed because it had too little `maintenance_work_mem`, or asked for too much memory. */
 import { errors, messageOf } from '../../../core/errors.ts'
-import { type Client, queryValue } from '../../../postgres/client.ts'
+import { type Client, queryValue } from '../../../postgres/connection/client.ts'
 import { parseServerError, type ServerError } from './server-errors.ts'
 
 /** The settings with which a statement needs no dynamic shared memory, and only the memory of one process. */

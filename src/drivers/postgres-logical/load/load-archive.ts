@@ -2,9 +2,9 @@
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors } from '../../../core/errors.ts'
-import type { Manifest } from '../../../core/records.ts'
-import { type Client, queryRow } from '../../../postgres/client.ts'
-import { databaseArgument } from '../../../postgres/conninfo.ts'
+import type { Manifest } from '../../../core/records/schemas.ts'
+import { type Client, queryRow } from '../../../postgres/connection/client.ts'
+import { databaseArgument } from '../../../postgres/connection/conninfo.ts'
 import {
   type ArchiveSection,
   hasInserts,
@@ -12,8 +12,8 @@ import {
   patchArchiveFile,
   qualifiedEntryName,
   type TocEntry,
-} from '../../../postgres/dump-toc.ts'
-import { unquoteIdentifier } from '../../../postgres/sql.ts'
+} from '../../../postgres/backup/dump-toc.ts'
+import { unquoteIdentifier } from '../../../postgres/sql/quote.ts'
 import type { RestoreJob } from '../../../driver-kit/job.ts'
 import { findSplitArchive, readTocEntries } from '../dump/split-archive.ts'
 import { rethrowOutOfMemory } from './index-memory.ts'

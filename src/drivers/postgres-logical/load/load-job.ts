@@ -1,18 +1,23 @@
 /** Describes one load of a dump into a running server, and opens the sessions that perform it. */
 import { join } from 'node:path'
 import { errors } from '../../../core/errors.ts'
-import { type Client, prepareConnection, withClient } from '../../../postgres/client.ts'
-import { parseConnection, withDatabase } from '../../../postgres/conninfo.ts'
-import { describeEntry, type TocEntry } from '../../../postgres/dump-toc.ts'
-import { giveTreeToPostgres, sandboxPostgres } from '../../../postgres/isolated-instance.ts'
-import { isBehindPooler } from '../../../postgres/poolers.ts'
+import { type Client, prepareConnection, withClient } from '../../../postgres/connection/client.ts'
+import { parseConnection, withDatabase } from '../../../postgres/connection/conninfo.ts'
+import { describeEntry, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
+import { giveTreeToPostgres, sandboxPostgres } from '../../../postgres/instance/isolated-instance.ts'
+import { isBehindPooler } from '../../../postgres/connection/poolers.ts'
 import { parseMajorVersion } from '../../../postgres/programs.ts'
-import type { RoleMapping } from '../../../postgres/role-mapping.ts'
-import { NO_TRIGGERS_FOR_SUPERUSER, pooledEnvironment, programEnvironment, psqlSession } from '../../../postgres/session-settings.ts'
-import type { TemporaryLogin } from '../../../postgres/temporary-login.ts'
-import { run } from '../../../process/run.ts'
-import type { Command } from '../../../process/command.ts'
-import { SCRATCH_USER } from '../../../process/launch.ts'
+import type { RoleMapping } from '../../../postgres/sql/role-mapping.ts'
+import {
+  NO_TRIGGERS_FOR_SUPERUSER,
+  pooledEnvironment,
+  programEnvironment,
+  psqlSession,
+} from '../../../postgres/connection/session-settings.ts'
+import type { TemporaryLogin } from '../../../postgres/privileges/temporary-login.ts'
+import { run } from '../../../util/process/run.ts'
+import type { Command } from '../../../util/process/command.ts'
+import { SCRATCH_USER } from '../../../util/process/launch.ts'
 import type { RestoreJob } from '../../../driver-kit/job.ts'
 import type { LogicalSourceConfig } from '../config.ts'
 import { readRecordedSource } from '../database-info.ts'

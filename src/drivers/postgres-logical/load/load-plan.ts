@@ -1,9 +1,9 @@
 /** The types of the plan for a load into a live server, which plan-load.ts makes. */
 import type { Warning } from '../../../core/warnings.ts'
-import type { TocEntry } from '../../../postgres/dump-toc.ts'
-import type { LoginRights } from '../../../postgres/login-rights.ts'
-import type { RoleMapping } from '../../../postgres/role-mapping.ts'
-import type { DatabaseProperties, DatabaseSetting } from '../../../postgres/server-settings.ts'
+import type { TocEntry } from '../../../postgres/backup/dump-toc.ts'
+import type { LoginRights } from '../../../postgres/privileges/login-rights.ts'
+import type { RoleMapping } from '../../../postgres/sql/role-mapping.ts'
+import type { DatabaseProperties, DatabaseSetting } from '../../../postgres/server/server-settings.ts'
 import type { DatabaseTarget, TargetJob } from '../restore-target.ts'
 
 /** What a load creates and leaves out, and what the operator is told about it. */

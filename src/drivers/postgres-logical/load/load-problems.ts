@@ -1,6 +1,6 @@
 /** Defines the problems that a load of a dump reports, and formats them for people. Performs no I/O. */
 import type { Warning } from '../../../core/warnings.ts'
-import { describeEntry, type TocEntry } from '../../../postgres/dump-toc.ts'
+import { describeEntry, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
 import { isDenied, isUndefined, type ServerError } from './server-errors.ts'
 
 /** A definition or table data that the server rejected. */

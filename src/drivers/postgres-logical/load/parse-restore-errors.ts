@@ -5,11 +5,11 @@
  * message is therefore only used to look up an archive entry, and is never run.
  */
 import { errors } from '../../../core/errors.ts'
-import type { Client } from '../../../postgres/client.ts'
-import { hasInserts, isLoadedDirectly, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
-import type { Command } from '../../../process/command.ts'
-import { run } from '../../../process/run.ts'
+import type { Client } from '../../../postgres/connection/client.ts'
+import { hasInserts, isLoadedDirectly, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
+import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
+import type { Command } from '../../../util/process/command.ts'
+import { run } from '../../../util/process/run.ts'
 import { type LoadTarget, withLoadSession } from './load-job.ts'
 import { rebuildOwnerStatement } from './restricted-owners.ts'
 import { deleteLoadedRows, hasNoLoadedRows, queryByName, type RejectedDefinition } from './retry-failed.ts'

@@ -1,8 +1,8 @@
 /** Decides which owner, privileges and settings a restored database gets on a live server, and tries beforehand which ones the login may set. */
 import pg from 'pg'
-import { type Client, queryColumn, queryValue, withClient } from '../../../postgres/client.ts'
-import { type DatabaseProperties, type DatabaseSetting, splitLibraryList } from '../../../postgres/server-settings.ts'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
+import { type Client, queryColumn, queryValue, withClient } from '../../../postgres/connection/client.ts'
+import { type DatabaseProperties, type DatabaseSetting, splitLibraryList } from '../../../postgres/server/server-settings.ts'
+import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
 import { applySetting, describeRejectedSetting } from '../database-properties.ts'
 import type { LoadPlan, PlanRequest } from './load-plan.ts'
 import { DATABASE_OWNER } from './plan-roles.ts'

@@ -2,9 +2,9 @@
  * Creates a table that the server has rejected in a reduced form, so that its rows can be loaded. A column whose type is missing becomes
  * text. A default, collation, generated column or CHECK constraint that the server rejects is left out.
  */
-import { type Client, queryValue } from '../../../postgres/client.ts'
-import type { TocEntry } from '../../../postgres/dump-toc.ts'
-import { joinTableDefinition, splitTableDefinition } from '../../../postgres/sql-text.ts'
+import { type Client, queryValue } from '../../../postgres/connection/client.ts'
+import type { TocEntry } from '../../../postgres/backup/dump-toc.ts'
+import { joinTableDefinition, splitTableDefinition } from '../../../postgres/sql/sql-text.ts'
 import { type LoadJob, withLoadSession } from './load-job.ts'
 import { trySql } from './retry-failed.ts'
 import type { Loss } from './load-problems.ts'

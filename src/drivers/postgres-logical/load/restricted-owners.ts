@@ -2,9 +2,9 @@
  * Restores the owners that stock PostgreSQL refuses. Only a superuser may become the owner of an event trigger or a foreign-data wrapper, but
  * providers exempt their administrator, and an owner can lose the attribute later.
  */
-import type { TocEntry } from '../../../postgres/dump-toc.ts'
-import type { RoleMap } from '../../../postgres/role-mapping.ts'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
+import type { TocEntry } from '../../../postgres/backup/dump-toc.ts'
+import type { RoleMap } from '../../../postgres/sql/role-mapping.ts'
+import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
 
 /** Returns the warning for an object on a live server that stays with the login, with the statements that give it to its owner. */
 export function describeRefusedOwner({ kind, name, owner }: TocEntry, roles: RoleMap): string {

@@ -5,11 +5,11 @@
  * database's search path. A constraint that existing rows violate is added as NOT VALID. Remaining failures are returned as problems.
  */
 import { errors, messageOf } from '../../../core/errors.ts'
-import { type Client, queryColumn } from '../../../postgres/client.ts'
-import { hasInserts, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/dump-toc.ts'
-import { withUserSearchPath } from '../../../postgres/session-settings.ts'
-import { quoteIdentifier } from '../../../postgres/sql.ts'
-import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../../../postgres/run-as-owner.ts'
+import { type Client, queryColumn } from '../../../postgres/connection/client.ts'
+import { hasInserts, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
+import { withUserSearchPath } from '../../../postgres/connection/session-settings.ts'
+import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
+import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../../../postgres/privileges/run-as-owner.ts'
 import { isInertDefinition, MAY_LOGIN_EXECUTE_SQL } from './admin-statements.ts'
 import { rethrowOutOfMemory, withRequiredMemory } from './index-memory.ts'
 import { type LoadJob, type LoadTarget, withLoadSession } from './load-job.ts'

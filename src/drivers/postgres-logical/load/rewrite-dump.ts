@@ -2,10 +2,10 @@
 import { createReadStream, createWriteStream } from 'node:fs'
 import { rename } from 'node:fs/promises'
 import { pipeline } from 'node:stream/promises'
-import { listNewKeywords } from '../../../postgres/keywords.ts'
+import { listNewKeywords } from '../../../postgres/sql/keywords.ts'
 import { parseMajorVersion, readServerVersion } from '../../../postgres/programs.ts'
-import { mapRoles } from '../../../postgres/role-mapping.ts'
-import { quoteWords } from '../../../postgres/sql-text.ts'
+import { mapRoles } from '../../../postgres/sql/role-mapping.ts'
+import { quoteWords } from '../../../postgres/sql/sql-text.ts'
 import { ScriptCursor } from '../dump/parse-sql-script.ts'
 import type { LoadJob } from './load-job.ts'
 

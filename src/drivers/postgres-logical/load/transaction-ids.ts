@@ -3,9 +3,9 @@
  * in this order, as with an outbox, would get no new rows.
  */
 import { formatShortList } from '../../../core/format.ts'
-import { queryRows, queryValue } from '../../../postgres/client.ts'
-import { FIRST_USER_OID } from '../../../postgres/dependencies.ts'
-import { describeEntry, type TocEntry } from '../../../postgres/dump-toc.ts'
+import { queryRows, queryValue } from '../../../postgres/connection/client.ts'
+import { FIRST_USER_OID } from '../../../postgres/restore/dependencies.ts'
+import { describeEntry, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
 import { type LoadJob, withLoadSession } from './load-job.ts'
 
 /** Matches a call that returns a transaction ID or a WAL position, in JavaScript and in SQL. */

@@ -2,7 +2,7 @@
  * Checks the pages that a delta is about to skip. A verification cannot do that, because the delta takes their digest from the page index.
  * The checks do not rely on the scan that found the pages unchanged.
  */
-import { RowDigest } from '../../../postgres/row-digest.ts'
+import { RowDigest } from '../../../postgres/verify/row-digest.ts'
 import type { SourceRelation } from '../dump/resolve-selection.ts'
 import { BYTES, countRanges, type IndexedTable, ROWS, sumDigests, sumRanges } from './page-index.ts'
 import type { PageSession } from './page-session.ts'

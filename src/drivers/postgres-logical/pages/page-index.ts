@@ -3,8 +3,8 @@
  * and a delta only the ranges that it has read. Both are stored inside the chunk index, so a worker reads them without an age identity, and no
  * restore needs them.
  */
-import type { PageViolation } from '../../../core/page-report.ts'
-import type { Artifact } from '../../../core/records.ts'
+import type { PageViolation } from '../../../core/points/page-report.ts'
+import type { Artifact } from '../../../core/records/schemas.ts'
 import type { Attachment } from '../../../repository/delta/chunk-index.ts'
 import { findSplitArchive, type LocatedBlock } from '../dump/split-archive.ts'
 

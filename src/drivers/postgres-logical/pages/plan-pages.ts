@@ -1,7 +1,7 @@
 /** Decides whether a backup records or skips pages, and reports the outcome. */
-import { canBeBase } from '../../../core/delta-policy.ts'
-import { ALL_TABLES, describeViolation, type PageReport } from '../../../core/page-report.ts'
-import { type Client, closeSession } from '../../../postgres/client.ts'
+import { canBeBase } from '../../../core/points/delta-policy.ts'
+import { ALL_TABLES, describeViolation, type PageReport } from '../../../core/points/page-report.ts'
+import { type Client, closeSession } from '../../../postgres/connection/client.ts'
 import { countFreeSlots } from '../dump/parallel-limits.ts'
 import type { DumpJob } from '../dump/pg-dump.ts'
 import type { SourceRelation } from '../dump/resolve-selection.ts'

@@ -2,10 +2,10 @@
  * Builds the page index of a full backup. pg_dump writes a table in physical order, so the number of rows in each range of pages tells where
  * that range is in the COPY text. Also tests the rule for unchanged pages against the previous index.
  */
-import { createSemaphore } from '../../../concurrency/semaphore.ts'
+import { createSemaphore } from '../../../util/concurrency/semaphore.ts'
 import { messageOf } from '../../../core/errors.ts'
-import { isLoadedDirectly, isolateEntries, type TocEntry } from '../../../postgres/dump-toc.ts'
-import type { RowDigest } from '../../../postgres/row-digest.ts'
+import { isLoadedDirectly, isolateEntries, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
+import type { RowDigest } from '../../../postgres/verify/row-digest.ts'
 import type { ArchiveReader } from '../dump/measure-archive.ts'
 import type { ArchiveRecorder } from '../dump/store-archive.ts'
 import { type LargeTables, matchIndex, type PagedTable } from './conditions.ts'

@@ -1,5 +1,5 @@
 /** Builds the patch with which a delta updates the page index of one table. */
-import type { RowDigest } from '../../../postgres/row-digest.ts'
+import type { RowDigest } from '../../../postgres/verify/row-digest.ts'
 import { BYTES, DIGEST_ONE, DIGEST_TWO, PATCH_FIELDS, ROWS, type TablePatch } from './page-index.ts'
 import type { RangeRun } from './scan-pages.ts'
 

@@ -1,8 +1,8 @@
 /** Stores the rows of large tables in a delta: reads the changed ranges of pages, and refers to its chain for the others. */
 import { errors } from '../../../core/errors.ts'
-import type { Artifact, DumpBlock } from '../../../core/records.ts'
-import { BLOCK_TABLE_DATA, parseCopyTarget } from '../../../postgres/dump-toc.ts'
-import { addRowDigests, RowDigest } from '../../../postgres/row-digest.ts'
+import type { Artifact, DumpBlock } from '../../../core/records/schemas.ts'
+import { BLOCK_TABLE_DATA, parseCopyTarget } from '../../../postgres/backup/dump-toc.ts'
+import { addRowDigests, RowDigest } from '../../../postgres/verify/row-digest.ts'
 import type { ChunkWriter } from '../../../repository/delta/chunk-writer.ts'
 import { getSplitSizes } from '../config.ts'
 import { type ArchiveReader, type DumpStats, openArchive } from '../dump/measure-archive.ts'

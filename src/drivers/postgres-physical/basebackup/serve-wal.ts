@@ -7,9 +7,9 @@
 import { chmod, readdir, rename, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { parseSegmentName, segmentName } from '../../../core/wal-lsns.ts'
-import { giveToPostgres, makePostgresFolder } from '../../../postgres/isolated-instance.ts'
-import { pathExists } from '../../../filesystem/missing-files.ts'
+import { parseSegmentName, segmentName } from '../../../core/wal/lsns.ts'
+import { giveToPostgres, makePostgresFolder } from '../../../postgres/instance/isolated-instance.ts'
+import { pathExists } from '../../../util/filesystem/missing-files.ts'
 import type { WalArchive } from '../engine.ts'
 import { quoteCommandWord } from '../recovery-settings.ts'
 

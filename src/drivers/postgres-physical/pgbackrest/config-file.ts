@@ -2,8 +2,8 @@
 import { readFile, writeFile } from 'node:fs/promises'
 import { text } from 'node:stream/consumers'
 import { errors } from '../../../core/errors.ts'
-import type { EngineBackupReference, Manifest } from '../../../core/records.ts'
-import { giveToPostgres, makePostgresFolder } from '../../../postgres/isolated-instance.ts'
+import type { EngineBackupReference, Manifest } from '../../../core/records/schemas.ts'
+import { giveToPostgres, makePostgresFolder } from '../../../postgres/instance/isolated-instance.ts'
 import type { ArtifactSource } from '../../../repository/stream/artifact-source.ts'
 
 type Settings = Record<string, string>

@@ -1,9 +1,9 @@
 /** The pgBackRest engine. Its recovery points reference backups in a pgBackRest repository, which also holds the WAL. */
 import { hasErrorCode } from '../../../core/errors.ts'
-import type { RecoveryWindows } from '../../../core/pitr-plan.ts'
+import type { RecoveryWindows } from '../../../core/wal/pitr-plan.ts'
 import { createSilentContext } from '../../../core/progress.ts'
-import type { Manifest, VerificationCheck } from '../../../core/records.ts'
-import { parseConnection } from '../../../postgres/client.ts'
+import type { Manifest, VerificationCheck } from '../../../core/records/schemas.ts'
+import { parseConnection } from '../../../postgres/connection/client.ts'
 import type { PointInTime, StoredPointLister } from '../../../driver-kit/capabilities.ts'
 import type { ReplayStopTarget, SourcePreflightCheck } from '../../../driver-kit/job.ts'
 import { equalCheck, requiredCheck, warningCheck } from '../../../driver-kit/checks.ts'

@@ -1,6 +1,6 @@
 /** Imports existing pgBackRest backups as recovery points. The backups stay in the pgBackRest repository and are not copied. */
 import { errors } from '../../../core/errors.ts'
-import { IMPORTED_TAG } from '../../../core/ids.ts'
+import { IMPORTED_TAG } from '../../../core/points/ids.ts'
 import type { ImportableBackup, Importer, ImportScanResult } from '../../../driver-kit/capabilities.ts'
 import type { PgbackrestConfig } from '../config.ts'
 import { describeBackup, listPageWarnings } from './backup.ts'

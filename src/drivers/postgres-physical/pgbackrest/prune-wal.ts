@@ -1,8 +1,8 @@
 /** Prunes WAL that is older than the point-in-time recovery window, except the WAL that remaining backups need to become consistent. */
 import type { ArchiveExpiry } from '../../../contract/results.ts'
 import { parseDurationMs } from '../../../core/format.ts'
-import type { Manifest } from '../../../core/records.ts'
-import { type ArchivedBackup, listWindowBaseLabels, planWalExpiry } from '../../../core/wal-retention.ts'
+import type { Manifest } from '../../../core/records/schemas.ts'
+import { type ArchivedBackup, listWindowBaseLabels, planWalExpiry } from '../../../core/wal/wal-retention.ts'
 import type { WalRetentionRequest } from '../../../driver-kit/capabilities.ts'
 import type { StanzaBackup } from './client.ts'
 import { listDatabaseSystems, type Stanza } from './stanza.ts'

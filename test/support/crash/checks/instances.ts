@@ -1,6 +1,6 @@
 /** Checks that a run left none of the temporary instances that restores and verifications create. */
 import { join } from 'node:path'
-import { processesIn } from '../../../../src/process/find-processes.ts'
+import { processesIn } from '../../../../src/util/process/find-processes.ts'
 import { listScratchDir } from '../../scratch-dir.ts'
 
 /** Lists unexpected directories and processes in `scratchDir`. `kept` names the instances that are meant to remain. */

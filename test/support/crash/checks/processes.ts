@@ -1,6 +1,6 @@
 /** Finds processes started by a crash run's workers, including orphans. */
 import { readdir, readFile, readlink } from 'node:fs/promises'
-import { until } from '../../../../src/concurrency/wait.ts'
+import { until } from '../../../../src/util/concurrency/wait.ts'
 import { CRASH_ENV } from '../plan.ts'
 
 /**

@@ -10,7 +10,7 @@ import {
   sourcePrefix,
 } from '../../../../src/repository/catalog/layout.ts'
 import { messageOf } from '../../../../src/core/errors.ts'
-import type { Manifest, PointSummary } from '../../../../src/core/records.ts'
+import type { Manifest, PointSummary } from '../../../../src/core/records/schemas.ts'
 import { readAndDiscardArtifact } from '../../../../src/repository/stream/artifact-source.ts'
 import type { Store } from '../../../../src/repository/stores/store.ts'
 import type { Lane } from '../stage.ts'

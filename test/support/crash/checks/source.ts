@@ -1,5 +1,5 @@
 /** Checks that a run left no sessions, slots, prepared transactions or databases on a source's server. */
-import { until } from '../../../../src/concurrency/wait.ts'
+import { until } from '../../../../src/util/concurrency/wait.ts'
 import type { Row } from '../../../../scripts/toolbox/postgres.ts'
 
 export interface Server {

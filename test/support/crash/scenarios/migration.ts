@@ -1,6 +1,6 @@
 /** Crash scenario for a migration: it must either complete or be rolled back entirely. */
 import { findProgram } from '../../../../scripts/toolbox/find.ts'
-import { run } from '../../../../src/process/run.ts'
+import { run } from '../../../../src/util/process/run.ts'
 import { formatErrorChain } from '../../../../scripts/error-chain.ts'
 import { uniqueId, type Scenario } from '../scenario.ts'
 import { commonProblems, listPointIds, workflowStarter, type SetMember } from './common.ts'

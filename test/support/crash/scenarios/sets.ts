@@ -2,7 +2,7 @@
 import { createSetActivities } from '../../../../activities/backup/sets.ts'
 import type { Services } from '../../../../activities/runtime/services.ts'
 import type { BackupSetResult } from '../../../../src/contract/results.ts'
-import type { SetRecord } from '../../../../src/core/sets.ts'
+import type { SetRecord } from '../../../../src/core/points/sets.ts'
 import { formatErrorChain } from '../../../../scripts/error-chain.ts'
 import type { Scenario } from '../scenario.ts'
 import type { RoundResult, Lane } from '../stage.ts'

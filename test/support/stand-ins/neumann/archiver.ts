@@ -1,5 +1,5 @@
 /** Runs archive_command on the leader for each segment in order, retrying until it exits with 0. */
-import { run } from '../../../../src/process/run.ts'
+import { run } from '../../../../src/util/process/run.ts'
 import { messageOf } from '../../../../src/core/errors.ts'
 import type { Segment } from './log.ts'
 import type { Raft } from './raft.ts'

@@ -1,8 +1,8 @@
 /** One node of the stand-in for Neumann as a process that can be stopped, killed and started again. */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { type Daemon, startDaemon } from '../../../../src/process/run.ts'
-import { until } from '../../../../src/concurrency/wait.ts'
+import { type Daemon, startDaemon } from '../../../../src/util/process/run.ts'
+import { until } from '../../../../src/util/concurrency/wait.ts'
 import type { Fault } from './faults.ts'
 
 export interface NeumannNode {

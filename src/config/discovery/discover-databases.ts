@@ -1,0 +1,179 @@
+/** Compares the databases of each server source with its inventory, and records the changes in the repositories. */
+import { setTimeout as delay } from 'node:timers/promises'
+import { isDeepStrictEqual } from 'node:util'
+import { getConfigEntry } from '../lookup.ts'
+import { type Config, isDump, type LogicalSourceConfig, type ServerSource } from '../schema.ts'
+import {
+  assignSourceNames,
+  buildDatabaseSource,
+  expandServerSources,
+  getDatabaseOverrides,
+  isExcluded,
+  listInventoryRepositories,
+  listOrdinarySources,
+} from './server-sources.ts'
+import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
+import { newestFirst } from '../../core/points/select-point.ts'
+import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
+import { parseConnection } from '../../postgres/connection/conninfo.ts'
+import { type DatabaseListing, isResting, listDatabases } from '../../postgres/server/list-databases.ts'
+import { formatAddress, isSameServer } from '../../postgres/privileges/login-rights.ts'
+import { listUsedSettings } from '../../postgres/backup/table-selection.ts'
+import type { Catalog } from '../../repository/catalog/catalog.ts'
+import type { InventoryEntry } from '../../repository/catalog/database-inventory.ts'
+import { loadInventories } from './load-inventories.ts'
+
+const LIST_TIMEOUT_MS = 20_000
+const COPY_WAIT_MS = 5_000
+
+/** The services of a configuration whose `sources` are those of `listWrittenSources`, so that a server source has a connection too. */
+interface DiscoveryServices {
+  catalog(repository: string): Promise<Catalog>
+  liveConnection(source: string): Promise<string>
+}
+
+/**
+ * Gives each new database a source, and marks the databases that were dropped or have come back. Only a server's answer changes its
+ * inventory. Safe to run in several processes at once. Never throws.
+ *
+ * @returns The current configuration, which is `previous` itself if nothing has changed, and a message for each server that was not checked.
+ */
+export async function discoverDatabases(previous: Config, services: DiscoveryServices): Promise<{ config: Config; problems: string[] }> {
+  let config = await loadInventories(previous)
+  const problems: string[] = []
+  for (const [name, server] of config.serverSources ?? []) {
+    // After a total loss, the server's databases are not back yet.
+    if (server.settings.awaitingRecovery) continue
+    try {
+      const entries = await planInventory(config, services, name, server)
+      const isChanged = !isDeepStrictEqual(entries, server.inventory?.databases)
+      config = await saveInventory(config, services, name, isChanged ? entries : undefined)
+    } catch (error) {
+      if (hasErrorCode(error, 'BUSY')) config = await loadInventories(config)
+      else problems.push(`${name}: ${messageOf(error)}`)
+    }
+  }
+  return { config, problems }
+}
+
+/**
+ * Records that the database of a source was dropped on purpose, which closes its incident. Idempotent.
+ *
+ * @throws INPUT_INVALID if no server source has found that the database is dropped.
+ */
+export async function acceptDrop(
+  config: Config,
+  services: Pick<DiscoveryServices, 'catalog'>,
+  source: string,
+  by: { actor: string; reason?: string },
+): Promise<void> {
+  const found = config.discovered?.get(source)
+  if (!found?.droppedAt)
+    throw errors.inputInvalid(`${source} is not the source of a dropped database of a server source`, {
+      object: source,
+      next: 'holdfast status names the dropped databases, up to a minute after the drop',
+    })
+  if (found.dropAccepted) return
+  const dropAccepted = { at: new Date().toISOString(), ...by }
+  const entries = config.serverSources?.get(found.server)?.inventory?.databases ?? []
+  const changed = entries.map((entry) => (entry.source === source ? { ...entry, dropAccepted } : entry))
+  await saveInventory(config, services, found.server, changed)
+}
+
+/** Stores `entries`, if given, as the next version of an inventory, and copies the newest version to each repository that lacks it. */
+async function saveInventory(config: Config, { catalog }: Pick<DiscoveryServices, 'catalog'>, name: string, entries?: InventoryEntry[]) {
+  const { settings, inventory: previous } = getConfigEntry('server source', Object.fromEntries(config.serverSources ?? []), name)
+  const inventory = entries ? await (await catalog(settings.repository)).appendInventory(name, entries, previous) : previous
+
+  // The status reports a repository that fails, and the next discovery repeats the copy. A silent one must not delay the new sources.
+  const copy = async (repository: string) => inventory && (await catalog(repository)).copyInventory(inventory)
+  const copying = Promise.allSettled(listInventoryRepositories(settings).map(copy))
+  await Promise.race([copying, delay(COPY_WAIT_MS, undefined, { ref: false })])
+  return entries
+    ? expandServerSources(config, new Map(config.serverSources).set(name, { settings, inventory, problem: undefined }))
+    : config
+}
+
+/** Returns the entries that the inventory of a server source should have now. */
+async function planInventory(config: Config, services: DiscoveryServices, name: string, server: ServerSource): Promise<InventoryEntry[]> {
+  const { settings, inventory, problem } = server
+  if (problem !== undefined) throw new Error(problem)
+  const known = inventory?.databases ?? []
+  const connection = await services.liveConnection(name)
+  if (inventory && isResting(connection)) return known
+  const fallbacks = known.flatMap(({ database, droppedAt }) => (droppedAt ? [] : database))
+  const listing = await listDatabases(connection, { fallbacks, signal: AbortSignal.timeout(LIST_TIMEOUT_MS) })
+  const databases = [
+    ...new Set([...known.map(({ database }) => database), ...listing.eligible.filter((found) => !isExcluded(settings, found))]),
+  ]
+
+  // A database takes the name of an ordinary source that backs up all of it. It loses its name only to a source of other data.
+  const { listed, unrelated } = await classifyOrdinarySources(config, services, connection, databases)
+  const isLost = (source: string) => unrelated.has(source) || (config.discovered?.get(source)?.server ?? name) !== name
+  const names = new Map(known.flatMap(({ database, source }) => (isLost(source) ? [] : [[database, source] as const])))
+  for (const [source, database] of listed) if (listed.get(names.get(database) ?? '') !== database) names.set(database, source)
+  for (const [database, source] of names) if ((listed.get(source) ?? database) !== database) names.delete(database)
+
+  const taken = new Set(listTakenNames(config))
+  const isFree = async (source: string, database: string) =>
+    !taken.has(source) && !(await hasBackupsOfOtherData(services, buildDatabaseSource(settings, database), source, database))
+  const assigned = await assignSourceNames(
+    databases.filter((database) => !names.has(database)),
+    isFree,
+  )
+
+  const entries = new Map(known.map((entry) => [entry.database, entry]))
+  return databases.map((database) => {
+    const source = names.get(database) ?? (assigned.get(database) as string)
+    return isMissing(settings, listing, database)
+      ? { droppedAt: new Date().toISOString(), ...entries.get(database), database, source }
+      : { database, source }
+  })
+}
+
+/** A database with its own connection may be on another server, and one that awaits its recovery is expected to be absent. */
+const isMissing = (settings: LogicalSourceConfig, { existing }: DatabaseListing, database: string): boolean => {
+  const { connection, awaitingRecovery } = getDatabaseOverrides(settings, database)
+  return !existing.includes(database) && connection === undefined && !awaitingRecovery
+}
+
+/** Runs and incidents are named after sources, sets and failover groups alike. */
+const listTakenNames = ({ sources, sets, failoverGroups, serverSources }: Config): string[] => [
+  ...Object.keys({ ...sources, ...sets, ...failoverGroups }),
+  ...Array.from(serverSources ?? [], ([name, { inventory }]) => [name, ...(inventory?.databases ?? []).map(({ source }) => source)]).flat(),
+]
+
+/**
+ * Finds out which ordinary sources dump one of `databases` as a whole, on the server of `connection`.
+ *
+ * @returns `listed` has the database of each such source, and `unrelated` the sources that back up other data or only a part. A source
+ *   is in neither if this worker lacks its secret.
+ */
+async function classifyOrdinarySources(config: Config, services: DiscoveryServices, connection: string, databases: string[]) {
+  const listed = new Map<string, string>()
+  const unrelated = new Set<string>()
+  for (const [name, source] of Object.entries(listOrdinarySources(config))) {
+    const other = isDump(source) && listUsedSettings(source).length === 0 ? await services.liveConnection(name).catch(() => undefined) : ''
+    if (other === undefined) continue
+    const { user = '', dbname = user } = parseConnection(other)
+    if (databases.includes(dbname) && (await isOnServer(connection, other, source.host))) listed.set(name, dbname)
+    else unrelated.add(name)
+  }
+  return { listed, unrelated }
+}
+
+/** The address of a source with a `host` may be valid only there, so this worker does not log in with it. */
+const isOnServer = async (connection: string, other: string, host: string | undefined): Promise<boolean> =>
+  formatAddress(connection) === formatAddress(other) || (host === undefined && isSameServer(connection, other))
+
+/**
+ * Returns true if a name has recovery points that are not dumps of this database, such as those of a retired source. If the inventory is
+ * lost, this check also gives each database its former name again.
+ */
+async function hasBackupsOfOtherData(services: DiscoveryServices, settings: LogicalSourceConfig, source: string, database: string) {
+  const catalog = await services.catalog(settings.repository)
+  const [newest] = (await catalog.listPoints(source)).toSorted(newestFirst)
+  if (!newest) return false
+  const { manifest } = await catalog.readManifest(source, newest.id)
+  return manifest.driver !== settings.driver || readRecordedSource(manifest).database.name !== database
+}

@@ -1,0 +1,59 @@
+/** Reads the inventories of the server sources from the repositories, and adds their databases to a configuration. Needs no database server. */
+import { isDeepStrictEqual } from 'node:util'
+import { until } from '../../util/concurrency/wait.ts'
+import { viewConfigAsOf } from '../as-of.ts'
+import { getConfigEntry } from '../lookup.ts'
+import type { Config, ServerSource } from '../schema.ts'
+import { expandServerSources, listInventoryRepositories } from './server-sources.ts'
+import { messageOf } from '../../core/errors.ts'
+import { type DatabaseInventory, findInventory } from '../../repository/catalog/database-inventory.ts'
+import { createVerifier } from '../../repository/catalog/signing.ts'
+import { openStore } from '../../repository/stores/open.ts'
+
+/** How often a running process looks for new and dropped databases. */
+export const DISCOVERY_INTERVAL_MS = 30_000
+const READ_TIMEOUT_MS = 8_000
+
+/**
+ * Returns the configuration with a source for each database that the repositories record. Returns `config` itself if nothing has changed.
+ * Never throws: an unreadable inventory is reported in `problem` of its server source.
+ *
+ * @param options - `asOf` reads the inventories of that time. `known` is an earlier configuration of this process. Its inventories are
+ *   kept unless a repository has newer ones, so that neither an outage nor a hidden record removes a source.
+ */
+export async function loadInventories(config: Config, { asOf, known = config }: { asOf?: string; known?: Config } = {}): Promise<Config> {
+  if (!config.serverSources) return config
+  const load = async ([name, { settings }]: [string, ServerSource]): Promise<[string, ServerSource]> => {
+    const { found, problem } = await readNewest(viewConfigAsOf(config, asOf), name, listInventoryRepositories(settings))
+    const inventory = selectNewest([found, known.serverSources?.get(name)?.inventory])
+    return [name, { settings, inventory, problem: inventory ? undefined : problem }]
+  }
+  const serverSources = new Map(await Promise.all(Array.from(config.serverSources, load)))
+  return config.discovered && isDeepStrictEqual(serverSources, config.serverSources) ? config : expandServerSources(config, serverSources)
+}
+
+const selectNewest = (inventories: (DatabaseInventory | undefined)[]): DatabaseInventory | undefined =>
+  inventories.filter((inventory) => inventory !== undefined).sort((a, b) => b.number - a.number)[0]
+
+/** Reads the first repository, which receives each version first. The others count only if it is unreadable or has no inventory. */
+async function readNewest(config: Config, server: string, [own, ...replicas]: [string, ...string[]]) {
+  const read = (repository: string): Promise<{ found?: DatabaseInventory; problem?: string }> =>
+    until(async () => ({ found: await readInventory(config, server, repository) }), {
+      timeoutMs: READ_TIMEOUT_MS,
+      label: `the repository ${repository}`,
+    }).catch((error: unknown) => ({ problem: messageOf(error) }))
+  const { found, problem } = await read(own)
+  return { found: found ?? selectNewest((await Promise.all(replicas.map(read))).map((copy) => copy.found)), problem }
+}
+
+async function readInventory(config: Config, server: string, repository: string): Promise<DatabaseInventory | undefined> {
+  const store = await openStore(repository, getConfigEntry('repository', config.repositories, repository))
+  try {
+    const found = await findInventory({ store, verifier: createVerifier(config.signing.publicKeys) }, server)
+    // An unmounted disk looks like a repository without an inventory.
+    if (!found) await store.checkId?.()
+    return found
+  } finally {
+    store.close()
+  }
+}

@@ -1,0 +1,135 @@
+/** Parses and formats libpq connection strings, and converts them to environment variables so that no password appears in argv. */
+import type { Environment } from '../../util/process/command.ts'
+import {
+  type ConnectionParams,
+  invalidConnectionError,
+  resolveParameters,
+  type ServerAddress,
+  splitServers,
+  toEnvironment,
+  UNSET_LIBPQ_VARIABLES,
+  validateParameters,
+} from './connection-parameters.ts'
+
+export type { ConnectionParams }
+
+/**
+ * Parses a connection string of the form `host=… dbname=…` or `postgresql://…`.
+ *
+ * @throws CONFIG_INVALID if it is malformed, or has an unsupported parameter. The message never contains a value.
+ */
+export function parseConnection(connection: string): ConnectionParams {
+  const params = parseAnyConnection(connection)
+  validateParameters(params)
+  return params
+}
+
+/** Like {@link parseConnection}, but accepts every parameter. Use it for a string that only PostgreSQL connects with. */
+export function parseAnyConnection(connection: string): Record<string, string> {
+  if (!/^postgres(ql)?:\/\//.test(connection)) return parseKeywordValues(connection)
+  const [, url = connection, appended = ''] = APPENDED_DATABASE.exec(connection) ?? []
+  return { ...parseUrl(url), ...parseKeywordValues(appended) }
+}
+
+/** Matches a connection string that {@link appendDatabase} has extended. */
+const APPENDED_DATABASE = /^(.*?) (dbname='(?:[^'\\]|\\.)*')$/s
+
+/**
+ * Adds a database to a configured connection string, which may be a URL or contain secret references. The name is escaped so that no part
+ * of it looks like a reference or a parameter. Only {@link parseConnection} understands a URL with this addition.
+ */
+export const appendDatabase = (connection: string, dbname: string): string => `${connection} dbname='${dbname.replace(/[\\'{=]/g, '\\$&')}'`
+
+/** Formats parameters as a libpq keyword/value string. Entries in `change` override them, and an undefined entry removes the parameter. */
+export function formatConnection(params: ConnectionParams, change: Record<string, string | undefined> = {}): string {
+  return Object.entries({ ...params, ...change })
+    .filter((entry): entry is [string, string] => entry[1] !== undefined)
+    .map(([key, value]) => `${key}=${/^[\w./:@+-]+$/.test(value) ? value : `'${value.replace(/[\\']/g, '\\$&')}'`}`)
+    .join(' ')
+}
+
+/** Returns the connection string with a different database. */
+export function withDatabase(connection: string, dbname: string): string {
+  return formatConnection(parseConnection(connection), { dbname })
+}
+
+/**
+ * Formats a database name as the connection string `dbname=…`, for use as a program argument. A bare name is unsafe: PostgreSQL's programs
+ * can misread it as a connection string or, in pg_amcheck, as a pattern.
+ */
+export const databaseArgument = (dbname: string): string => formatConnection({ dbname })
+
+/** Returns all servers of a connection, also after one of them was selected. */
+export function listConfiguredServers(connection: string): ServerAddress[] {
+  const params = parseConnection(connection)
+  return splitServers(params['holdfast_servers'] === undefined ? params : parseKeywordValues(params['holdfast_servers']))
+}
+
+/** Returns `user@host:port/dbname`, without the password, for logs, records and messages. Several hosts are separated by commas. */
+export function describeConnection(connection: string): string {
+  const params = parseConnection(connection)
+  const { dbname = '', user } = params
+  return `${user ? `${user}@` : ''}${formatServers(splitServers(params))}/${dbname}`
+}
+
+/** Returns `host:port` of each server, separated by commas. */
+export const formatServers = (servers: readonly ServerAddress[]): string =>
+  servers.map(({ hostaddr = 'localhost', host = hostaddr, port = '5432' }) => `${host}:${port}`).join(',')
+
+/**
+ * Returns the connection as `PG*` environment variables for libpq programs such as pg_dump.
+ *
+ * @param connection - A connection from the configuration must have passed `prepareConnection`.
+ */
+export function pgEnvironment(connection: string): Environment {
+  const params = resolveParameters({ application_name: 'holdfast', connect_timeout: '15', ...parseConnection(connection) })
+  const { holdfast_ssh: bastion, holdfast_tunnel: port, hostaddr, host = hostaddr } = params
+  if (bastion && !port) throw new Error('the connection has a bastion, but was not prepared')
+  // libpq connects to PGHOSTADDR, and verifies the certificate against PGHOST.
+  return { ...UNSET_LIBPQ_VARIABLES, ...toEnvironment(params), ...(port && { PGHOST: host, PGHOSTADDR: '127.0.0.1', PGPORT: port }) }
+}
+
+/** libpq's URL syntax. Unlike a web URL, it allows an empty host after the user, and has no fragment. */
+const URL_PATTERN =
+  /^\w+:\/\/(?:(?<user>[^:/?]*)(?::(?<password>[^/]*))?@)?(?<servers>(?:\[[^\]]*\]|[^/?[])*)(?:\/(?<dbname>[^?]*))?(?:\?(?<query>.*))?$/
+
+const URL_SERVER = /^(?:\[(?<ipv6>[^\]]*)\]|(?<host>[^:]*))(?::(?<port>\d*))?$/
+
+function parseUrl(connection: string): Record<string, string> {
+  const refuse = (): never => {
+    const next = 'write it as postgresql://user:password@host:port/database. In a password, write / as %2F and % as %25'
+    throw invalidConnectionError('the connection URL is not valid', next)
+  }
+  const { servers = '', query = '', ...parts } = URL_PATTERN.exec(connection)?.groups ?? refuse()
+  const addresses = servers.split(',').map((server) => URL_SERVER.exec(server)?.groups ?? refuse())
+  const host = addresses.map(({ ipv6, host = ipv6 }) => host).join()
+  const port = addresses.some(({ port }) => port) ? addresses.map(({ port }) => port).join() : ''
+  const pairs = query.split('&').flatMap((pair) => (pair ? [/^(\w+)=(.*)$/.exec(pair)?.slice(1) ?? refuse()] : []))
+  const params: Record<string, string> = {}
+  for (const [keyword = '', value] of [...Object.entries({ host, port, ...parts }), ...pairs]) {
+    try {
+      // libpq accepts `ssl=true` for compatibility with JDBC.
+      if (keyword === 'ssl' && value === 'true') params['sslmode'] = 'require'
+      else if (value) params[keyword] = decodeURIComponent(value)
+    } catch {
+      refuse()
+    }
+  }
+  return params
+}
+
+/** Parses `keyword=value` pairs in libpq's syntax, without checking the keywords. Throws CONFIG_INVALID if the text is malformed. */
+export function parseKeywordValues(connection: string): Record<string, string> {
+  const params: Record<string, string> = {}
+  const pair = /\s*([A-Za-z_]+)\s*=\s*(?:'((?:[^'\\]|\\.)*)'|((?:[^\s'\\]|\\.)*))(?=\s|$)/gy
+  let end = 0
+  for (let found = pair.exec(connection); found; found = pair.exec(connection)) {
+    params[found[1] as string] = (found[2] ?? found[3] ?? '').replace(/\\(.)/g, '$1')
+    end = pair.lastIndex
+  }
+  if (connection.slice(end).trim() === '') return params
+  throw invalidConnectionError(
+    'the connection string is not valid',
+    'write it as host=… port=… dbname=… user=…, and quote values with spaces',
+  )
+}

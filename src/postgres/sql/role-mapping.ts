@@ -1,0 +1,72 @@
+/** Finds and replaces the names of roles in the statements that pg_dump writes. */
+import { quoteIdentifier, unquoteIdentifier } from './quote.ts'
+
+/** The role that replaces a role of the source. Roles without an entry keep their names. */
+export type RoleMap = ReadonlyMap<string, string>
+
+/** What happens to the roles of the source in one restore. */
+export interface RoleMapping {
+  roles: RoleMap
+  /** The roles whose privileges and policies are left out. */
+  dropped: ReadonlySet<string>
+  /** For each role of the source, the roles that replace its members. They may not be its members on the new server. */
+  members: ReadonlyMap<string, readonly string[]>
+}
+
+const QUOTED = `(?:"[^"]*")+|(?:'[^']*')+`
+/** pg_dump quotes every name that has an upper case letter, so an unquoted word in upper case is a keyword. */
+const ROLE = '(?:"[^"]*")+|[a-z_][a-z0-9_]*'
+const ROLE_LIST = new RegExp(`${QUOTED}|\\b(TO|FROM|FOR ROLE|AUTHORIZATION|MAPPING FOR) ((?:${ROLE})(?:, (?:${ROLE}))*)`, 'g')
+/** Matches the part of a statement that can name roles. The expressions of a policy are excluded. */
+const PART_WITH_ROLES = new RegExp(
+  `^(?:(?:GRANT|REVOKE|ALTER DEFAULT|SET SESSION) .*|ALTER .* OWNER TO (?:${ROLE});$|CREATE (?:POLICY|USER MAPPING) (?:${QUOTED}|[^("'])*)`,
+  's',
+)
+
+/**
+ * Calls `replace` for each role that a statement names as an owner, grantor, grantee or subject of a policy, and returns the changed SQL.
+ * Returns an empty string if a list of roles becomes empty.
+ *
+ * @param replace - Returns the roles that take the place of a role, or undefined to keep it.
+ */
+export function replaceRoles(sql: string, replace: (role: string) => string | readonly string[] | undefined): string {
+  let isVoid = false
+  const replaceList = (text: string, keyword?: string, list = '') => {
+    if (!keyword) return text
+    const names = list.match(new RegExp(ROLE, 'g')) ?? []
+    const roles = names.flatMap((name) => {
+      const replacement = replace(unquoteIdentifier(name))
+      return replacement === undefined ? name : [replacement].flat().map(quoteIdentifier)
+    })
+    isVoid ||= roles.length === 0
+    return `${keyword} ${[...new Set(roles)].join(', ')}`
+  }
+  const replaced = sql.replace(PART_WITH_ROLES, (part) => part.replace(ROLE_LIST, replaceList))
+  return isVoid ? '' : replaced
+}
+
+const IS_RESTRICTIVE = new RegExp(`^CREATE POLICY (?:${QUOTED}|[^("'])* AS RESTRICTIVE `)
+
+/**
+ * Applies a mapping to one statement, and returns an empty string if the statement is only about dropped roles. A restrictive policy keeps
+ * applying to the members of its roles, because they would otherwise gain rows.
+ *
+ * @param statement - One character per byte, as in latin1. The result has the same form.
+ */
+export function mapRoles(statement: string, { roles, dropped, members }: RoleMapping): string {
+  const isRestrictive = IS_RESTRICTIVE.test(statement)
+  return replaceRoles(statement, (encoded) => {
+    const role = Buffer.from(encoded, 'latin1').toString()
+    const added = (isRestrictive && members.get(role)) || []
+    if (!dropped.has(role) && !roles.has(role) && added.length === 0) return undefined
+    const own = dropped.has(role) ? [] : [roles.get(role) ?? role]
+    return [...own, ...added].map((name) => Buffer.from(name).toString('latin1'))
+  })
+}
+
+/** Returns the roles that `replaceRoles` finds. */
+export function listRoles(sql: string): string[] {
+  const roles: string[] = []
+  replaceRoles(sql, (role) => void roles.push(role))
+  return roles
+}

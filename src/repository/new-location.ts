@@ -1,0 +1,107 @@
+/** Turns a repository URL and the user's environment into settings that also work for a service with another environment. */
+import { createHash } from 'node:crypto'
+import { chown, mkdir, stat } from 'node:fs/promises'
+import { join } from 'node:path'
+import { parse } from 'yaml'
+import { parseNameValuePairs } from '../core/shell.ts'
+import { type RepositoryConfig, repositorySchema } from './config.ts'
+import { formatRepositoryLocation, parseRepository } from './repository-url.ts'
+import { resolveSecret } from '../util/settings/secrets.ts'
+import { errors } from '../core/errors.ts'
+import { isEmptyStore, openDestination } from './move.ts'
+import { writeDurably } from '../util/filesystem/durable-files.ts'
+import { initRepository } from './stores/open.ts'
+import { readRepositoryMarker } from './stores/repository-id.ts'
+
+/** A store that is not in the configuration yet. */
+export interface NewLocation {
+  /** The complete settings, with which this process can open the store. */
+  config: RepositoryConfig
+  /** The settings that differ from their defaults. */
+  settings: Record<string, unknown>
+  /** The keys of `settings` that refer to a secret in the environment of this process. */
+  secretKeys: string[]
+}
+
+/** The environment variable of each secret setting, by type of store. */
+const SECRET_VARIABLES: Record<string, Record<string, string>> = {
+  s3: { accessKeyId: 'AWS_ACCESS_KEY_ID', secretAccessKey: 'AWS_SECRET_ACCESS_KEY' },
+  azure: { sasToken: 'AZURE_STORAGE_SAS_TOKEN', accountKey: 'AZURE_STORAGE_KEY' },
+}
+
+/**
+ * Parses a repository URL, and adds the credentials of the environment. Sends no request.
+ *
+ * @param pairs - Further settings as `key=value`, with values in YAML.
+ * @throws INPUT_INVALID if the URL or a setting is invalid, or if a service could not use the credentials.
+ */
+export function parseNewLocation(url: string, pairs: string[] = []): NewLocation {
+  const parsed = parseRepository(url)
+  const extra = Object.entries(parseNameValuePairs(pairs, '--setting', 'checksums=false')).map(([key, value]) => [key, parse(value)])
+  const variables = Object.entries(SECRET_VARIABLES[parsed.type] ?? {})
+  const hasOwnSecrets = variables.some(([key]) => extra.some(([given]) => given === key))
+  // Azure takes only one of its two secrets.
+  const isUsed = (key: string) => parsed.type !== 'azure' || key in parsed
+  const secrets = hasOwnSecrets ? [] : variables.filter(([key, variable]) => process.env[variable] && isUsed(key))
+  if (parsed.type === 's3' && !hasOwnSecrets) requireLastingAwsCredentials(secrets.length > 0)
+  const given = { ...parsed, ...Object.fromEntries([...secrets.map(([key, variable]) => [key, `\${env:${variable}}`]), ...extra]) }
+  const { data: config, error } = repositorySchema.safeParse(given)
+  if (!config || config.id) {
+    const problems = error?.issues.map(({ path, message }) => [...path, message].join(': ')).join('; ') ?? 'id cannot be set'
+    throw errors.inputInvalid(`Cannot use ${url}: ${problems}`, {
+      object: url,
+      next: 'correct --setting or the environment; see docs/config.md',
+    })
+  }
+  const isDefault = (key: string) => {
+    const without: Record<string, unknown> | undefined = repositorySchema.safeParse({ ...given, [key]: undefined }).data
+    return without !== undefined && without[key] === given[key]
+  }
+  const settings = Object.fromEntries(Object.entries(given).filter(([key]) => !isDefault(key)))
+  return { config, settings, secretKeys: secrets.map(([key]) => key) }
+}
+
+function requireLastingAwsCredentials(hasKeys: boolean): void {
+  const variable = hasKeys ? 'AWS_SESSION_TOKEN' : 'AWS_PROFILE'
+  if (!process.env[variable]) return
+  const reason = hasKeys ? 'temporary credentials expire' : 'a service would not use that profile'
+  throw errors.inputInvalid(`Cannot use the credentials of this shell: ${variable} is set, and ${reason}`, {
+    object: variable,
+    next: `unset ${variable}. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to a permanent key, or unset them to use this machine's role`,
+  })
+}
+
+/**
+ * Writes the secrets of a location to files with mode 0600 in `folder`. Idempotent. The files of other locations are kept.
+ *
+ * @returns The settings for the configuration file, which refer to those files.
+ */
+export async function storeCredentials({ config, settings, secretKeys }: NewLocation, folder: string, name: string) {
+  const stored = { ...settings }
+  const suffix = createHash('sha256').update(formatRepositoryLocation(config)).digest('hex').slice(0, 8)
+  for (const key of secretKeys) {
+    const file = join(folder, `${name}-${suffix}-${key}`)
+    await mkdir(folder, { recursive: true, mode: 0o700 })
+    await writeDurably(file, await resolveSecret(String(settings[key])), 0o600)
+    // Under sudo, the service must still be able to read the file.
+    if (process.getuid?.() === 0) await stat(folder).then(({ uid, gid }) => chown(file, uid, gid))
+    stored[key] = `\${file:${file}}`
+  }
+  return stored
+}
+
+/**
+ * Creates the repository of a new installation.
+ *
+ * @throws REPOSITORY_MISMATCH if the store has backups, which the new keys could not read.
+ */
+export async function initNewLocation({ config }: NewLocation): Promise<void> {
+  const store = await openDestination(config)
+  const isUsable = async () => (await isEmptyStore(store)) && !(await readRepositoryMarker(store))?.movedTo
+  if (!(await isUsable().finally(() => store.close())))
+    throw errors.repositoryMismatch(`Cannot create a repository in ${store.name}: it already holds one`, {
+      object: store.name,
+      next: 'choose an empty location. To use those backups, see docs/total-loss.md',
+    })
+  await initRepository(config)
+}

@@ -1,0 +1,126 @@
+/** Decides whether a restored table is recreated, merged or written to a new table. No strategy changes or deletes a live row. */
+import { normalizeQuoting } from '../../core/points/table-history.ts'
+import { errors } from '../../core/errors.ts'
+import { formatRestoreLoginHint } from '../../core/shell.ts'
+import { type Client, queryColumn, queryRow } from '../../postgres/connection/client.ts'
+import { withTablesOnly } from '../../postgres/connection/session-settings.ts'
+import { appendIdentifierSuffix } from '../../postgres/sql/quote.ts'
+import { IS_SAFE_TO_QUERY_SQL } from '../../postgres/privileges/user-code.ts'
+import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows } from '../../postgres/restore/restore-sessions.ts'
+import { findTable, type TableInfo } from './table-info.ts'
+
+/**
+ * The strategy for restoring one table: recreate the table, merge the missing rows, or write a new table. `table` describes the restored
+ * table, and `target` names the live table that receives the rows.
+ */
+export type TableRestorePlan = { table: TableInfo; target: string } & (
+  | { way: 'recreate' }
+  | { way: 'merge'; existing: TableInfo; key: string[] }
+  /**
+   * Writes the restored rows to a new table. If the user did not ask for a new table, `reason` explains why the rows cannot be merged into
+   * the live table.
+   */
+  | { way: 'new table'; reason?: string }
+)
+type MergePlan = Extract<TableRestorePlan, { way: 'merge' }>
+
+export interface NewTableNaming {
+  /** The name of the new table, as the user typed it. */
+  into?: string | undefined
+  /** If `into` is not given, the new table is named `<table>_recovered_<suffix>`. */
+  suffix: string
+}
+
+export async function planTableRestore(live: Client, table: TableInfo, { into, suffix }: NewTableNaming): Promise<TableRestorePlan> {
+  if (into !== undefined) return { way: 'new table', table, target: await qualifyTableName(live, table, into) }
+  const existing = await findTable(live, table.name)
+  if (!existing) return { way: 'recreate', table, target: table.name }
+  const key = table.keys.find((columns) => existing.keys.some((other) => other.join() === columns.join()))
+  let reason = key ? findMergeProblem(table, existing) : 'the table has no unique key to match rows by'
+  // COPY cannot read a generated column.
+  const isKeyGenerated = existing.columns.some(({ name, isGenerated }) => isGenerated && key?.includes(name))
+  if (isKeyGenerated && (await queryColumn(live, PARTS_WITH_USER_CODE_SQL, existing.tree)).length > 0)
+    reason = 'its key is a generated column, and a query on the live table may run user-defined code'
+  if (key && reason === undefined) return { way: 'merge', table, target: table.name, existing, key }
+  const [name] = await queryColumn(live, 'select quote_ident($1)', appendIdentifierSuffix(table.bareName, `_recovered_${suffix}`))
+  return { way: 'new table', table, target: `${table.schema}.${name}`, reason }
+}
+
+function findMergeProblem({ columns }: TableInfo, existing: TableInfo): string | undefined {
+  if (existing.rules.length > 0) return `the live table has rules (${existing.rules.join(', ')})`
+  const dropped = columns.filter(({ name }) => !existing.columns.some((column) => column.name === name))
+  if (dropped.length > 0) return `the live table no longer has the column ${dropped.map(({ name }) => name).join(', ')}`
+  const other = columns.find(({ name, type }) =>
+    existing.columns.some((now) => now.name === name && getTypeFamily(now.type) !== getTypeFamily(type)),
+  )
+  return other && `the type of the column ${other.name} has changed`
+}
+
+/**
+ * Maps a column type to its family, such as `integer` for `bigint`. A conversion within a family either preserves the value or fails. Other
+ * conversions may round the value or shift its time zone.
+ */
+const getTypeFamily = (type: string): string =>
+  normalizeQuoting(type)
+    .replace(/^(?:smallint|bigint)$/, 'integer')
+    .replace(/^character varying(?:\(\d+\))?/, 'text')
+
+async function qualifyTableName(live: Client, { schema }: TableInfo, into: string): Promise<string> {
+  const parts = await queryColumn(live, 'select quote_ident(unnest(parse_ident($1))::name)', into)
+  if (parts.length <= 2) return [schema, ...parts].slice(-2).join('.')
+  throw errors.inputInvalid(`${into} is not the name of a table`, { object: into, next: 'write it as table or schema.table' })
+}
+
+/** Lists the tables in `$1` that hold rows, if a query on any table in `$1` may run user-defined code. */
+const PARTS_WITH_USER_CODE_SQL = `select oid::regclass::text from pg_class where oid = any($1::regclass[]) and relkind <> 'p'
+  and exists (select from pg_class c where c.oid = any($1::regclass[]) and not ${IS_SAFE_TO_QUERY_SQL})`
+
+/**
+ * Compares the rows of a restored table with the live table. The comparison runs on the restored instance, so that the live table is read
+ * only once and never written.
+ *
+ * @returns FROM clauses, with the alias `t`, for the restored rows that are missing from the live table and for the changed rows. They are
+ *   valid until the session ends.
+ */
+export async function compareRows({ restored, live }: TableRestoreSessions, { table, existing, key }: MergePlan) {
+  // Skip generated columns, because reading a virtual column would run an expression that the table owner controls.
+  const isStored = (name: string) => existing.columns.some((column) => column.name === name && !column.isGenerated)
+  const stored = table.columns.map(({ name }) => name).filter(isStored)
+  const digest = `hashtextextended(${buildRowTextSql(stored)} collate "C", 0)`
+  const liveRows = `pg_temp.${generateTempName()}`
+  // Never committed, because an instance with a committed change does not expire.
+  await restored.query(`begin; create temporary table ${liveRows} (key text collate "C", digest int8)`)
+  const select = `select ${buildRowTextSql(key)}, ${digest}`
+  const parts = await queryColumn(live, PARTS_WITH_USER_CODE_SQL, existing.tree)
+  if (parts.length === 0) await withTablesOnly(live, () => transferRows(live, `(${select} from ${table.name} t)`, restored, liveRows))
+  else {
+    // Unlike a query, COPY of a table is not planned. It transfers whole rows, so it is used only if necessary.
+    await restored.query(`create temporary table ${liveRows}_text (${stored.map((name) => `${name} text`).join(', ')})`)
+    for (const part of parts) await transferRows(live, `${part} (${stored.join(', ')})`, restored, `${liveRows}_text`)
+    await restored.query(`insert into ${liveRows} ${select} from ${liveRows}_text t; drop table ${liveRows}_text`)
+  }
+  await restored.query(`analyze ${liveRows}`)
+  const sameKey = `select from ${liveRows} l where l.key = ${buildRowTextSql(key)}`
+  return {
+    missing: `${table.name} t where not exists (${sameKey})`,
+    changed: `${table.name} t where exists (${sameKey} and l.digest <> ${digest})`,
+  }
+}
+
+/** Returns the role whose privileges are used to write the rows. */
+export const getTargetOwner = (plan: TableRestorePlan): string => (plan.way === 'merge' ? plan.existing : plan.table).bareOwner
+
+/** Throws SOURCE_UNFIT if the session's role cannot act as the table's owner. */
+export async function requireOwnerPrivileges(live: Client, plan: TableRestorePlan): Promise<void> {
+  const { role, owner, isMember } = await queryRow<{ role: string; owner: string; isMember: boolean | null }>(
+    live,
+    `select quote_ident(current_user) as role, quote_ident($1::text) as owner,
+       (select pg_has_role(oid, 'usage') from pg_roles where rolname = $1::text) as "isMember"`,
+    getTargetOwner(plan),
+  )
+  const unfit = (reason: string, next: string) =>
+    errors.sourceUnfit(`Cannot write ${plan.target}: ${reason}`, { object: plan.target, next, details: { needsLogin: isMember === false } })
+  if (isMember === null) throw unfit(`its owner ${owner} no longer exists`, `run as a superuser: create role ${owner}`)
+  if (!isMember)
+    throw unfit(`the role ${role} lacks the privileges of its owner ${owner}`, formatRestoreLoginHint('the owner or a superuser'))
+}

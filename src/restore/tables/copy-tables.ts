@@ -1,0 +1,178 @@
+/** Copies tables from a restored instance into the live database, and reports the rows and objects that are still missing. */
+import pg from 'pg'
+import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
+import { formatRestoreLoginHint } from '../../core/shell.ts'
+import { toWarnings } from '../../core/warnings.ts'
+import { type Client, queryValue } from '../../postgres/connection/client.ts'
+import { NO_EVENT_TRIGGERS } from '../../postgres/connection/session-settings.ts'
+import { analyzeTables } from './analyze.ts'
+import { addForeignKeys, validateCheckConstraints } from './constraints.ts'
+import { buildTableDdl } from './ddl.ts'
+import { type NewTableNaming, planTableRestore, requireOwnerPrivileges } from './choose-strategy.ts'
+import { createDependents } from './create-dependents.ts'
+import { describeDependents, findLostDependents } from './find-dependents.ts'
+import { findRelatedLosses } from './related-tables.ts'
+import { advanceSequences } from './sequences.ts'
+import {
+  hasRestoredRows,
+  type TableRestoreDatabases,
+  type TableRestoreSessions,
+  toSuperuserConnection,
+  withSessions,
+} from '../../postgres/restore/restore-sessions.ts'
+import { requireLiveDiskSpace, type RowsToCopy, selectRowsToCopy, stageRows } from './stage-rows.ts'
+import { findTable, type TableInfo } from './table-info.ts'
+import {
+  type CopiedTables,
+  findCommittedResult,
+  INTO_HINT,
+  type PreparedTable,
+  type TransactionOptions,
+  writeTables,
+} from './transaction.ts'
+import { withoutViolatedDomains } from './violations.ts'
+
+export interface CopyTablesOptions extends TableRestoreDatabases, NewTableNaming, TransactionOptions {
+  /** Table names as the user typed them. */
+  tables: readonly string[]
+  /** Whether to recreate the objects that were dropped with the tables. With `only`, the tables themselves are not copied. */
+  dependents?: 'with' | 'only' | undefined
+}
+
+/**
+ * Copies the rows of all given tables into the live database in one transaction. A retry after a commit does not insert them again. The
+ * result has a warning if related rows or dependent objects are still lost.
+ *
+ * @throws NOT_FOUND if a table was not restored.
+ * @throws SOURCE_LOCKED if a lock is unavailable or an earlier attempt is still running.
+ * @throws SOURCE_UNFIT if the live database rejects the change.
+ * @throws SPACE_SHORT if the live server has too little disk space.
+ */
+export async function copyTablesBack(input: CopyTablesOptions): Promise<CopiedTables> {
+  const options = { ...input, restored: await toSuperuserConnection(input.restored) }
+  return withSessions(options, (sessions) => copyTables(sessions, options))
+}
+
+async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOptions): Promise<CopiedTables> {
+  const { restored, live } = sessions
+  const tables = await resolveTables(restored, options)
+  const committed = options.dependents === 'only' ? { tables: [], warnings: [] } : await findCommittedResult(live, options.receipt)
+  const copied: CopiedTables =
+    committed ?? (await planAndWrite(sessions, tables, options).catch((error) => rethrowDatabaseError(error, options.tables)))
+  const recreated = tables.filter(({ name }) => copied.tables.some((result) => result.name === name && result.method === 'recreate'))
+  for (const table of recreated) {
+    const failures = [...(await addForeignKeys(sessions, table)), ...(await validateCheckConstraints(live, table))]
+    copied.warnings.push(...toWarnings('restored-differently', ...failures))
+  }
+  const filled = copied.tables.filter(({ method, rows }) => method !== 'merge' || rows > 0).map(({ target }) => target)
+  // ANALYZE includes the partitions of a table, but before PostgreSQL 18 not its inheritance children.
+  const children = recreated.flatMap(({ isPartitioned, tree }) => (isPartitioned ? [] : tree))
+  copied.warnings.push(...toWarnings('statistics', ...(await analyzeTables(live, [...filled, ...children]))))
+
+  let lost = await findLostDependents(sessions, options.dependents ? tables : recreated, options).catch((error: unknown) => {
+    // The rows are committed, so a failure of pg_dump must not fail the run.
+    if (!hasErrorCode(error, 'PROCESS_FAILED')) throw error
+    copied.warnings.push({ id: 'not-checked', message: `cannot list the objects that were dropped with the tables: ${error.message}` })
+    return []
+  })
+  if (options.dependents) {
+    await options.beforeCommit()
+    const { created, remaining, warnings } = await createDependents(live, lost)
+    copied.createdDependents = created
+    copied.warnings.push(...warnings)
+    lost = remaining
+  }
+  if (lost.length > 0)
+    copied.warnings.push({
+      id: 'not-restored',
+      message: `these dependent objects are not restored: ${lost.map(({ name }) => name).join(', ')}`,
+    })
+  return { ...copied, ...describeDependents(lost, options) }
+}
+
+/** Builds the error for a table whose rows are not in the restored instance. */
+export const notRestoredError = (name: string) =>
+  errors.notFound(`Cannot copy ${name} back: this instance does not have its rows`, {
+    object: name,
+    next: 'choose a table that the restore listed, or restore this table with --table',
+  })
+
+/** Resolves the table names, removes duplicates, and sorts each table after the tables that it references. */
+async function resolveTables(restored: Client, options: CopyTablesOptions): Promise<TableInfo[]> {
+  const found = new Map<string, TableInfo>()
+  for (const name of options.tables) {
+    const table = await findTable(restored, name)
+    if (!table || !hasRestoredRows(options, table.name)) throw notRestoredError(name)
+    found.set(table.name, table)
+  }
+  for (const { tree } of [...found.values()]) for (const part of tree.slice(1)) found.delete(part)
+  const take = (name: string): TableInfo[] => {
+    const table = found.get(name)
+    found.delete(name)
+    return table ? [...table.references.flatMap(take), table] : []
+  }
+  return [...found.keys()].flatMap(take)
+}
+
+async function planAndWrite(sessions: TableRestoreSessions, tables: readonly TableInfo[], options: CopyTablesOptions) {
+  const { live } = sessions
+  const { triggers } = options
+  const isSuperuser = (await queryValue(live, 'show is_superuser')) === 'on'
+  // The related rows are found through the missing rows, so this check must precede the copy.
+  const related = await findRelatedLosses(options, options.into === undefined ? tables : [])
+  const planned: (Omit<PreparedTable, 'rows'> & { selections: RowsToCopy[] })[] = []
+  for (const table of tables) {
+    const plan = await withoutViolatedDomains(sessions, await planTableRestore(live, table, options))
+    await requireOwnerPrivileges(live, plan)
+    if (!triggers && plan.way === 'merge' && plan.existing.hasReplicaTriggers)
+      throw errors.sourceUnfit(`Cannot disable the triggers of ${table.name}: some are ENABLE ALWAYS or ENABLE REPLICA`, {
+        object: table.name,
+        next: `omit --no-triggers. ${INTO_HINT}`,
+      })
+    planned.push({ plan, ...(await buildTableDdl(sessions, plan, options)), selections: await selectRowsToCopy(sessions, plan) })
+  }
+  const allRows = planned.flatMap(({ selections }) => selections)
+  if (isSuperuser) await requireLiveDiskSpace(sessions, allRows)
+  // Up to this line, the live database was only read.
+  if (isSuperuser) await live.query(NO_EVENT_TRIGGERS)
+  const altersTriggers = !isSuperuser && !triggers && (await live.query(NO_EVENT_TRIGGERS).then(() => false, isPermissionDenied))
+  const all: PreparedTable[] = []
+  for (const { selections, ...table } of planned)
+    all.push({ ...table, rows: await Array.fromAsync(selections, (rows) => stageRows(sessions, rows)) })
+  for (const { plan } of all) await advanceSequences(sessions, plan)
+  const warnings = [
+    ...toWarnings('not-restored', ...related.tables.map(({ loss }) => `${loss}, and was not copied back`)),
+    ...related.warnings,
+  ]
+  const relatedTables = related.tables.length > 0 ? related.tables.map(({ table }) => table.name) : undefined
+  return writeTables(live, all, { ...options, isSuperuser, altersTriggers, losses: { warnings, relatedTables } })
+}
+
+function isPermissionDenied(error: pg.DatabaseError): true {
+  if (error.code !== '42501') throw error
+  return true
+}
+
+/** The next step to suggest if the live database rejects the restored rows, keyed by SQLSTATE. */
+const HINTS_BY_SQLSTATE: Record<string, string> = {
+  '23502': `restored rows violate a NOT NULL constraint. Drop it, copy back, and add it again. ${INTO_HINT}`,
+  '23503': `restore both tables together, each with --table, and copy them back in one command. If you already did, a live row in that table conflicts with a restored row on a unique key, or the tables reference each other. ${INTO_HINT}`,
+  '23514': `restored rows violate a check constraint or the bounds of a partition, or a default partition has rows within those bounds. ${INTO_HINT}`,
+  '57014': 'attaching a large partition would block other tables for too long. Add --into NAME, and attach that table at a quiet time',
+  '42P07': 'choose an unused table name: --into NAME',
+  '42501': `grant the missing privilege to the table's owner. If a superuser is required, ${formatRestoreLoginHint('a superuser')}`,
+}
+
+function rethrowDatabaseError(error: unknown, tables: readonly string[]): never {
+  // After a lost connection, the commit may have succeeded. The next attempt checks the receipt.
+  if (!(error instanceof pg.DatabaseError) || /^(?:08|57P)/.test(error.code ?? '')) throw error
+  const { code = '' } = error
+  const object = tables.join(', ')
+  const message = `Cannot copy ${object} back, and no row was written: ${messageOf(error)}`
+  if (['55P03', '40P01'].includes(code)) throw errors.sourceLocked(message, { object })
+  throw errors.sourceUnfit(message, {
+    object,
+    next: HINTS_BY_SQLSTATE[code] ?? `fix the cause in the live database. ${INTO_HINT}`,
+    details: { needsLogin: code === '42501' },
+  })
+}

@@ -1,0 +1,111 @@
+/**
+ * Selects the rows to copy, and loads them into a temporary table in the live database. The target table is not locked until the final
+ * INSERT.
+ */
+import { errors } from '../../core/errors.ts'
+import { formatBytes } from '../../core/format.ts'
+import { queryColumn } from '../../postgres/connection/client.ts'
+import { readTablespaceFreeSpace } from '../../postgres/server/server-space.ts'
+import { quoteIdentifier } from '../../postgres/sql/quote.ts'
+import { findPartitionChanges, type PartitionChanges } from './changed-partitions.ts'
+import { compareRows, type TableRestorePlan } from './choose-strategy.ts'
+import { requireNoReusedKeys } from './sequences.ts'
+import {
+  buildRowTextSql,
+  generateTempName,
+  type TableRestoreSessions,
+  transferRows,
+  withoutUserCode,
+} from '../../postgres/restore/restore-sessions.ts'
+import { findTable, type TableColumn, type TableInfo } from './table-info.ts'
+
+export interface StagedRows {
+  count: number
+  /** The statement that inserts the staged rows into the target table. */
+  insert: string
+  /** A query that returns one row for each staged row that the open transaction has not written to the target table with the same values. */
+  findDifferences: string
+  partitionChanges?: PartitionChanges | undefined
+}
+
+export interface RowsToCopy {
+  /** A FROM clause that selects the rows in the restored instance, with the table alias `t`. */
+  from: string
+  to: TableInfo
+  isMerged?: boolean
+  partitionChanges?: PartitionChanges | undefined
+}
+
+/** Determines which restored rows to copy. Returns one entry for each live table that receives rows. */
+export async function selectRowsToCopy(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<RowsToCopy[]> {
+  const { table, target } = plan
+  if (plan.way === 'new table') {
+    const columns = table.columns.filter(({ virtualExpression }) => virtualExpression === null)
+    return [{ from: `${table.name} t`, to: { ...table, name: target, columns } }]
+  }
+  if (plan.way === 'merge') {
+    const columns = getWritableColumns(plan.existing).filter(({ name }) => table.columns.some((column) => column.name === name))
+    const { missing, changed } = await compareRows(sessions, plan)
+    await requireNoReusedKeys(sessions, plan, changed)
+    const partitionChanges = await findPartitionChanges(sessions, plan, missing)
+    return [{ from: missing, to: { ...plan.existing, columns }, isMerged: true, partitionChanges }]
+  }
+  const all: RowsToCopy[] = []
+  // PostgreSQL routes inserted rows to partitions, but not to inheritance children.
+  for (const name of table.isPartitioned ? [table.name] : table.tree) {
+    const member = await findTable(sessions.restored, name)
+    if (member)
+      all.push({ from: `${member.isPartitioned ? '' : 'only '}${name} t`, to: { ...table, name, columns: getWritableColumns(member) } })
+  }
+  return all
+}
+
+const getWritableColumns = ({ columns }: TableInfo): TableColumn[] => columns.filter(({ isGenerated }) => !isGenerated)
+
+/**
+ * Copies rows as text into a temporary table of the live database. Returns the row count and an INSERT statement that converts the text to
+ * the column types and writes the rows to the target table.
+ *
+ * Run the INSERT as the table's owner, because the conversion evaluates domain constraints, which may contain untrusted code.
+ */
+export async function stageRows({ restored, live }: TableRestoreSessions, rows: RowsToCopy): Promise<StagedRows> {
+  const { from, to, isMerged, partitionChanges } = rows
+  const { name, columns, bareOwner } = to
+  const lines = `pg_temp.${generateTempName()}`
+  const names = columns.map((column) => column.name)
+  await live.query(`create table ${lines} (line text); grant select on ${lines} to ${quoteIdentifier(bareOwner)};
+    create type ${lines}_row as (${columns.map((column) => `${column.name} ${column.type}`).join(', ')})`)
+  const count = await withoutUserCode(restored, () =>
+    transferRows(restored, `(select ${buildRowTextSql(names)} from ${from})`, live, lines),
+  )
+  const values = `select (r).* from (select line::${lines}_row as r from ${lines} offset 0) parsed`
+  const columnList = names.length > 0 ? `(${names.join(', ')})` : ''
+  const digest = `hashtextextended(${buildRowTextSql(names)} collate "C", 0)`
+  return {
+    count,
+    // The age of a row is at most zero if this transaction, a subtransaction or a later transaction wrote it.
+    findDifferences: `select ${digest} from (${values}) t except all select ${digest} from ${name} t where age(t.xmin) <= 0`,
+    partitionChanges,
+    insert: `insert into ${name} ${columnList} overriding system value ${values}${isMerged ? ' on conflict do nothing' : ''}`,
+  }
+}
+
+/** Estimated disk usage as a multiple of the row size: the temporary table, the target table, its indexes, and the WAL for the last two. */
+const DISK_USAGE_FACTOR = 5
+
+/** Throws SPACE_SHORT if the rows could fill the live server's disk and stop its applications. Requires a superuser. */
+export async function requireLiveDiskSpace({ restored, live }: TableRestoreSessions, all: readonly RowsToCopy[]): Promise<void> {
+  let need = 0
+  for (const { from, to } of all) {
+    // A reference to the whole row would evaluate virtual columns.
+    const sizeSql = `select coalesce(sum(pg_column_size(row(${to.columns.map(({ name }) => `t.${name}`).join(', ')}))), 0) from ${from}`
+    need += DISK_USAGE_FACTOR * Number(await withoutUserCode(restored, () => queryColumn(restored, sizeSql)))
+  }
+  // A server without a shell or `df` cannot report its free space. Skip the check in that case.
+  const space = await readTablespaceFreeSpace(live).catch(() => undefined)
+  if (space && space.free < need)
+    throw errors.spaceShort(
+      `Cannot copy back: ${space.name} on the live server has ${formatBytes(space.free)} free, and the rows need about ${formatBytes(need)}`,
+      { object: space.name, next: 'free space there or enlarge the disk, then copy back again' },
+    )
+}

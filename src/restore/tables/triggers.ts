@@ -1,0 +1,64 @@
+/** Keeps the triggers of live tables from changing the rows of a copy-back. Every function needs the open transaction of the copy. */
+import { errors } from '../../core/errors.ts'
+import { plural } from '../../core/format.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import { type Client, queryColumn } from '../../postgres/connection/client.ts'
+import type { TableRestorePlan } from './choose-strategy.ts'
+
+/**
+ * Disables the insert triggers of the live tables, which their owner may do without being a superuser. Other sessions never see them
+ * disabled, but cannot write to these tables until the transaction ends.
+ *
+ * @returns The statements that enable the triggers again.
+ */
+export async function disableTriggers(live: Client, plans: readonly TableRestorePlan[]): Promise<string[]> {
+  const { rows } = await live.query<{ table: string; name: string }>(
+    `select tgrelid::regclass::text as table, quote_ident(tgname) as name from pg_trigger
+     where tgrelid = any($1::regclass[]) and not tgisinternal and tgenabled = 'O' and tgtype & 4 <> 0`,
+    [plans.flatMap((plan) => (plan.way === 'merge' ? plan.existing.tree : []))],
+  )
+  for (const { table, name } of rows) await live.query(`alter table only ${table} disable trigger ${name}`)
+  return rows.map(({ table, name }) => `alter table only ${table} enable trigger ${name}`)
+}
+
+/** The triggers that fire during a copy-back, and the command that avoids them. */
+interface LiveTriggers {
+  names: string[]
+  next: string
+}
+
+/** Returns the insert triggers of the live tables. A new table gets its triggers after its rows. */
+export function findLiveTriggers(plans: readonly TableRestorePlan[]): LiveTriggers {
+  const tables = plans.flatMap((plan) => (plan.way === 'merge' ? [plan.existing] : []))
+  const into = 'add --into NAME to get the rows in a new table'
+  return {
+    names: tables.flatMap(({ name, triggers }) => triggers.map((trigger) => `${trigger} on ${name}`)),
+    // The copy refuses to disable a trigger that is ENABLE ALWAYS or ENABLE REPLICA.
+    next: tables.some(({ hasReplicaTriggers }) => hasReplicaTriggers)
+      ? into
+      : `add --no-triggers to copy the rows exactly as they are in the backup, or ${into}`,
+  }
+}
+
+/** Builds the error for rows that are missing or have other values after the triggers have fired. */
+export const changedRowsError = (table: string, count: number, triggers: LiveTriggers) =>
+  errors.sourceUnfit(
+    `Cannot copy ${table} back, and no row was written: ${plural(count, 'row')} would be missing or differ from the backup. These triggers can change or displace rows: ${triggers.names.join(', ')}`,
+    { object: table, next: triggers.next },
+  )
+
+/** Throws SOURCE_UNFIT if a trigger has filled a related table, because the new rows could block a later copy-back of its lost rows. */
+export async function requireNoRelatedInserts(live: Client, related: readonly string[], triggers: LiveTriggers): Promise<void> {
+  const [table] = await queryColumn(
+    live,
+    `select name from unnest($1::text[]) name where exists (
+       select from (select to_regclass(name) union select relid from pg_partition_tree(to_regclass(name))) part (oid)
+       where pg_stat_get_xact_tuples_inserted(part.oid) > 0)`,
+    related,
+  )
+  if (table === undefined) return
+  throw errors.sourceUnfit(
+    `Cannot copy back, and no row was written: ${table} has lost rows too, and one of these triggers would insert other rows into it: ${triggers.names.join(', ')}`,
+    { object: table, next: `${triggers.next}. Also copy back --table ${quoteShellArg(table)}` },
+  )
+}

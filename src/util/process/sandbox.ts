@@ -1,0 +1,257 @@
+/**
+ * Runs a program on untrusted data in a bubblewrap sandbox. The program sees its own folder and the system's programs, but not the
+ * worker's environment, files, processes or network. SECURITY.md has the threat model.
+ *
+ * @see https://github.com/containers/bubblewrap
+ */
+import { existsSync, realpathSync } from 'node:fs'
+import { join } from 'node:path'
+import { fileURLToPath } from 'node:url'
+import { hasErrorCode, messageOf } from '../../core/errors.ts'
+import { cacheDir, type Command, requireProgram } from './command.ts'
+import { resolveRunAsUser, SCRATCH_PASSWD_ENTRY, SCRATCH_USER } from './launch.ts'
+import { run } from './run.ts'
+
+/** A TCP port on an IPv4 loopback address, by default 127.0.0.1. It has the same address inside and outside of the sandbox. */
+export interface Endpoint {
+  address?: string
+  port: number
+  /** For `listens`: the host's address, instead of `address`, at which everyone can connect. The server must require a password. */
+  publicAddress?: string
+}
+
+/** The resources of a sandbox. Files and folders appear at their own paths. */
+export interface Sandbox {
+  /** The writable working directory. */
+  dir: string
+  writable?: readonly string[]
+  /** Read-only paths, in addition to the system's programs and the command's own program. Missing paths are ignored. */
+  readable?: readonly string[]
+  /**
+   * The ports of the server. Only the worker's user and root can connect from the host. Until the server listens, a connection is accepted
+   * and closed. With `listens` or `peers`, the command must stay in the foreground.
+   */
+  listens?: readonly Endpoint[]
+  /** The ports of the host that the program may connect to. */
+  peers?: readonly Endpoint[]
+  /** If true, the sandbox is not killed when its parent exits. */
+  outlivesWorker?: boolean
+  /** If true, a root worker runs the command as root. */
+  keepsRoot?: boolean
+}
+
+/** Why this process cannot create a sandbox, and how to fix that. */
+export interface SandboxProblem {
+  reason: string
+  next: string
+}
+
+/** The ways to create a sandbox. Root needs no user namespace, except in a container. Most containers cannot mount another /proc. */
+interface Mode {
+  isPrivileged: boolean
+  hasProc: boolean
+}
+
+const PROGRAM_FOLDERS = ['bin', 'sbin', 'lib', 'lib64', 'libexec', 'share']
+const SYSTEM_PATHS = [
+  ...['/', '/usr', '/usr/local'].flatMap((prefix) => PROGRAM_FOLDERS.map((name) => join(prefix, name))),
+  ...'alternatives group hosts ld.so.cache locale.alias localtime nsswitch.conf ssl/certs'.split(' ').map((name) => `/etc/${name}`),
+  // Servers size their thread pools and caches by these.
+  ...['/sys/devices/system/cpu', '/sys/fs/cgroup'],
+]
+
+/**
+ * The seccomp architecture and the forbidden system calls: symlink, mknod, io_uring (which can do the same) and the kernel's keyring. The
+ * worker opens paths in the sandbox's folder, so a symbolic link or a named pipe there could redirect or block it.
+ */
+const FORBIDDEN_CALLS: Partial<Record<string, [number, number[]]>> = {
+  x64: [0xc000003e, [88, 266, 133, 259, 425, 248, 249, 250]],
+  arm64: [0xc00000b7, [36, 33, 425, 217, 218, 219]],
+}
+
+/**
+ * Returns a command that runs `command` in a sandbox, with no environment but `command.env`. A root worker runs it as `command.user` or
+ * `SCRATCH_USER`, and the caller must give that user the folder. PID files in the folder have the PIDs of the sandbox's own namespace.
+ *
+ * If this machine allows no sandbox (see `findSandboxProblem`), only the environment and the working directory are changed.
+ *
+ * @throws TOOL_MISSING if the program is not installed.
+ */
+export async function sandboxed(command: Command, sandbox: Sandbox): Promise<Command> {
+  const mode = await findMode()
+  const resolved = { ...command, program: requireProgram(command), cwd: sandbox.dir, env: emptyEnvironment(command) }
+  return 'reason' in mode ? resolved : { ...wrap(resolved, sandbox, mode), displayed: command }
+}
+
+/**
+ * Returns a command that reads the restored file or folder `path` in a sandbox, and can change no file. It keeps the worker's user, because
+ * the owner of `path` must not change. There is no sandbox for a root worker in a container, which could not read other users' files in it.
+ */
+export async function sandboxedReader(command: Command, path: string): Promise<Command> {
+  const mode = await findMode()
+  const resolved = { ...command, program: requireProgram(command), env: emptyEnvironment(command) }
+  if ('reason' in mode || (process.getuid?.() === 0 && !mode.isPrivileged)) return resolved
+  return { ...wrap(resolved, { readable: [path], keepsRoot: true }, { ...mode, hasProc: false }), displayed: command }
+}
+
+/** Returns the reason why programs run without a sandbox, or undefined if the sandbox works. */
+export async function findSandboxProblem(): Promise<SandboxProblem | undefined> {
+  const mode = await findMode()
+  return 'reason' in mode ? mode : undefined
+}
+
+let workingMode: Mode | undefined
+
+/** Finds the first mode that works. A failure is not cached, so that a fix needs no restart of the worker. */
+async function findMode(): Promise<Mode | SandboxProblem> {
+  if (workingMode) return workingMode
+  let reason = ''
+  for (const isPrivileged of process.getuid?.() === 0 ? [true, false] : [false])
+    for (const hasProc of [true, false]) {
+      const mode = { isPrivileged, hasProc }
+      try {
+        const { exitCode, stderr } = await run(wrap({ program: '/bin/true', args: [] }, undefined, mode), { accept: [0, 1, 126, 127] })
+        if (exitCode === 0) {
+          workingMode = mode
+          return mode
+        }
+        reason = stderr.trim()
+      } catch (error) {
+        // A temporary failure, such as a lack of processes, must not turn the sandbox off.
+        if (!hasErrorCode(error, 'TOOL_MISSING', 'CONFIG_INVALID')) throw error
+        return { reason: messageOf(error), next: 'install bubblewrap, for example with: sudo apt install bubblewrap' }
+      }
+    }
+  return { reason, next: 'allow user namespaces for bubblewrap; see docs/running.md#the-sandbox' }
+}
+
+function emptyEnvironment({ env }: Command): Command['env'] {
+  const unset = Object.fromEntries(Object.keys(process.env).map((name) => [name, undefined]))
+  return { ...unset, PATH: '/usr/local/bin:/usr/bin:/bin', ...env }
+}
+
+/** Builds the chain of programs: the host's forwarder, bubblewrap, the change of user, the sandbox's forwarder, and the command. */
+function wrap(command: Command, sandbox: Partial<Sandbox> | undefined, { isPrivileged, hasProc }: Mode): Command {
+  // A root worker must not run untrusted data as root. For any other worker, there is no user to change to.
+  const user = sandbox?.keepsRoot ? undefined : (resolveRunAsUser(command.user) ?? resolveRunAsUser(SCRATCH_USER))
+  const setUser = user ? [requireProgram({ program: 'setpriv' }), `--reuid=${user.uid}`, `--regid=${user.gid}`, '--clear-groups'] : []
+
+  // Hide the host's processes and network. Only the forwarders carry connections into and out of the sandbox.
+  const bwrap = [requireProgram({ program: 'bwrap' }), '--unshare-pid', '--unshare-net', '--unshare-ipc', '--seccomp', '9']
+  const { hostSide, sandboxSide } = buildForwarders(sandbox)
+
+  // Root keeps only the capabilities that it needs to change the user, or to use the files of other users.
+  if (isPrivileged) {
+    const capabilities = user ? ['SETUID', 'SETGID', 'DAC_READ_SEARCH'] : ['DAC_OVERRIDE']
+    bwrap.push('--cap-drop', 'ALL')
+    for (const name of capabilities) bwrap.push('--cap-add', `CAP_${name}`)
+  }
+
+  // With a forwarder on the host, the parent is that forwarder and not the worker, and the sandbox is useless without it.
+  if (!sandbox?.outlivesWorker || hostSide.length > 0) bwrap.push('--die-with-parent')
+
+  // Temporal does not start without /proc/self/exe, and the dynamic loader needs it to find the libraries next to a program.
+  if (hasProc) bwrap.push('--proc', '/proc')
+  else bwrap.push('--symlink', realpathSync(command.program), '/proc/self/exe')
+
+  // The file system starts empty. The sandbox's forwarder runs inside, so it needs its interpreter and its script too.
+  const forwarderFiles = sandboxSide.slice(0, 2)
+  bwrap.push('--dev', '/dev')
+  for (const path of ['/tmp', '/dev/shm']) bwrap.push('--perms', '1777', '--tmpfs', path)
+  bwrap.push(...buildMounts([command.program, ...forwarderFiles], sandbox))
+  bwrap.push('--perms', '0644', '--ro-bind-data', '8', '/etc/passwd')
+  bwrap.push('--chdir', sandbox?.dir ? realpathSync(sandbox.dir) : '/', '--')
+
+  // bubblewrap reads /etc/passwd and the seccomp filter from file descriptors 8 and 9, so a shell opens them first.
+  const passwdInput = `8< <(printf '%s\\n' "$(</etc/passwd)" ${SCRATCH_PASSWD_ENTRY})`
+  const filterInput = `9< <(printf '${buildSeccompFilter()}')`
+  const openInputs = [requireProgram({ program: 'bash' }), '--norc', '-c', `exec "$@" ${passwdInput} ${filterInput}`, 'sandbox']
+
+  // A privileged bubblewrap needs root, so the user changes inside the sandbox. Otherwise it changes before bubblewrap starts.
+  const chain = [...hostSide]
+  if (isPrivileged) {
+    chain.push(...openInputs, ...bwrap)
+    if (user) chain.push(...setUser, '--inh-caps=-all')
+  } else {
+    chain.push(...setUser, ...openInputs, ...bwrap)
+  }
+  chain.push(...sandboxSide, command.program, ...command.args)
+
+  // The chain changes the user itself, so the launcher must not.
+  const [program = '', ...args] = chain
+  return { ...command, program, args, user: undefined, hasBulkOutput: false }
+}
+
+function buildMounts(programs: string[], sandbox: Partial<Sandbox> | undefined): string[] {
+  const writable = (sandbox?.dir ? [sandbox.dir, ...(sandbox.writable ?? [])] : []).flatMap((path) => [path, realpathSync(path)])
+  // A program's folder that also has the sandbox is likely to have other data too.
+  const installed = programs.flatMap(listInstallationPaths).filter((path) => !writable.some((dir) => isInside(dir, path)))
+  const readable = [...SYSTEM_PATHS, ...installed, ...(sandbox?.readable ?? [])].filter(existsSync)
+  const mounts: string[] = []
+  const roots: string[] = []
+  // A parent is mounted before its children.
+  for (const path of [...new Set([...writable, ...readable])].sort()) {
+    const isWritable = writable.includes(path)
+    const parent = roots.findLast((root) => isInside(path, root))
+    if (parent && writable.includes(parent) === isWritable && !sandbox?.writable?.includes(path)) continue
+    roots.push(path)
+    // bubblewrap would create the missing parents with mode 0700.
+    mounts.push(...(parent ? [] : ['--dir', join(path, '..')]), isWritable ? '--bind' : '--ro-bind', path, path)
+  }
+  return mounts
+}
+
+/** Returns the paths that a program needs: its file, and the programs, libraries and shared files of its installation prefix. */
+function listInstallationPaths(program: string): string[] {
+  const file = realpathSync(program)
+  if (isInside(file, cacheDir())) return [program, file, cacheDir()]
+  const prefix = /^.*\/usr(?=\/(?:s?bin|lib)\/)|^.*(?=\/s?bin\/[^/]+$)/.exec(file)?.[0]
+  // Applications keep their private data in ~/.local/share.
+  const names = prefix ? PROGRAM_FOLDERS.filter((name) => name !== 'share' || !prefix.endsWith('/.local')) : []
+  return [program, file, ...names.map((name) => `${prefix}/${name}`)]
+}
+
+const isInside = (path: string, folder: string): boolean => path.startsWith(`${folder}/`)
+
+function buildForwarders({ listens = [], peers = [] }: Partial<Sandbox> = {}): { hostSide: string[]; sandboxSide: string[] } {
+  const build = (side: string, accepted: readonly Endpoint[], dialed: readonly Endpoint[]) => {
+    const toRoute = ({ address = '127.0.0.1', port, publicAddress }: Endpoint) => [
+      side === 'host' && publicAddress ? { host: publicAddress, port, isPublic: true } : { host: address, port },
+      { path: `.port-${address}-${port}` },
+    ]
+    const routes = [...accepted.map(toRoute), ...dialed.map((endpoint) => toRoute(endpoint).reverse())]
+    const script = fileURLToPath(new URL('./port-forwarder.mjs', import.meta.url))
+    return routes.length > 0 ? [process.execPath, script, side, JSON.stringify(routes)] : []
+  }
+  return { hostSide: build('host', listens, peers), sandboxSide: build('sandbox', peers, listens) }
+}
+
+/**
+ * Returns a BPF program, as escapes for printf, that makes the forbidden calls and all calls of other architectures fail with EPERM.
+ *
+ * @see https://docs.kernel.org/userspace-api/seccomp_filter.html
+ */
+function buildSeccompFilter(): string {
+  const [architecture, calls] = FORBIDDEN_CALLS[process.arch] ?? [0, []]
+  const load = 0x20
+  const ifEqual = 0x15
+  const ifAtLeast = 0x35
+  const exit = 0x06
+  const allow = 0x7fff0000
+  const refuse = 0x00050001
+  const firstX32Call = 0x40000000
+  // An instruction has a code, the distances to jump if its condition is true and false, and an operand.
+  const instructions: [number, number, number, number][] = [
+    [load, 0, 0, 4],
+    [ifEqual, 0, calls.length + 3, architecture],
+    [load, 0, 0, 0],
+    [ifAtLeast, calls.length + 1, 0, firstX32Call],
+    ...calls.map((call, index): [number, number, number, number] => [ifEqual, calls.length - index, 0, call]),
+    [exit, 0, 0, allow],
+    [exit, 0, 0, refuse],
+  ]
+  const words = Uint32Array.from(
+    instructions.flatMap(([code, ifTrue, ifFalse, operand]) => [code | (ifTrue << 16) | (ifFalse << 24), operand]),
+  )
+  return Buffer.from(words.buffer).toString('hex').replace(/../g, '\\x$&')
+}

@@ -1,0 +1,76 @@
+/** The read-only MCP tools that report status, plan a recovery, compare backups and check failover readiness. */
+import { z } from 'zod'
+import { errors } from '../../core/errors.ts'
+import { describeRun } from '../../temporal/runs/describe.ts'
+import { diffRecoveryPoints, listRecoveryPoints } from '../../monitoring/status/list-points.ts'
+import { planRecoveryToTime } from '../../monitoring/status/estimate-recovery.ts'
+import {
+  type AddTool,
+  backupSourceParameter,
+  type McpContext,
+  READ_ONLY,
+  resolveBackupSource,
+  resolveSourceName,
+  sourceParameter,
+  startAndWait,
+  unwrapRunResult,
+} from './tool-helpers.ts'
+import { readSourceWindows } from '../../monitoring/status/recovery-windows.ts'
+
+/** Registers `recovery.status`, `recovery.plan`, `backup.diff` and `failover.readiness`. */
+export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
+  const { config, services } = context
+
+  addTool('recovery.status', {
+    description: 'Report whether each source can be recovered, up to which time, and what is wrong; or report the state of one run',
+    input: { source: z.string().optional(), run: z.string().optional().describe('the ID of a run that another tool returned') },
+    annotations: READ_ONLY,
+    async handle({ source: name, run }) {
+      if (run !== undefined) return describeRun(await context.client(), run)
+      const { at, health, reasons, sources, groups, waiting, problems } = await context.overview()
+      const selected = name === undefined ? undefined : resolveSourceName(config, name)
+      // Omit `days`, which only feeds the calendar of the web UI.
+      const shown = sources.filter(({ source }) => !selected || source === selected).map(({ days: _, ...rest }) => rest)
+      return { at, health, reasons, sources: shown, groups, waiting, problems }
+    },
+  })
+
+  addTool('recovery.plan', {
+    description: 'Estimate the duration and data loss of a restore to a point in time. Nothing is restored',
+    input: { source: sourceParameter, moment: z.iso.datetime({ offset: true }).describe('such as 2026-01-15T12:00:00Z') },
+    annotations: READ_ONLY,
+    async handle({ source: name, moment }) {
+      const source = resolveSourceName(config, name)
+      const [{ points }, { sources }] = await Promise.all([listRecoveryPoints(services, config, source), context.overview()])
+      const { wal: windows, problem } = await readSourceWindows(context, source)
+      if (problem && !windows) throw errors.storeUnreachable(`Cannot read the archived WAL of ${source}: ${problem}`, { object: source })
+      const restoreSeconds = sources.find((candidate) => candidate.source === source)?.restoreSeconds
+      const plan = planRecoveryToTime({ source, points, windows, restoreSeconds }, moment)
+      if (plan) return plan
+      throw errors.targetOutOfRange(`${source} has no recovery point from before ${moment}`, {
+        next: 'choose a later time; backup.list shows the recovery points',
+      })
+    },
+  })
+
+  addTool('backup.diff', {
+    description: 'Compare two backups of a source: files, sizes and row counts that changed',
+    input: { source: backupSourceParameter, backup_id_a: z.string(), backup_id_b: z.string() },
+    annotations: READ_ONLY,
+    async handle({ source: name, backup_id_a, backup_id_b }) {
+      const source = await resolveBackupSource(context, name, backup_id_a, backup_id_b)
+      return diffRecoveryPoints(services, config, { source }, [backup_id_a, backup_id_b])
+    },
+  })
+
+  addTool('failover.readiness', {
+    description: 'Run the readiness checks of a failover, without changing anything',
+    input: { group: z.string() },
+    annotations: READ_ONLY,
+    operatorAction: 'run the checks',
+    async handle({ group }) {
+      const run = await startAndWait(context, 'evaluateReadiness', { group })
+      return { run: run.run, ...(unwrapRunResult(run) ?? { running: true }) }
+    },
+  })
+}

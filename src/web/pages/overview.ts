@@ -1,0 +1,192 @@
+/** The start page: the health of all sources and failover groups, pending decisions and recent runs. */
+import type { FastifyInstance } from 'fastify'
+import { html } from 'ghtml'
+import { z } from 'zod'
+import { formatList, plural } from '../../core/format.ts'
+import { formatRepositoryLocation } from '../../repository/repository-url.ts'
+import type { WaitingRun } from '../../monitoring/status/failover-groups.ts'
+import { createCauseLookup } from '../../monitoring/status/failure-causes.ts'
+import { formatHealthHeadline, HEALTHS, type Overview, sortByHealth, type SourceOverview } from '../../monitoring/status/health.ts'
+import { findKitReminder } from '../../monitoring/status/recovery-kit.ts'
+import { createKeyedCache } from '../../util/concurrency/cache.ts'
+import { findSourcesWithoutRemoteCopy } from '../../monitoring/status/storage-locations.ts'
+import type { RunListing } from '../../temporal/runs/describe.ts'
+import { runName } from '../../temporal/runs/format.ts'
+import type { WebContext } from '../api.ts'
+import { getEventsUrl } from '../live-updates.ts'
+import { runPagePath } from '../../contract/urls.ts'
+import { dayLegend, dayStrip } from './calendar.ts'
+import {
+  bulletList,
+  card,
+  emptyState,
+  figureList,
+  getHealthTone,
+  HEALTH_LABELS,
+  healthBadge,
+  linkButton,
+  notice,
+  panel,
+  renderTable,
+  renderTime,
+  sourceLink,
+} from './components.ts'
+import { drillStandingPanel } from './drill-standing.ts'
+import { groupCard } from './failover-group.ts'
+import { findNewSources, firstSteps, newSourceBadge, type NewSources } from './first-steps.ts'
+import { type FormContext, inputField, selectField } from './forms.ts'
+import { kitAdvisory, listSourceFigures, localBackupAdvisory, renderReasons, sandboxAdvisory } from './health.ts'
+import { renderPage, sendHtml } from './layout.ts'
+import { filterForm, parseQuery } from './lists.ts'
+import { retiredSourcesLine } from './retired-source.ts'
+import { runsPanel } from './runs.ts'
+import { siteLossPanel } from './site-loss.ts'
+
+/** Up to this number of sources, each has a card. Above it, only the worst problems have cards, and the other sources have rows. */
+const MAX_CARDS = 6
+const MAX_LOCATIONS = 3
+/** How often an open page asks remote repositories for the record of the recovery kit. */
+const KIT_CHECK_INTERVAL_MS = 600_000
+
+const filterSchema = z.object({ q: z.string().trim().optional(), health: z.enum(HEALTHS).optional() })
+type SourceFilter = z.infer<typeof filterSchema>
+
+interface OverviewPageData {
+  overview: Overview
+  filter: SourceFilter
+  cards: readonly SourceOverview[]
+  rows: readonly SourceOverview[]
+  /** The name and location of each repository. */
+  locations: readonly (readonly [name: string, location: string])[]
+  withoutRemoteCopy: readonly string[]
+  kitReminder: string | undefined
+}
+
+/** Registers the route of the start page. */
+export function addOverviewPage(server: FastifyInstance, context: WebContext): void {
+  const { state, config } = context
+  const addCauses = createCauseLookup(context)
+  const locations = Object.entries(config.repositories).map(([name, settings]) => [name, formatRepositoryLocation(settings)] as const)
+  const reminders = createKeyedCache<string | undefined>()
+  const kitIntervalMs = Object.values(config.repositories).every(({ type }) => type === 'folder') ? 1 : KIT_CHECK_INTERVAL_MS
+  server.get('/', async ({ query, person }, reply) => {
+    const filter = parseQuery(filterSchema, query)
+    const overview = await state.read()
+    const sources = sortByHealth(overview.sources).filter((source) => matchesFilter(source, filter))
+    const cards = sources.length <= MAX_CARDS ? sources : sources.filter(hasOwnProblem).slice(0, MAX_CARDS)
+    const rows = sources.filter((source) => !cards.includes(source))
+    const [explained, withoutRemoteCopy] = await Promise.all([addCauses(cards, overview), findSourcesWithoutRemoteCopy(config)])
+    const period = String(Math.floor(Date.now() / kitIntervalMs))
+    const kitReminder = await reminders('kit', period, () => findKitReminder(config, context.services, overview.unreachable))
+    const data = { overview, filter, cards: explained, rows, locations, withoutRemoteCopy, kitReminder }
+    return sendHtml(reply, overviewPage(data, { person, once: overview.at }))
+  })
+}
+
+const hasOwnProblem = ({ reasons }: SourceOverview): boolean => reasons.some(({ isAboutSource }) => isAboutSource)
+
+const matchesFilter = ({ source, driver, repositories = [], health }: SourceOverview, filter: SourceFilter): boolean =>
+  health === (filter.health ?? health) && [source, driver, ...repositories].some((name) => name.includes(filter.q?.toLowerCase() ?? ''))
+
+/** Renders the start page. It must work without JavaScript and stay small with 100 sources. */
+function overviewPage(data: OverviewPageData, context: FormContext): string {
+  const { overview } = data
+  const { at, groups, waiting, reasons, health } = overview
+  const newSources = findNewSources(overview)
+  const steps = firstSteps(overview, newSources)
+  // Reasons that several sources share are shown once, above the sources. The first steps explain a lack of sources.
+  const shared = reasons.filter(({ isAboutSource, code }) => !isAboutSource && code !== 'noSources')
+  const { title, headline, style } = selectHeadline(overview, newSources)
+  const main = html`<div class="page-heading"><div><h1 class="${style}">${headline}</h1>!${renderLocations(data.locations)}</div></div>
+!${waiting.map(renderWaitingRun)}
+!${shared[0] && notice(getHealthTone(shared[0].health), undefined, renderReasons(shared, context))}
+!${health === 'recoverable' ? '' : steps}!${localBackupAdvisory(data.withoutRemoteCopy)}!${kitAdvisory(data.kitReminder)}!${sandboxAdvisory(overview.queues)}
+!${renderSources(data, newSources, context)}!${retiredSourcesLine(overview.retiredSources)}!${health === 'recoverable' ? steps : ''}
+!${groups.length === 0 ? '' : html`<h2>Failover groups</h2>!${groups.map(groupCard)}`}
+!${siteLossPanel([...data.cards, ...data.rows])}!${drillStandingPanel(overview.drills, Date.parse(at), context)}!${renderRuns(overview)}`
+  return renderPage({ section: 'sources', title, at, person: context.person, events: getEventsUrl(overview) }, main)
+}
+
+function selectHeadline(overview: Overview, newSources: NewSources): { title: string; headline: string; style: string } {
+  const { health, reasons } = overview
+  if (newSources.size > 0 && reasons.every(({ isAboutSource, subject = '' }) => isAboutSource && newSources.has(subject))) {
+    const headline = [...newSources.values()].some(Boolean) ? 'The first backups are running.' : 'Take the first backups.'
+    return { title: 'First backups', headline, style: '' }
+  }
+  const headline = formatHealthHeadline(overview)
+  if (health === 'recoverable') return { title: 'All recoverable', headline, style: 'well' }
+  return { title: HEALTH_LABELS[health], headline, style: health === 'unknown' ? 'unknown' : 'ill' }
+}
+
+function renderLocations(locations: OverviewPageData['locations']): string {
+  if (locations.length === 0) return ''
+  const shown = locations.slice(0, MAX_LOCATIONS).map(([name, location]) => html`<a href="/repositories">${name}</a> (${location})`)
+  if (locations.length > MAX_LOCATIONS) shown.push(`${locations.length - MAX_LOCATIONS} more`)
+  return html`<p>Backups are stored in !${formatList(shown)}.</p>`
+}
+
+function renderWaitingRun({ run, text }: WaitingRun): string {
+  const body = [bulletList(text), linkButton('Review and decide', runPagePath(run.workflowId), 'primary')]
+  return notice('warn', `${runName(run)} is waiting for an operator`, body)
+}
+
+function renderSources({ overview, filter, cards, rows }: OverviewPageData, newSources: NewSources, context: FormContext): string {
+  if (overview.sources.length === 0) return ''
+  const now = Date.parse(overview.at)
+  const isFiltered = (filter.q ?? filter.health) !== undefined
+  const renderCard = (source: SourceOverview) =>
+    newSources.has(source.source) ? newSourceCard(source, newSources.get(source.source), context) : sourceCard(source, now, context)
+  const legend = html`<div class="legend quiet"><span>The loss counts from the backup that a restore takes, or the WAL after it.</span>
+<span>Last 90 days:</span>!${dayLegend()}</div>`
+  return html`!${isFiltered || overview.sources.length > MAX_CARDS ? renderFilter(overview.sources, filter, isFiltered) : ''}
+!${cards.map(renderCard)}!${rows.length === 0 ? '' : sourceTable(rows, newSources, now)}
+!${cards.length + rows.length === 0 ? panel(undefined, emptyState('No source matches the filter')) : ''}
+!${[...cards, ...rows].some(({ source }) => !newSources.has(source)) ? legend : ''}`
+}
+
+function renderFilter(sources: readonly SourceOverview[], filter: SourceFilter, isFiltered: boolean): string {
+  const byHealth = Map.groupBy(sources, ({ health }) => health)
+  const states = HEALTHS.filter((health) => byHealth.has(health) || health === filter.health).map(
+    (health) => [health, `${HEALTH_LABELS[health]} (${byHealth.get(health)?.length ?? 0})`] as const,
+  )
+  const search = inputField('q', 'Search', { type: 'search', value: filter.q, placeholder: 'Name, driver or repository' })
+  return filterForm('/', [search, selectField('health', 'State', [['', `All (${sources.length})`], ...states], filter.health)], isFiltered)
+}
+
+function sourceCard(source: SourceOverview, now: number, context: FormContext): string {
+  const { source: name, driver, health, reasons, days, points } = source
+  const own = reasons.filter(({ isAboutSource }) => isAboutSource)
+  const facts = source.isUnknown ? '' : figureList(listSourceFigures(source, now)) + dayStrip(days)
+  const subtitle = source.isUnknown ? driver : `${driver}, ${plural(points, 'recovery point')}`
+  const header = { title: sourceLink(name), subtitle, status: healthBadge(health) }
+  return card(getHealthTone(health), header, [...renderReasons(own, context), facts])
+}
+
+function newSourceCard({ source, driver, reasons }: SourceOverview, run: RunListing | undefined, context: FormContext): string {
+  const own = reasons.filter(({ isAboutSource }) => isAboutSource)
+  const body = run
+    ? html`<div class="reason"><div>The first backup is being taken and verified.</div>!${linkButton('Show progress', runPagePath(run.workflowId))}</div>`
+    : renderReasons(own, context)
+  return card(run ? 'info' : 'neutral', { title: sourceLink(source), subtitle: driver, status: newSourceBadge(run) }, body)
+}
+
+function sourceTable(sources: readonly SourceOverview[], newSources: NewSources, now: number): string {
+  const hasUnverified = sources.some(({ newest, verified }) => newest !== verified?.id)
+  const terms = [...(hasUnverified ? ['Newest backup'] : []), 'Verified up to', 'Size', 'Next backup']
+  const rows = sources.map((source) => {
+    const { source: name, health, days } = source
+    const figures = new Map(listSourceFigures(source, now))
+    if (source.newestAt) figures.set('Newest backup', renderTime(source.newestAt))
+    const state = newSources.has(name) ? newSourceBadge(newSources.get(name)) : healthBadge(health)
+    return [sourceLink(name), state, ...terms.map((term) => figures.get(term) ?? ''), source.isUnknown ? '' : dayStrip(days)]
+  })
+  return html`<section class="panel compact">!${renderTable('Sources', ['Source', 'State', ...terms, 'Last 90 days'], rows)}</section>`
+}
+
+function renderRuns({ runs, failures, temporal, at }: Overview): string {
+  // The reason `temporalUnreachable` explains why no runs are known.
+  if (temporal !== undefined) return ''
+  const now = Date.parse(at)
+  const failed = runsPanel('Failed or incomplete in the last 7 days', failures, now, { outcome: 'problem' })
+  return html`!${failures.length > 0 ? failed : ''}!${runs.length > 0 ? runsPanel('Latest runs', runs, now) : ''}`
+}

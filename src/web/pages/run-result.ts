@@ -1,0 +1,174 @@
+/** Renders the result of a run: one sentence, then the warnings, with the rest folded. */
+import { html } from 'ghtml'
+import { listDrillProblems } from '../../contract/drills.ts'
+import type { LostWrites, SwitchReport } from '../../contract/failover.ts'
+import type { WorkflowType } from '../../contract/inputs.ts'
+import type { RecoveryReport, RestoreReport, WorkflowResults } from '../../contract/results.ts'
+import type { RunCompletion } from '../../contract/updates-and-signals.ts'
+import { formatBytes, formatLocalTime, formatShortList, formatStopPosition, plural, capitalize } from '../../core/format.ts'
+import { formatMeasurement, type RecoveryMeasurement } from '../../core/measurement.ts'
+import { omissionWarnings } from '../../core/points/omissions.ts'
+import { formatWarning, type Warning } from '../../core/warnings.ts'
+import type { RunDescription } from '../../temporal/runs/describe.ts'
+import {
+  describeCopiedObjects,
+  describeDestination,
+  formatWorkflowResult,
+  type Lines,
+  describeStandbyUpdate,
+} from '../../temporal/runs/format.ts'
+import { bulletList, commandSnippet, foldDetails, notice, type Tone } from './components.ts'
+
+/** The sentence about a result, without a full stop, followed by the problems that the result's `warnings` field does not have. */
+type ResultSummary = [sentence: string, ...problems: Lines]
+
+const sum = (numbers: number[]): number => numbers.reduce((total, number) => total + number, 0)
+const countPoints = (count: number): string => plural(count, 'recovery point')
+
+const SUMMARIES: { [T in WorkflowType]: (result: WorkflowResults[T]) => ResultSummary } = {
+  backup: ({ id, storedBytes, verification, omissions }) => [
+    `The recovery point ${id} (${formatBytes(storedBytes)}) is stored${verification?.ok ? `, and has passed its verification (${verification.depth})` : ''}`,
+    verification?.ok === false ? 'Its verification has failed' : undefined,
+    ...omissionWarnings(omissions).map(formatWarning),
+  ],
+  backupWhenDue: ({ due, detail }) => [`${due ? 'A' : 'No'} backup was due: ${detail}`],
+  backupSet: ({ id, members }) => [`The recovery set ${id} has ${countMembers(members)}`, ...listMemberProblems(members)],
+  verifyRestore: ({ id, passed, checks, depth, failures = [] }) => [
+    `The recovery point ${id} has passed ${passed} of ${plural(checks, 'check')} (${depth})`,
+    ...failures,
+  ],
+  restore: (report) => [describeTables(report) ?? `The recovery point ${report.id} was restored ${describeDestination(report)}`],
+  pointInTimeRecovery: (report) => [
+    describeTables(report) ??
+      `A new instance was recovered to ${report.stoppedAt.time ? formatLocalTime(report.stoppedAt.time, 'seconds') : formatStopPosition(report.stoppedAt)}`,
+  ],
+  copyBack: (result) => [`The copy-back ${formatShortList(describeCopiedObjects(result)) || 'created nothing'}`],
+  recoverSite: ({ recoverySet, members }) => [`${recoverySet} was restored for ${countMembers(members)}`, ...listMemberProblems(members)],
+  rebuildProjection: ({ projection }) => [`The application has accepted the request to rebuild ${projection}`],
+  migrate: ({ source, schemaVersion, recoveryPoint }) => [`${source} was migrated to ${schemaVersion}, after the backup ${recoveryPoint}`],
+  discardInstance: ({ discarded }) => [`The instance ${discarded} was removed`],
+  keepInstance: ({ instance }) => [`The instance ${instance} no longer expires`],
+  dropKeptDatabase: ({ database }) => [`The database ${database} was dropped`],
+  updateWarmStandby: (update) => [capitalize(describeStandbyUpdate(update))],
+  promoteWarmStandby: ({ database, server, recoveryPoint }) => [`${database} on ${server} is open, with the data of ${recoveryPoint}`],
+  failover: (report) => [`${report.to} is the primary of ${report.group}`, ...listSwitchProblems(report)],
+  failback: (report) => [
+    `${report.to} is the primary of ${report.group} again`,
+    ...listLostWrites(report.lostWrites),
+    ...listSwitchProblems(report.switch),
+  ],
+  rebuildStandby: ({ standby, primary, method, lostWrites }) => [
+    `${standby} streams from ${primary}`,
+    ...(method === 'none' ? [] : listLostWrites(lostWrites)),
+  ],
+  evaluateReadiness: ({ group, ready, checks }) => [
+    `${group} is ${ready ? '' : 'not '}ready for a failover`,
+    ...checks.flatMap(({ ok, name, detail }) => (ok ? [] : `${name}: ${detail}`)),
+  ],
+  drill: (report) => [report.summary, ...listDrillProblems(report)],
+  replicate: ({ replicas }) => [`Replicated ${countPoints(sum(replicas.map(({ replicated }) => replicated.length)))}`],
+  retention: (reports) => [
+    `Retention keeps ${countPoints(sum(reports.map(({ keep }) => keep.length)))}, and found ${sum(reports.map((report) => report.delete.length))} expired`,
+    ...reports.flatMap(listRetentionProblems),
+  ],
+  deleteRecoveryPoint(report) {
+    const problems = listRetentionProblems(report).filter(Boolean)
+    return [
+      problems.length > 0 ? 'The deletion is incomplete' : `Deleted ${formatShortList(report.delete.map(({ id }) => id))}`,
+      ...problems,
+    ]
+  },
+  holdRecoveryPoint: ({ recoveryPoint, held }) => [`The recovery point ${recoveryPoint} is ${held ? 'on hold' : 'released'}`],
+  importBackups: ({ imported, dryRun, skipped }) => [
+    `${dryRun ? 'Would import' : 'Imported'} ${plural(imported.length, 'backup')}`,
+    ...skipped.map(({ from, reason, damaged }) => (damaged ? `${from}: ${reason}` : undefined)),
+    ...imported.flatMap(({ from, warnings }) => warnings.map((warning) => `${from}: ${formatWarning(warning)}`)),
+  ],
+  rotateKeys: ({ sources }) => [
+    `The key rotation covers ${countPoints(sum(sources.map(({ rotated }) => rotated)))}`,
+    ...sources.flatMap(({ source, problems }) => problems.map(({ id, message }) => `${source} ${id}: ${message}`)),
+  ],
+  checkKeys: ({ sources }) => [
+    `A recovery point was decrypted for ${sources.filter(({ point }) => point).length} of ${plural(sources.length, 'source')}`,
+  ],
+  notify: () => ['The incidents were checked'],
+  walSwitch: ({ segment }) => [`The WAL segment ${segment} was ended`],
+}
+
+type Members = readonly { source: string; problem?: string | undefined }[]
+const listMemberProblems = (members: Members): Lines => members.map(({ source, problem }) => problem && `${source}: ${problem}`)
+const countMembers = (members: Members): string =>
+  `${members.filter(({ problem }) => !problem).length} of ${plural(members.length, 'source')}`
+
+const describeTables = ({ tables = [] }: RestoreReport | RecoveryReport): string | undefined =>
+  tables.length === 0
+    ? undefined
+    : `A new instance has ${formatShortList(tables.map(({ name }) => name))}, and the live database has not changed`
+
+const listSwitchProblems = ({ loss, fenceVerified, fence, notes = [] }: SwitchReport): Lines => [
+  loss.isZero ? undefined : `Loss: ${loss.text}`,
+  fenceVerified ? undefined : `The old primary is fenced according to ${fence.attestedBy}; Holdfast could not check it`,
+  ...notes,
+]
+
+function listLostWrites({ known, transactions, reason, warnings = [] }: LostWrites): Lines {
+  if (!known) return [`The lost writes could not be determined: ${reason}`]
+  const lost = transactions > 0 ? `${plural(transactions, 'transaction')} existed only on the old primary` : undefined
+  return [lost, ...warnings.map((warning) => `Not exported: ${formatWarning(warning)}`)]
+}
+
+function listRetentionProblems(report: WorkflowResults['retention'][number]): Lines {
+  const { locked, held, withDependents = [], failed = [], suspended, archive, transitioned } = report
+  return [
+    ...locked.map((id) => `${id} was not deleted completely, because of an object lock`),
+    ...held.map((id) => `${id} was not deleted, because it is on hold`),
+    ...withDependents.map(({ id }) => `${id} was not deleted, because other backups need it`),
+    ...failed.map((id) => `Nothing is pruned, because ${id} has failed its verification`),
+    suspended,
+    report.unlisted?.locked ? `${report.unlisted.locked} more were not deleted, because of an object lock` : undefined,
+    archive?.unhealthy && archive.skipReason,
+    transitioned?.mismatched && `${transitioned.mismatched.first} does not match its manifest`,
+  ]
+}
+
+/** The fields that the results of several workflows share. */
+type SharedFields = Partial<RunCompletion & { warnings: Warning[]; guaranteesLost: string[]; measurement: RecoveryMeasurement }>
+
+/** Returns the sentence about a result, and all of its warnings. */
+function summarizeResult(type: WorkflowType, result: unknown): { sentence: string; warnings: string[] } {
+  const [sentence, ...problems] = SUMMARIES[type](result as never)
+  const { warnings = [], guaranteesLost = [], measurement, recordMissing } = result as SharedFields
+  const missed = measurement && formatMeasurement(measurement).filter((_, at) => [measurement.rto, measurement.rpo][at]?.met === false)
+  const all = [
+    ...problems,
+    ...warnings.map(formatWarning),
+    ...guaranteesLost.map((guarantee) => `Guarantee lost: ${guarantee}`),
+    ...(missed ?? []),
+    recordMissing && `The audit record is delayed until a repository accepts it: ${recordMissing}`,
+  ]
+  return { sentence, warnings: [...new Set(all.flatMap((line) => line || []))] }
+}
+
+/**
+ * Renders the result of a run. Until there is a result, renders only the notes that the run has made.
+ *
+ * @param tone - The colour of the run's state.
+ * @param nextSteps - The HTML of the forms that continue the work, which are never folded.
+ */
+export function renderResult({ type, result, view }: RunDescription, tone: Tone, nextSteps: string): string {
+  const notes = view?.steps.flatMap(({ id, detail }) => (id === 'note' && detail) || []) ?? []
+  if (result === undefined) return notes.length > 0 ? notice('warn', 'Notes', bulletList(notes)) : ''
+
+  const { sentence, warnings } = summarizeResult(type as WorkflowType, result)
+  const lines = [...formatWorkflowResult(type, { ...result, warnings: [] }), ...notes].filter((line) => !warnings.includes(line))
+  const headline = html`<p class="action"><b>${sentence.replace(/\.?$/, '.')}</b></p>`
+  const warningList = warnings.length > 0 ? notice('warn', plural(warnings.length, 'warning'), bulletList(warnings)) : ''
+  const edge = tone === 'good' && warningList ? 'warn' : tone
+  return html`<section class="panel card ${edge}" aria-label="Result">!${headline}!${warningList}!${foldDetails(lines.map(renderResultLine))}</section>!${nextSteps}`
+}
+
+/** Renders one line of a run's result. A command in the line, as in `connect: psql …`, can be selected with one click. */
+function renderResultLine(line: string): string {
+  const [, before, code] = /^([^:"]+: )?((?:psql|pg_dump|redis-cli|nats|holdfast|alter database|drop database) .+)$/s.exec(line) ?? []
+  return code === undefined ? html`<p>${line}</p>` : html`<p>${before ?? ''}!${commandSnippet(code)}</p>`
+}

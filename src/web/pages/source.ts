@@ -1,0 +1,168 @@
+/** The page of a source: its health, recovery points, history, schedules and runs. */
+import type { FastifyInstance } from 'fastify'
+import { html } from 'ghtml'
+import { getConfigEntry } from '../../config/lookup.ts'
+import type { Config } from '../../config/schema.ts'
+import { messageOf } from '../../core/errors.ts'
+import { plural } from '../../core/format.ts'
+import { isDegrading, omittedNames } from '../../core/points/omissions.ts'
+import type { Omission } from '../../core/records/schemas.ts'
+import { newestFirst } from '../../core/points/select-point.ts'
+import { usesPgbackrest } from '../../drivers/postgres-physical/config.ts'
+import { formatRepositoryLocation } from '../../repository/repository-url.ts'
+import { listPointsWithForks } from '../../monitoring/status/archived-timelines.ts'
+import { createCauseLookup } from '../../monitoring/status/failure-causes.ts'
+import type { Overview, SourceOverview } from '../../monitoring/status/health.ts'
+import { listRecoveryPoints, type LocatedPoint, type PointListing, readOmissions } from '../../monitoring/status/list-points.ts'
+import { findSourcesWithoutRemoteCopy } from '../../monitoring/status/storage-locations.ts'
+import { addRetiredSource, findRetiredSource } from '../../config/discovery/retired-sources.ts'
+import type { WebContext } from '../api.ts'
+import { getEventsUrl } from '../live-updates.ts'
+import { sourcePagePath } from '../../contract/urls.ts'
+import { dayCalendar, toLocalDay } from './calendar.ts'
+import { commandSnippet, emptyState, figureList, getHealthTone, healthBadge, linkButton, notice, pageHeading, panel } from './components.ts'
+import { drillDialog } from './drill-standing.ts'
+import { findNewSources, newSourceBadge } from './first-steps.ts'
+import { type FormContext, startForm } from './forms.ts'
+import { listSourceFigures, localBackupAdvisory, renderReasons } from './health.ts'
+import { renderPage, sendHtml } from './layout.ts'
+import { parseQuery, withQuery } from './lists.ts'
+import { retentionPanel, schedulesPanel } from './policies.ts'
+import { pointPlots, type PointQuery, pointQuerySchema, pointsPanel, pointsUrl } from './recovery-points.ts'
+import { retiredSourcePage } from './retired-source.ts'
+import { latestRunsPanel } from './runs.ts'
+import { renderTableShrinks, tableHistoryUrl } from './table-history.ts'
+import { getFormat } from '../../drivers/registry.ts'
+
+interface SourcePageData {
+  overview: Overview
+  source: SourceOverview
+  config: Config
+  query: PointQuery
+  /** The recovery points, newest first. */
+  points: readonly LocatedPoint[]
+  byRepository: PointListing['byRepository']
+  /** The data that the newest backup left out. */
+  omissions: readonly Omission[]
+  /** The error message if the recovery points could not be read. */
+  problem?: string
+  hasNoRemoteCopy: boolean
+  /** The HTML of the schedules. */
+  schedules: string
+}
+
+const NO_POINTS = { points: [], byRepository: new Map(), omissions: [] }
+
+/** Registers the route of a source's page. */
+export function addSourcePage(server: FastifyInstance, context: WebContext): void {
+  const { state, config, services, client } = context
+  const addCauses = createCauseLookup(context)
+
+  /** The page must also open if the repository is unreachable, so this function returns the error. */
+  async function readPoints({ source, isUnknown }: SourceOverview): Promise<Pick<SourcePageData, keyof typeof NO_POINTS | 'problem'>> {
+    if (isUnknown) return { ...NO_POINTS, problem: 'The repository does not answer.' }
+    try {
+      const listing = await listPointsWithForks(context, source)
+      const points = listing.points.toSorted(newestFirst)
+      return {
+        points,
+        byRepository: listing.byRepository,
+        omissions: points[0]?.omitted ? await readOmissions(services, config, points[0]) : [],
+      }
+    } catch (error) {
+      return { ...NO_POINTS, problem: messageOf(error) }
+    }
+  }
+
+  server.get<{ Params: { name: string } }>('/sources/:name', async ({ params: { name }, query: parameters, person }, reply) => {
+    const query = parseQuery(pointQuerySchema, parameters)
+    const overview = await state.read()
+    const { retired } = await findRetiredSource(services, config, name)
+    if (retired) {
+      const { points } = await listRecoveryPoints(services, addRetiredSource(config, retired), name)
+      return sendHtml(reply, retiredSourcePage(retired, points, query, { person, once: overview.at }))
+    }
+
+    const found = getConfigEntry('source', Object.fromEntries(overview.sources.map((source) => [source.source, source])), name)
+    const [[source = found], listing, withoutRemoteCopy, schedules] = await Promise.all([
+      addCauses([found], overview),
+      readPoints(found),
+      findSourcesWithoutRemoteCopy(config),
+      schedulesPanel(config, name, person, overview.temporal === undefined ? client : undefined),
+    ])
+    const data = { overview, source, config, query, ...listing, hasNoRemoteCopy: withoutRemoteCopy.includes(name), schedules }
+    return sendHtml(reply, sourcePage(data, { person, once: overview.at }))
+  })
+}
+
+function sourcePage(data: SourcePageData, context: FormContext): string {
+  const { overview, source, config, points, problem } = data
+  const { source: name, driver, health, reasons } = source
+  const now = Date.parse(overview.at)
+  const settings = config.sources[name]
+  const newSources = findNewSources(overview)
+  const tone = newSources.has(name) ? 'neutral' : getHealthTone(health)
+  const heading = pageHeading(name, {
+    parent: ['Sources', '/'],
+    status: newSources.has(name) ? newSourceBadge(newSources.get(name)) : healthBadge(health),
+    description: html`${driver}${problem ? '' : `, ${plural(points.length, 'recovery point')}`}`,
+    actions: renderActions(source, context),
+  })
+  const keptDatabases = html`<p class="quiet"><a href="${sourcePagePath(name)}/kept-databases">Databases that restores in place have kept</a></p>`
+  const tables = html`<p class="quiet"><a href="${tableHistoryUrl(name)}">Tables, and their rows over time</a></p>`
+  const hasTables = points.some(({ counts }) => counts?.['rows'] !== undefined)
+  const unreadable = problem && panel('Recovery points', emptyState('The recovery points cannot be read', html`${problem}`))
+  const main = html`!${heading}!${reasons.length === 0 ? '' : notice(tone, undefined, renderReasons(reasons, context))}
+!${renderTableShrinks(name, source.tableShrinks)}!${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
+!${panel(undefined, [figureList(listSourceFigures(source, now)), renderLocations(source, config), hasTables ? tables : '', getFormat(source) === 'dump' ? keptDatabases : ''])}
+!${unreadable ?? pointsPanel(data, context)}!${omissionsPanel(data.omissions)}
+!${pointPlots(points)}!${points.length === 0 ? '' : calendarPanel(source, points, now)}
+<div class="columns">!${data.schedules}!${settings && retentionPanel(settings)}</div>
+!${latestRunsPanel(overview, name)}`
+  const events = getEventsUrl(overview)
+  return renderPage({ section: 'sources', title: name, at: overview.at, person: context.person, events, hasPlots: true }, main)
+}
+
+/** Renders action buttons, or the equivalent commands if the user lacks the role. */
+function renderActions({ source, newest, reasons, warmStandby }: SourceOverview, context: FormContext): string[] {
+  const backUp = startForm(context, 'backup', 'Back up now', { source }, '', 'second')
+  if (backUp === '') return [`holdfast backup ${source}`, `holdfast restore ${source}`].map(commandSnippet)
+  const restore = newest === undefined ? '' : linkButton('Restore', `${sourcePagePath(source)}/restore`, 'primary')
+  const canPromote = warmStandby && !warmStandby.state?.isPromoted
+  // Omit the backup button if the first reason already shows it.
+  return [
+    restore && drillDialog({ scope: 'restore', subject: source }, context),
+    canPromote ? startForm(context, 'promoteWarmStandby', 'Promote the standby…', { source }, '', 'second') : '',
+    reasons[0]?.remedy?.type === 'backup' ? '' : backUp,
+    restore,
+  ]
+}
+
+function renderLocations({ source, repositories = [] }: SourceOverview, config: Config): string {
+  const [primary, ...replicas] = repositories.map((name) => {
+    const settings = config.repositories[name]
+    return html`<a href="/repositories">${name}</a>${settings && ` (${formatRepositoryLocation(settings)})`}`
+  })
+  const replication = replicas.length > 0 ? `Replicated to ${replicas.join(', ')}.` : 'Not replicated.'
+  const stored = usesPgbackrest(config.sources[source]) ? 'Stored in the pgBackRest repository, with the manifests in' : 'Stored in'
+  return primary === undefined ? '' : html`<p class="quiet">${stored} !${primary}. !${replication}</p>`
+}
+
+function calendarPanel({ source, days }: SourceOverview, points: readonly LocatedPoint[], now: number): string {
+  const daysWithPoints = new Set(points.map(({ createdAt }) => toLocalDay(createdAt)))
+  const calendar = dayCalendar(days, now, (day, state) => {
+    if (daysWithPoints.has(day)) return pointsUrl(source, { day })
+    return state === 'failed' ? withQuery('/runs', { source, outcome: 'failed' }) : undefined
+  })
+  return panel('Last three months', calendar)
+}
+
+function omissionsPanel(omissions: readonly Omission[]): string {
+  if (omissions.length === 0) return ''
+  const items = omissions.map((omission) => {
+    const { reason, next } = omission
+    const explanation = html`<span class="${isDegrading(omission) ? 'over' : 'quiet'}">${reason}${next && `. ${next}.`}</span>`
+    return html`<p><b>${omittedNames(omission)}</b><br>!${explanation}</p>`
+  })
+  return panel('Left out of the newest backup', items)
+}
